@@ -3,7 +3,7 @@
  * date.
  */
 import { readFileSync, writeFileSync } from 'node:fs'
-import { buildConfigJsonSchema, type JsonSchemaNode } from '../src/config/explain.ts'
+import { buildConfigJsonSchema, type JsonSchemaNode } from '../src/config/error-messages.ts'
 
 const DOCS = new URL('../docs/', import.meta.url)
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env -S node --max-semi-space-size=2
 /** The `holdfast` executable of a Git checkout. Before `init`, it installs the programs that every backup needs. */
-import { findCommandName } from '../src/cli/words.ts'
+import { findCommandName } from '../src/cli/argv.ts'
 
 const REQUIRED_PROGRAMS = ['age', 'age-keygen', 'zstd', 'setpriv', 'temporal']
 

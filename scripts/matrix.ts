@@ -7,7 +7,7 @@
 import { readFile, realpath, rm, symlink, writeFile } from 'node:fs/promises'
 import { delimiter, join } from 'node:path'
 import { messageOf } from '../src/core/errors.ts'
-import { readProgramVersion } from '../src/drivers/postgres-common/programs.ts'
+import { readProgramVersion } from '../src/postgres/programs.ts'
 import type { Command } from '../src/process/command.ts'
 import { launch, terminate } from '../src/process/launch.ts'
 import { run } from '../src/process/run.ts'

@@ -8,9 +8,9 @@ import { readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { chromium } from 'playwright-core'
 import type { PointSummary } from '../src/core/records.ts'
-import { assessHealth } from '../src/state/health.ts'
-import { type SourceFactsInput, type Overview, buildSourceFacts, type RunListing } from '../src/state/overview.ts'
-import { overviewPage } from '../src/web/pages/overview.ts'
+import { assessHealth } from '../src/status/health.ts'
+import { type SourceFactsInput, type Overview, buildSourceFacts, type RunListing } from '../src/status/overview.ts'
+import { overviewPage } from '../src/server/pages/overview.ts'
 import { emptyObservations, openSamplePage } from './sample-page.ts'
 import { findProgram } from './toolbox/find.ts'
 
@@ -70,7 +70,7 @@ const VIEWER = { name: 'ana', role: 'operator' } as const
 
 /** Returns the SHA-256 of the rendered page and its style sheet. */
 export function fingerprint(): string {
-  const style = readFileSync(join(ROOT, 'src/web/style.css'), 'utf8')
+  const style = readFileSync(join(ROOT, 'src/server/style.css'), 'utf8')
   const shown = overviewPage(sampleOverview(), { person: { ...VIEWER, by: 'token' }, once: '' })
   return createHash('sha256')
     .update(shown + style)

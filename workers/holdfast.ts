@@ -1,7 +1,7 @@
 #!/usr/bin/env -S node --max-semi-space-size=2
 /** The `holdfast` executable: connects the command line to workers and services, and sets the exit code. */
 import type { CliWiring } from '../src/cli/context.ts'
-import { findCommandName, getExitCodeOffset, WAL_COMMANDS } from '../src/cli/words.ts'
+import { findCommandName, getExitCodeOffset, WAL_COMMANDS } from '../src/cli/argv.ts'
 
 const args = process.argv.slice(2)
 const command = findCommandName(args) ?? ''

@@ -1,7 +1,7 @@
 /** Implements `holdfast worker`. */
 import type { WorkerCommandOptions } from '../src/cli/context.ts'
 import { loadConfig } from '../src/config/load.ts'
-import { logger } from '../src/observability/logs.ts'
+import { logger } from '../src/observability/logger.ts'
 import { installRuntime, parseRoles, startWorker } from './worker.ts'
 
 const log = logger('worker')

@@ -1,7 +1,7 @@
 /** Builds the services of a worker from the configuration: stores, catalogs, drivers, WAL archives and repository limits. */
 import { tmpdir } from 'node:os'
 import type { Client } from '@temporalio/client'
-import { withRepositoryTimeout } from '../activities/in-places.ts'
+import { withRepositoryTimeout } from '../activities/replicas/read-fallback.ts'
 import {
   resolveLiveHost,
   findGroupOfSource,
@@ -9,27 +9,27 @@ import {
   resolveRepositoryHost,
   findSiteOnHost,
   getSourceConfigOnHost,
-} from '../activities/placement.ts'
-import { getSourceConfig, type RepositoryDriver, type RepositoryLimits, type Services } from '../activities/services.ts'
-import { createCatalog } from '../src/catalog/catalog.ts'
-import { createVerifier, type Signer } from '../src/catalog/signing.ts'
-import { openSigner } from '../src/config/key-files.ts'
-import { getConfigEntry, listArchiveRepositories } from '../src/config/named.ts'
+} from '../activities/backup/source-host.ts'
+import { getSourceConfig, type RepositoryDriver, type RepositoryLimits, type Services } from '../activities/runtime/services.ts'
+import { createCatalog } from '../src/repository/catalog/catalog.ts'
+import { createVerifier, type Signer } from '../src/repository/catalog/signing.ts'
+import { openSigner } from '../src/config/keys.ts'
+import { getConfigEntry, listArchiveRepositories } from '../src/config/lookup.ts'
 import { type Config, isPostgres, type RepositoryConfig, type SiteConfig, type SourceConfig } from '../src/config/schema.ts'
 import type { BandwidthConfig } from '../src/config/schema/limits.ts'
 import { resolveSecret } from '../src/config/secrets.ts'
-import { parseSizeBytes } from '../src/core/duration.ts'
+import { parseSizeBytes } from '../src/core/format.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import { createLocalClock, isInWeeklyWindow, parseWeeklyWindow } from '../src/core/windows.ts'
+import { createLocalClock, isInWeeklyWindow, parseWeeklyWindow } from '../src/core/time-windows.ts'
 import type { DriverDependencies, SourceDriver } from '../src/drivers/driver.ts'
-import { formatConnection, parseConnection } from '../src/drivers/postgres-common/connect.ts'
+import { formatConnection, parseConnection } from '../src/postgres/client.ts'
 import { DRIVERS } from '../src/drivers/registry.ts'
-import { createSemaphore } from '../src/pipeline/turns.ts'
-import { createBandwidthLimiter } from '../src/pipeline/upload.ts'
-import { openStore } from '../src/storage/open.ts'
-import type { Store } from '../src/storage/store.ts'
-import { createUnionReader } from '../src/storage/together.ts'
-import { type FetchableWalArchive, hasWalObjects } from '../src/wal/fetch.ts'
+import { createSemaphore } from '../src/repository/stream/semaphore.ts'
+import { createBandwidthLimiter } from '../src/repository/stream/upload.ts'
+import { openStore } from '../src/repository/stores/open.ts'
+import type { Store } from '../src/repository/stores/store.ts'
+import { createUnionReader } from '../src/repository/stores/union-store.ts'
+import { type FetchableWalArchive, hasWalObjects } from '../src/repository/wal/fetch.ts'
 
 export interface WiredServices extends Services {
   close(): Promise<void>

@@ -1,16 +1,16 @@
 /** The workflow that backs up all sources of a recovery set. */
 import { isCancellation, proxyActivities, workflowInfo } from '@temporalio/workflow'
 import { omissionWarnings } from '../src/core/omissions.ts'
-import type { PlannedSetMember, SetActivities, SetMemberBackup } from '../activities/sets.ts'
+import type { PlannedSetMember, SetActivities, SetMemberBackup } from '../activities/backup/sets.ts'
 import type { BackupInput, BackupSetInput } from '../src/contract/inputs.ts'
 import type { RunCompletion } from '../src/contract/messages.ts'
 import type { BackupSetResult } from '../src/contract/results.ts'
 import { runChild } from './lib/child.ts'
 import { workflowFailure, parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/options.ts'
-import { withAuditRecord } from './lib/record.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/view.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
+import { withAuditRecord } from './lib/audit.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
 
 const controlActivities = proxyActivities<SetActivities>(CONTROL_OPTIONS)
 

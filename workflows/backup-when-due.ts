@@ -1,10 +1,10 @@
 /** The workflow that starts a backup when enough data has been written. */
 import { proxyActivities } from '@temporalio/workflow'
-import type { BackupActivities } from '../activities/backup.ts'
+import type { BackupActivities } from '../activities/backup/backup.ts'
 import type { WorkflowResult } from '../src/contract/results.ts'
 import { runChild } from './lib/child.ts'
 import { parseInput } from './lib/failure.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/options.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
 
 const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 

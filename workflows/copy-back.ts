@@ -1,14 +1,14 @@
 /** The workflow that copies tables from a restored instance into the live database. */
 import { proxyActivities } from '@temporalio/workflow'
-import type { CopyBackActivities } from '../activities/copy-back.ts'
+import type { CopyBackActivities } from '../activities/restore/copy-back.ts'
 import type { WorkflowInput } from '../src/contract/inputs.ts'
 import type { WorkflowResult } from '../src/contract/results.ts'
 import { parseInput } from './lib/failure.ts'
 import { findInstanceHost } from './lib/instance-host.ts'
 import { withLocks } from './lib/lock.ts'
-import { dataOptions } from './lib/options.ts'
-import { withAuditRecord } from './lib/record.ts'
-import { createProgressReporter } from './lib/view.ts'
+import { dataOptions } from './lib/activity-options.ts'
+import { withAuditRecord } from './lib/audit.ts'
+import { createProgressReporter } from './lib/progress.ts'
 
 /** Copies tables back on the host that has the instance. Waits while another run holds the source. */
 export async function copyBack(given: WorkflowInput<'copyBack'>): Promise<WorkflowResult<'copyBack'>> {

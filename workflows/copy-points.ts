@@ -1,18 +1,18 @@
 /** The workflow that replicates recovery points to other repositories. */
 import { isCancellation, proxyActivities } from '@temporalio/workflow'
-import type { BackupActivities } from '../activities/backup.ts'
-import type { ReplicationActivities } from '../activities/copies.ts'
+import type { BackupActivities } from '../activities/backup/backup.ts'
+import type { ReplicationActivities } from '../activities/replicas/replicate.ts'
 import type { CopyPointsInput } from '../src/contract/inputs.ts'
 import type { RunCompletion } from '../src/contract/messages.ts'
 import type { ReplicationSummary, CopyReport } from '../src/contract/results.ts'
 import { runChild } from './lib/child.ts'
 import { parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/options.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
 import { listPruned } from './retention.ts'
-import { withAuditRecord, warnIfNotRecorded } from './lib/record.ts'
-import { type ArchivedPoint, retrievePoints } from './lib/thaw.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/view.ts'
+import { withAuditRecord, warnIfNotRecorded } from './lib/audit.ts'
+import { type ArchivedPoint, retrievePoints } from './lib/retrieve.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
 
 type ReplicationInput = ReturnType<typeof parseInput<'copyPoints'>>
 type ReplicaTargetInfo = Awaited<ReturnType<ReplicationActivities['copyTargets']>>['targets'][number]

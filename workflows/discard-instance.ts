@@ -1,12 +1,12 @@
 /** The workflow that removes a restored instance. */
 import { proxyActivities } from '@temporalio/workflow'
-import type { PitrActivities } from '../activities/recover.ts'
+import type { PitrActivities } from '../activities/restore/point-in-time.ts'
 import type { DiscardInput } from '../src/contract/inputs.ts'
 import type { DiscardResult } from '../src/contract/results.ts'
 import { parseInput } from './lib/failure.ts'
 import { findInstanceHost } from './lib/instance-host.ts'
-import { dataOptions } from './lib/options.ts'
-import { createProgressReporter, withFailureOutcome } from './lib/view.ts'
+import { dataOptions } from './lib/activity-options.ts'
+import { createProgressReporter, withFailureOutcome } from './lib/progress.ts'
 
 /**
  * Finds the host of a restored instance, stops the instance and deletes its files.

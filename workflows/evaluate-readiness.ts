@@ -1,11 +1,11 @@
 /** The workflow that checks whether a failover group is ready for a failover. */
 import { proxyActivities } from '@temporalio/workflow'
-import type { FailoverActivities } from '../activities/pair.ts'
+import type { FailoverActivities } from '../activities/failover/dns-and-probes.ts'
 import type { WorkflowResult } from '../src/contract/results.ts'
 import { parseInput } from './lib/failure.ts'
-import { probeAndPlan } from './lib/look.ts'
-import { CONTROL_OPTIONS } from './lib/options.ts'
-import { createProgressReporter, withFailureOutcome } from './lib/view.ts'
+import { probeAndPlan } from './failover-steps/probe-sites.ts'
+import { CONTROL_OPTIONS } from './lib/activity-options.ts'
+import { createProgressReporter, withFailureOutcome } from './lib/progress.ts'
 
 const { describeGroup } = proxyActivities<FailoverActivities>(CONTROL_OPTIONS)
 

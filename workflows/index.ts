@@ -1,5 +1,5 @@
 /** Exports all workflows. The export names are the public workflow types that operators use. */
-export { adopt } from './adopt.ts'
+export { adopt } from './import.ts'
 export { backup } from './backup.ts'
 export { backupSet } from './backup-set.ts'
 export { backupWhenDue } from './backup-when-due.ts'

@@ -1,19 +1,19 @@
 /** The workflows that rotate and check encryption keys. */
 import { type ActivityOptions, isCancellation, proxyActivities } from '@temporalio/workflow'
-import type { BackupActivities } from '../activities/backup.ts'
-import type { KeyActivities } from '../activities/keys.ts'
-import type { RetentionActivities } from '../activities/retention.ts'
+import type { BackupActivities } from '../activities/backup/backup.ts'
+import type { KeyActivities } from '../activities/keys/check-and-rotate.ts'
+import type { RetentionActivities } from '../activities/retention/retention.ts'
 import type { CheckKeysInput, RotateKeysInput } from '../src/contract/inputs.ts'
 import type { RunCompletion } from '../src/contract/messages.ts'
 import type { KeyCheck, RotationReport } from '../src/contract/results.ts'
 import { ERRORS, type ErrorCode } from '../src/core/errors.ts'
-import { plural } from '../src/core/duration.ts'
+import { plural } from '../src/core/format.ts'
 import { workflowFailure, parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/options.ts'
-import { withAuditRecord } from './lib/record.ts'
-import { type ArchivedPoint, retrievePoints } from './lib/thaw.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/view.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
+import { withAuditRecord } from './lib/audit.ts'
+import { type ArchivedPoint, retrievePoints } from './lib/retrieve.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
 
 const { listSources } = proxyActivities<RetentionActivities>(CONTROL_OPTIONS)
 const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)

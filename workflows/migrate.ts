@@ -1,8 +1,8 @@
 /** The workflow that runs a schema migration with a backup and an automatic rollback. */
 import { CancellationScope, isCancellation, proxyActivities } from '@temporalio/workflow'
 import { omissionWarnings } from '../src/core/omissions.ts'
-import type { BackupActivities } from '../activities/backup.ts'
-import type { MigrateActivities } from '../activities/migrate.ts'
+import type { BackupActivities } from '../activities/backup/backup.ts'
+import type { MigrateActivities } from '../activities/restore/migrate.ts'
 import type { MigrateInput } from '../src/contract/inputs.ts'
 import type { RunCompletion } from '../src/contract/messages.ts'
 import type { BackupResult, MigrationResult } from '../src/contract/results.ts'
@@ -10,9 +10,9 @@ import { formatInPlaceCommand } from '../src/core/shell.ts'
 import { runChild } from './lib/child.ts'
 import { workflowFailure, parseInput, unwrapFailure, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/options.ts'
-import { withAuditRecord } from './lib/record.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/view.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
+import { withAuditRecord } from './lib/audit.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
 
 const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 

@@ -1,12 +1,12 @@
 /** The workflow that sends notifications about incidents. A schedule starts it every minute. */
 import { isCancellation, proxyActivities, workflowInfo } from '@temporalio/workflow'
-import type { NotifyActivities } from '../activities/notify.ts'
+import type { NotifyActivities } from '../activities/runtime/notify.ts'
 import type { NotifyInput } from '../src/contract/inputs.ts'
 import type { NotificationMessage, BackupPing, DeliveryFailure, NotifyState } from '../src/contract/notify.ts'
 import type { WorkflowResult } from '../src/contract/results.ts'
 import { parseInput, unwrapFailure } from './lib/failure.ts'
-import { CONTROL_OPTIONS } from './lib/options.ts'
-import { createProgressReporter, withFailureOutcome } from './lib/view.ts'
+import { CONTROL_OPTIONS } from './lib/activity-options.ts'
+import { createProgressReporter, withFailureOutcome } from './lib/progress.ts'
 
 const { lookForIncidents } = proxyActivities<NotifyActivities>(CONTROL_OPTIONS)
 /** The timeouts keep a run under a minute. The next run retries undelivered messages. */

@@ -1,19 +1,19 @@
 /** The workflow that recovers a source to a point in time on a new instance. */
 import { type ActivityInterfaceFor, proxyActivities, workflowInfo } from '@temporalio/workflow'
-import type { BackupActivities } from '../activities/backup.ts'
-import type { PitrActivities, SelectedBaseBackup } from '../activities/recover.ts'
-import type { VerifyActivities } from '../activities/proof.ts'
+import type { BackupActivities } from '../activities/backup/backup.ts'
+import type { PitrActivities, SelectedBaseBackup } from '../activities/restore/point-in-time.ts'
+import type { VerifyActivities } from '../activities/verify/verify.ts'
 import type { PitrInput } from '../src/contract/inputs.ts'
 import type { RunCompletion } from '../src/contract/messages.ts'
 import type { RecoveryReport } from '../src/contract/results.ts'
 import { parseInput } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { withCleanupDeadline, CONTROL_OPTIONS, dataOptions, rollbackOptions } from './lib/options.ts'
-import { type RepositorySelection, withReplicaFallback } from './lib/places.ts'
-import { withAuditRecord } from './lib/record.ts'
+import { withCleanupDeadline, CONTROL_OPTIONS, dataOptions, rollbackOptions } from './lib/activity-options.ts'
+import { type RepositorySelection, withReplicaFallback } from './lib/replica-fallback.ts'
+import { withAuditRecord } from './lib/audit.ts'
 import { createSaga, type Saga, withRollback } from './lib/saga.ts'
-import { requireReadable, withRetrieval } from './lib/thaw.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/view.ts'
+import { requireReadable, withRetrieval } from './lib/retrieve.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
 
 const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 

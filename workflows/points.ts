@@ -1,15 +1,15 @@
 /** Small maintenance workflows: delete a recovery point, hold or release one, and switch the WAL segment. */
 import { proxyActivities } from '@temporalio/workflow'
-import type { BackupActivities } from '../activities/backup.ts'
-import type { RetentionActivities } from '../activities/retention.ts'
+import type { BackupActivities } from '../activities/backup/backup.ts'
+import type { RetentionActivities } from '../activities/retention/retention.ts'
 import type { DeleteInput } from '../src/contract/inputs.ts'
 import type { RunCompletion } from '../src/contract/messages.ts'
 import type { RetentionReport, WorkflowResult } from '../src/contract/results.ts'
 import { workflowFailure, parseInput } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/options.ts'
-import { withAuditRecord } from './lib/record.ts'
-import { createProgressReporter, withFailureOutcome } from './lib/view.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
+import { withAuditRecord } from './lib/audit.ts'
+import { createProgressReporter, withFailureOutcome } from './lib/progress.ts'
 
 const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 const controlActivities = proxyActivities<RetentionActivities>(CONTROL_OPTIONS)

@@ -1,13 +1,13 @@
 /** The workflow that rebuilds a projection from its events. */
 import { proxyActivities } from '@temporalio/workflow'
-import type { ApplicationActivities } from '../activities/applications.ts'
+import type { ApplicationActivities } from '../activities/restore/applications.ts'
 import type { RebuildInput } from '../src/contract/inputs.ts'
 import type { WorkflowResult } from '../src/contract/results.ts'
 import { parseInput } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/options.ts'
-import { withAuditRecord } from './lib/record.ts'
-import { createProgressReporter } from './lib/view.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
+import { withAuditRecord } from './lib/audit.ts'
+import { createProgressReporter } from './lib/progress.ts'
 
 const { placeProjection } = proxyActivities<ApplicationActivities>(CONTROL_OPTIONS)
 

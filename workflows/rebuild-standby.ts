@@ -1,19 +1,19 @@
 /** The workflow that rebuilds the standby site of a failover group. */
 import { isCancellation, proxyActivities, workflowInfo } from '@temporalio/workflow'
-import type { HostActivities } from '../activities/switch-site.ts'
-import type { FailoverActivities } from '../activities/pair.ts'
+import type { HostActivities } from '../activities/failover/host-steps.ts'
+import type { FailoverActivities } from '../activities/failover/dns-and-probes.ts'
 import type { FailoverPlan, StandbyReport } from '../src/contract/failover.ts'
 import type { RebuildStandbyInput } from '../src/contract/inputs.ts'
 import type { RunCompletion } from '../src/contract/messages.ts'
 import { workflowFailure, parseInput, rootFailure } from './lib/failure.ts'
-import { activitiesOnHost, CONTROL_OPTIONS } from './lib/options.ts'
+import { activitiesOnHost, CONTROL_OPTIONS } from './lib/activity-options.ts'
 import { withLocks } from './lib/lock.ts'
-import { probeAndPlan } from './lib/look.ts'
-import { NO_LOST_WRITES, rebuildSite, removeOldData } from './lib/rebuild.ts'
-import { withAuditRecord } from './lib/record.ts'
-import { createOperatorControl } from './lib/steering.ts'
-import { createStepRunner, createUnattendedStepRunner, type StepRunner } from './lib/steps.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/view.ts'
+import { probeAndPlan } from './failover-steps/probe-sites.ts'
+import { NO_LOST_WRITES, rebuildSite, removeOldData } from './failover-steps/rebuild-site.ts'
+import { withAuditRecord } from './lib/audit.ts'
+import { createOperatorControl } from './failover-steps/operator-actions.ts'
+import { createStepRunner, createUnattendedStepRunner, type StepRunner } from './failover-steps/step-runner.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
 
 type SiteDataKind = Awaited<ReturnType<HostActivities['lookAtRetired']>>['had']
 const DATA_KIND_LABELS: Record<SiteDataKind, string> = {

@@ -1,6 +1,6 @@
 /** The workflow that restores a whole recovery set after a total loss. */
 import { isCancellation, proxyActivities } from '@temporalio/workflow'
-import type { SetActivities } from '../activities/sets.ts'
+import type { SetActivities } from '../activities/backup/sets.ts'
 import type { RecoverSiteInput } from '../src/contract/inputs.ts'
 import type { RunCompletion } from '../src/contract/messages.ts'
 import type { RecoveredMember, RestoreReport, SiteRecoveryResult } from '../src/contract/results.ts'
@@ -8,9 +8,9 @@ import { NEW_INSTANCE_FINGERPRINT, type SetMember, type SetRecord } from '../src
 import { runChild } from './lib/child.ts'
 import { workflowFailure, parseInput, rootFailure, explainMissingWorker } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/options.ts'
-import { withAuditRecord } from './lib/record.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/view.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
+import { withAuditRecord } from './lib/audit.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
 
 /** Warns against a new backup of the set: it would become the newest set, although the restored systems may be incomplete. */
 const INCOMPLETE_SET_HINT =

@@ -9,10 +9,10 @@ import {
   setHandler,
   workflowInfo,
 } from '@temporalio/workflow'
-import type { LockActivities } from '../activities/lock.ts'
+import type { LockActivities } from '../activities/runtime/lock.ts'
 import { acquireSignal, lockAnswerSignal, lockQuery, type LockRequest, preemptSignal, releaseSignal } from '../src/contract/messages.ts'
-import { PRIORITY } from '../src/contract/vocabulary.ts'
-import { CONTROL_OPTIONS } from './lib/options.ts'
+import { PRIORITY } from '../src/contract/constants.ts'
+import { CONTROL_OPTIONS } from './lib/activity-options.ts'
 
 /** Retried without limit, because a failed lock workflow would let a second run acquire a held lock. */
 const { isRunOpen } = proxyActivities<LockActivities>({ ...CONTROL_OPTIONS, retry: { initialInterval: '500ms', maximumInterval: '2s' } })

@@ -1,16 +1,16 @@
 /** The workflow that prunes recovery points, host snapshots and WAL, and moves recovery points to other storage classes. */
 import { type ActivityInterfaceFor, isCancellation, proxyActivities } from '@temporalio/workflow'
-import type { BackupActivities } from '../activities/backup.ts'
-import type { RetentionActivities } from '../activities/retention.ts'
+import type { BackupActivities } from '../activities/backup/backup.ts'
+import type { RetentionActivities } from '../activities/retention/retention.ts'
 import type { RetentionInput } from '../src/contract/inputs.ts'
 import type { PruneSummary, RetentionReport } from '../src/contract/results.ts'
-import type { LogPrunePlan } from '../src/core/log.ts'
+import type { LogPrunePlan } from '../src/core/log-segments.ts'
 import { isRetentionDegraded } from '../src/core/retention.ts'
 import { workflowFailure, parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/options.ts'
-import { writeAuditRecord } from './lib/record.ts'
-import { createProgressReporter, withFailureOutcome, type ProgressReporter } from './lib/view.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
+import { writeAuditRecord } from './lib/audit.ts'
+import { createProgressReporter, withFailureOutcome, type ProgressReporter } from './lib/progress.ts'
 
 const { listSources, planRetention } = proxyActivities<RetentionActivities>(CONTROL_OPTIONS)
 const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)

@@ -1,7 +1,7 @@
 /** The workflow that verifies a recovery point. */
 import { proxyActivities, workflowInfo } from '@temporalio/workflow'
-import type { BackupActivities } from '../activities/backup.ts'
-import type { VerifyActivities } from '../activities/proof.ts'
+import type { BackupActivities } from '../activities/backup/backup.ts'
+import type { VerifyActivities } from '../activities/verify/verify.ts'
 import type { VerificationResult } from '../src/contract/results.ts'
 import type { VerificationDepth } from '../src/core/records.ts'
 import { doubleQuote } from '../src/core/shell.ts'
@@ -9,11 +9,11 @@ import type { VerifyRestoreInput } from '../src/contract/inputs.ts'
 import type { RunCompletion } from '../src/contract/messages.ts'
 import { workflowFailure, parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/options.ts'
-import { withAuditRecord, warnIfNotRecorded } from './lib/record.ts'
-import { type RepositorySelection, type PointLocation, withReplicaFallback } from './lib/places.ts'
-import { type ArchivedPoint, requireReadable, withRetrieval } from './lib/thaw.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/view.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
+import { withAuditRecord, warnIfNotRecorded } from './lib/audit.ts'
+import { type RepositorySelection, type PointLocation, withReplicaFallback } from './lib/replica-fallback.ts'
+import { type ArchivedPoint, requireReadable, withRetrieval } from './lib/retrieve.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
 
 const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 const { resolvePoint } = proxyActivities<VerifyActivities>(CONTROL_OPTIONS)

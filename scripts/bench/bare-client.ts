@@ -9,7 +9,7 @@ import { createReadStream, createWriteStream } from 'node:fs'
 import type { Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { CompleteMultipartUploadCommand, CreateMultipartUploadCommand, GetObjectCommand, UploadPartCommand } from '@aws-sdk/client-s3'
-import { createS3Client } from '../../src/storage/s3-client.ts'
+import { createS3Client } from '../../src/repository/stores/s3-client.ts'
 
 const PART_BYTES = 8 * 1024 * 1024
 const UPLOAD_CONCURRENCY = 4

@@ -1,5 +1,5 @@
 /** Times a logical backup with Holdfast against a plain `pg_dump` shell pipeline. */
-import { createArtifactSink } from '../../src/pipeline/capture.ts'
+import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { POSTGRES_BIN } from '../toolbox/postgres.ts'
 import { type BarePipe, openPipe } from './bare.ts'

@@ -5,8 +5,8 @@
  */
 import { readFileSync, writeFileSync } from 'node:fs'
 import { loadConfig } from '../../src/config/load.ts'
-import { createArtifactSink } from '../../src/pipeline/capture.ts'
-import { openStore } from '../../src/storage/open.ts'
+import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
+import { openStore } from '../../src/repository/stores/open.ts'
 import { parseRoles, startWorker } from '../../workers/worker.ts'
 import { round } from './rows.ts'
 

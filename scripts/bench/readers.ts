@@ -2,7 +2,7 @@
 import { setTimeout as pause } from 'node:timers/promises'
 import pg from 'pg'
 import { logicalSource } from '../../src/config/schema.ts'
-import { createPostgresLogical } from '../../src/drivers/postgres-logical/index.ts'
+import { createPostgresLogical } from '../../src/drivers/postgres-logical/driver.ts'
 import { run } from '../../src/process/run.ts'
 import { OS_USER, postgresCommand } from '../toolbox/postgres.ts'
 import type { Bench } from './bench.ts'

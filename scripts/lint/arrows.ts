@@ -18,7 +18,7 @@ const NODE = `node:|(?:${builtinModules.join('|')})$`
 const NO_TEMPORAL = /^@temporalio\//
 
 /** These folders must not import Temporal, so that they can be used and tested without it. */
-const TEMPORAL_FREE_FOLDERS = ['drivers', 'storage', 'pipeline', 'process', 'catalog', 'failover', 'copy-back', 'config', 'notify', 'wal']
+const TEMPORAL_FREE_FOLDERS = ['drivers', 'postgres', 'repository', 'process', 'failover', 'table-restore', 'config', 'notify']
 
 export const RULES: readonly ImportRule[] = [
   { from: 'src/core', may: ['src/core'], never: new RegExp(`^(?:${NODE}|@temporalio/(?!common$))`) },

@@ -7,7 +7,7 @@ import type {
   ProjectionConfig,
   SystemdConfig,
 } from '../config/schema/applications.ts'
-import { parseDurationSeconds } from '../core/duration.ts'
+import { parseDurationSeconds } from '../core/format.ts'
 import { HoldfastError, messageOf } from '../core/errors.ts'
 import { run } from '../process/run.ts'
 import { until } from '../process/wait.ts'

@@ -2,12 +2,12 @@
 import { userInfo } from 'node:os'
 import type { Client } from '@temporalio/client'
 import { InvalidArgumentError, Option } from 'commander'
-import type { Catalog } from '../catalog/catalog.ts'
+import type { Catalog } from '../repository/catalog/catalog.ts'
 import { loadConfig } from '../config/load.ts'
 import type { Config } from '../config/schema.ts'
 import { HoldfastError } from '../core/errors.ts'
 import type { SourceDriver } from '../drivers/driver.ts'
-import type { Store } from '../storage/store.ts'
+import type { Store } from '../repository/stores/store.ts'
 import type { CommandOutput } from './output.ts'
 
 /** Direct access to repositories and drivers, without Temporal. */

@@ -6,8 +6,8 @@ import type { WorkflowResult } from '../contract/results.ts'
 import { messageOf } from '../core/errors.ts'
 import { isRetentionDegraded } from '../core/retention.ts'
 import { quoteShellArg } from '../core/shell.ts'
-import { readActivityProgress, formatProgress } from '../runs/describe.ts'
-import { validateWorkflowInput, startRun } from '../runs/start.ts'
+import { readActivityProgress, formatProgress } from '../temporal/runs/describe.ts'
+import { validateWorkflowInput, startRun } from '../temporal/runs/control.ts'
 import { type CommandContext, withTemporalClient } from './context.ts'
 
 const POLL_INTERVAL_MS = 500

@@ -1,5 +1,5 @@
 /** Assembles the complete command-line program from all command groups. */
-import { buildProgram, type CommandGroup, type Program } from './build.ts'
+import { buildProgram, type CommandGroup, type Program } from './build-program.ts'
 import { addImportCommand, addPointCommands, addStatsCommand } from './commands/points.ts'
 import { addBackupCommands, addCopyCommand } from './commands/backup.ts'
 import { addDiffCommand } from './commands/diff.ts'
@@ -12,12 +12,12 @@ import { addRebuildCommand, addRestoreCommands } from './commands/restore.ts'
 import { addSetCommands } from './commands/sets.ts'
 import { addSetupCommands } from './commands/setup.ts'
 import { addStatusCommands } from './commands/status.ts'
-import { addRunCommands } from './commands/steering.ts'
+import { addRunCommands } from './commands/runs.ts'
 import { WAL_COMMAND_GROUP } from './commands/wal.ts'
 import type { CliWiring } from './context.ts'
 import type { Streams } from './output.ts'
 
-export { type ActionWrapper, EXIT_MEANINGS } from './build.ts'
+export { type ActionWrapper, EXIT_MEANINGS } from './build-program.ts'
 
 const COMMAND_GROUPS: Readonly<Record<string, CommandGroup>> = {
   'Setting up:': addSetupCommands,

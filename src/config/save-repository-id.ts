@@ -2,7 +2,7 @@
 import { access, chmod, chown, constants, readFile, realpath, rm, stat } from 'node:fs/promises'
 import { isDeepStrictEqual } from 'node:util'
 import { isMap, isScalar, parse, parseDocument } from 'yaml'
-import { renameDurably, writeSynced } from '../storage/durable.ts'
+import { renameDurably, writeSynced } from '../repository/stores/durable-files.ts'
 
 /**
  * Sets `repositories.<name>.id`. The file is replaced atomically and keeps its owner and mode.

@@ -1,6 +1,6 @@
 /** Result types of the workflows, shared by the CLI, parent workflows and readers of the workflow history. */
 import type { PointKind } from '../core/ids.ts'
-import type { LogPrunePlan } from '../core/log.ts'
+import type { LogPrunePlan } from '../core/log-segments.ts'
 import type { Omission, VerificationDepth } from '../core/records.ts'
 import type { SetMember } from '../core/sets.ts'
 import type { TransitionPlan } from '../core/storage-classes.ts'

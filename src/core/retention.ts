@@ -1,7 +1,7 @@
 /** Decides which recovery points to keep and which to prune. It has no side effects, so a dry run and a real run get the same plan. */
-import { parseDurationSeconds } from './duration.ts'
+import { parseDurationSeconds } from './format.ts'
 import type { PointKind } from './ids.ts'
-import { isFutureDated, newestFirst, describeVerificationFailure } from './points.ts'
+import { isFutureDated, newestFirst, describeVerificationFailure } from './select-point.ts'
 import type { PointSummary } from './records.ts'
 import { findDeclineReference, findShrinkHold } from './shrink.ts'
 

@@ -4,8 +4,8 @@
  * The state is part of the manifests, so it is published atomically with a backup and reaches replicas with it. Each new manifest
  * repeats the unaccepted shrink and the last acceptance, so pruning older recovery points changes neither.
  */
-import { type PointSelection, isFutureDated, newestFirst, describeVerificationFailure, selectDefaultPoint } from './points.ts'
-import { formatBytes } from './duration.ts'
+import { type PointSelection, isFutureDated, newestFirst, describeVerificationFailure, selectDefaultPoint } from './select-point.ts'
+import { formatBytes } from './format.ts'
 import type { Manifest, PointSummary, Shrink } from './records.ts'
 
 const HOUR_MS = 3_600_000

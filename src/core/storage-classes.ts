@@ -2,9 +2,9 @@
  * S3 storage classes, and the plan for moving old recovery points between them. `STORAGE_CLASSES` lists the possible targets, most
  * expensive first.
  */
-import { parseDurationSeconds } from './duration.ts'
+import { parseDurationSeconds } from './format.ts'
 import type { PointKind } from './ids.ts'
-import { newestFirst } from './points.ts'
+import { newestFirst } from './select-point.ts'
 import type { PointSummary } from './records.ts'
 
 export const STORAGE_CLASSES = ['STANDARD_IA', 'ONEZONE_IA', 'GLACIER_IR', 'GLACIER', 'DEEP_ARCHIVE'] as const

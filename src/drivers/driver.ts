@@ -7,11 +7,11 @@ import type { Readable } from 'node:stream'
 import type { ArchiveExpiry, SnapshotExpiry } from '../contract/results.ts'
 import type { Artifact, VerificationCheck, DatabaseContent, Inventory, Manifest, Omission, EngineBackupReference } from '../core/records.ts'
 import type { PointKind } from '../core/ids.ts'
-import type { EntryGap } from '../core/log.ts'
-import type { RecoveryWindows } from '../core/planning.ts'
+import type { EntryGap } from '../core/log-segments.ts'
+import type { RecoveryWindows } from '../core/pitr-plan.ts'
 import type { Command } from '../process/command.ts'
-import type { ArchivedWalFile } from '../wal/contents.ts'
-import type { FetchableWalArchive } from '../wal/fetch.ts'
+import type { ArchivedWalFile } from '../repository/wal/list.ts'
+import type { FetchableWalArchive } from '../repository/wal/fetch.ts'
 
 /** A progress report for the operator. */
 export interface Progress {

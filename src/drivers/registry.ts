@@ -23,20 +23,20 @@ interface DriverRegistration {
 
 /** The configuration schema and lazy loader of each driver, by the value of a source's `driver`. */
 export const DRIVERS = {
-  bucket: { config: bucketSource, load: () => import('./bucket/index.ts') },
-  command: { config: commandSource, load: () => import('./command/index.ts') },
-  files: { config: filesSource, load: () => import('./files/index.ts') },
-  nats: { config: natsSource, load: () => import('./nats/index.ts') },
-  'postgres-basebackup': { config: basebackupSource, load: () => import('./postgres-basebackup/index.ts') },
-  'postgres-events': { config: eventsSource, load: () => import('./postgres-events/index.ts') },
-  'postgres-logical': { config: logicalSource, load: () => import('./postgres-logical/index.ts') },
-  'postgres-physical': { config: physicalSource, load: () => import('./postgres-physical/index.ts') },
-  qdrant: { config: qdrantSource, staged: true, load: () => import('./qdrant/index.ts') },
-  'raft-cluster': { config: raftClusterSource, staged: true, load: () => import('./raft-cluster/index.ts') },
-  redis: { config: redisSource, staged: true, load: () => import('./redis/index.ts') },
-  rocksdb: { config: rocksdbSource, staged: true, load: () => import('./rocksdb/index.ts') },
-  temporal: { config: temporalSource, load: () => import('./temporal/index.ts') },
-  vault: { config: vaultSource, load: () => import('./vault/index.ts') },
+  bucket: { config: bucketSource, load: () => import('./bucket/driver.ts') },
+  command: { config: commandSource, load: () => import('./command/driver.ts') },
+  files: { config: filesSource, load: () => import('./files/driver.ts') },
+  nats: { config: natsSource, load: () => import('./nats/driver.ts') },
+  'postgres-basebackup': { config: basebackupSource, load: () => import('./postgres-basebackup/driver.ts') },
+  'postgres-events': { config: eventsSource, load: () => import('./postgres-events/driver.ts') },
+  'postgres-logical': { config: logicalSource, load: () => import('./postgres-logical/driver.ts') },
+  'postgres-physical': { config: physicalSource, load: () => import('./postgres-physical/driver.ts') },
+  qdrant: { config: qdrantSource, staged: true, load: () => import('./qdrant/driver.ts') },
+  'raft-cluster': { config: raftClusterSource, staged: true, load: () => import('./raft-cluster/driver.ts') },
+  redis: { config: redisSource, staged: true, load: () => import('./redis/driver.ts') },
+  rocksdb: { config: rocksdbSource, staged: true, load: () => import('./rocksdb/driver.ts') },
+  temporal: { config: temporalSource, load: () => import('./temporal/driver.ts') },
+  vault: { config: vaultSource, load: () => import('./vault/driver.ts') },
 } as const satisfies Record<string, DriverRegistration>
 
 /** True if the driver first creates a file or snapshot, which a separate activity then uploads. */

@@ -2,12 +2,12 @@
 import { lookup, type LookupOptions } from 'node:dns'
 import { BlockList, isIP, type LookupFunction } from 'node:net'
 import { Agent, request } from 'undici'
-import { getConfigEntry } from '../config/named.ts'
+import { getConfigEntry } from '../config/lookup.ts'
 import type { ChannelConfig, Config } from '../config/schema.ts'
 import { resolveSecret } from '../config/secrets.ts'
 import type { NotificationMessage, BackupPing } from '../contract/notify.ts'
 import { HoldfastError, messageOf } from '../core/errors.ts'
-import { ntfyBody, pagerdutyBody, slackBody, toSingleLine, webhookBody } from './text.ts'
+import { ntfyBody, pagerdutyBody, slackBody, toSingleLine, webhookBody } from './format.ts'
 
 export type NotifyConfig = Pick<Config, 'notifications' | 'sources'>
 
@@ -26,7 +26,7 @@ export async function send(
   const channel = getConfigEntry('channel', channels, message.channel)
   if (channel.type === 'email') {
     // Imported lazily, so that the SMTP library loads only if an email channel is used.
-    const { sendEmail } = await import('./channels/email.ts')
+    const { sendEmail } = await import('./email.ts')
     return sendEmail(channel, message)
   }
   await post({ ...(await buildChannelRequest(channel, message)), privateAddresses, ...(signal && { signal }) })

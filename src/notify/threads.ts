@@ -10,8 +10,8 @@ import {
   type NotifyState,
   type Severity,
 } from '../contract/notify.ts'
-import { parseDurationSeconds } from '../core/duration.ts'
-import type { Incident } from './incident.ts'
+import { parseDurationSeconds } from '../core/format.ts'
+import type { Incident } from './incidents.ts'
 
 export interface IncidentSnapshot {
   at: string

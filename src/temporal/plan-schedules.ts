@@ -1,7 +1,7 @@
 /** Derives the Temporal schedules from the configuration. Performs no I/O. */
-import { CONTROL_QUEUE } from '../contract/vocabulary.ts'
+import { CONTROL_QUEUE } from '../contract/constants.ts'
 import type { Duration } from '@temporalio/common'
-import { listReplicaTargets } from '../config/named.ts'
+import { listReplicaTargets } from '../config/lookup.ts'
 import type { Config, SourceConfig } from '../config/schema.ts'
 import { type Calendar, parseCalendar } from '../core/calendar.ts'
 import { kindOfSchedule } from '../core/ids.ts'

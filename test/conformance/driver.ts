@@ -13,9 +13,9 @@ import type {
   RestoredInstance,
   UserDefinedCheck,
 } from '../../src/drivers/driver.ts'
-import { createArtifactSink } from '../../src/pipeline/capture.ts'
-import { createArtifactSource } from '../../src/pipeline/read.ts'
-import { createMemoryStore, type MemoryStore } from '../../src/storage/memory.ts'
+import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
+import { createMemoryStore, type MemoryStore } from '../../src/repository/stores/memory.ts'
 import { type Identity, makeIdentity } from '../support/age.ts'
 import { manifestOf } from '../support/manifest.ts'
 

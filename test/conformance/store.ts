@@ -1,8 +1,15 @@
-/** What src/storage/store.ts promises, as tests: every store passes all of them. */
+/** What src/repository/stores/store.ts promises, as tests: every store passes all of them. */
 import { randomBytes } from 'node:crypto'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { computeCrc32, measureStream, type MultipartUpload, type ObjectInfo, readObject, type Store } from '../../src/storage/store.ts'
-import { probeStore } from '../../src/storage/probe.ts'
+import {
+  computeCrc32,
+  measureStream,
+  type MultipartUpload,
+  type ObjectInfo,
+  readObject,
+  type Store,
+} from '../../src/repository/stores/store.ts'
+import { probeStore } from '../../src/repository/stores/probe.ts'
 
 export interface StoreUnderTest {
   store: Store

@@ -1,7 +1,7 @@
 /** The store conformance suite on each S3 server that is installed. */
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { startS3 } from '../../scripts/toolbox/s3.ts'
-import { createS3Store } from '../../src/storage/s3.ts'
+import { createS3Store } from '../../src/repository/stores/s3.ts'
 import { storeConformance, type StoreUnderTest } from './store.ts'
 
 async function s3(program: 'versitygw' | 'weed'): Promise<StoreUnderTest> {

@@ -1,9 +1,9 @@
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { createFolderStore } from '../../src/storage/folder.ts'
-import { createMemoryStore } from '../../src/storage/memory.ts'
-import { createRetryingStore } from '../../src/storage/retrying.ts'
+import { createFolderStore } from '../../src/repository/stores/folder.ts'
+import { createMemoryStore } from '../../src/repository/stores/memory.ts'
+import { createRetryingStore } from '../../src/repository/stores/retrying.ts'
 import { storeConformance, type StoreUnderTest } from './store.ts'
 
 const memory = async (): Promise<StoreUnderTest> => ({ store: createMemoryStore(), stop: async () => {} })

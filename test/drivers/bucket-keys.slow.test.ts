@@ -13,7 +13,7 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { type BucketAccess, bucketContents, createShopClient, putObject, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
 import { type MotoServer, startMoto } from '../../scripts/toolbox/moto.ts'
 import { keyToPath } from '../../src/drivers/bucket/restore.ts'
-import { createArtifactSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { driverOn } from '../support/bucket.ts'
 

@@ -5,7 +5,7 @@ import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { CheckConfig } from '../../src/config/schema.ts'
-import { type ServiceCheckOptions, runServiceChecks } from '../../src/failover/checks/index.ts'
+import { type ServiceCheckOptions, runServiceChecks } from '../../src/failover/checks/service-checks.ts'
 import { setTraps, sprungIn } from '../support/traps.ts'
 import { until } from '../../src/process/wait.ts'
 

@@ -1,7 +1,7 @@
 /** A machine that sorts text in another way than when the indexes of a database were made. */
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { logicalSource } from '../../src/config/schema.ts'
-import { createPostgresLogical } from '../../src/drivers/postgres-logical/index.ts'
+import { createPostgresLogical } from '../../src/drivers/postgres-logical/driver.ts'
 import { createPhysicalSource, dropTemplates, inCopy, type PhysicalSource, quiet } from '../support/physical.ts'
 
 let source: PhysicalSource

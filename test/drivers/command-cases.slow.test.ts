@@ -7,11 +7,11 @@ import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from
 import { runLedger, ledgerCommands, ledgerContents, TOKEN } from '../../scripts/sources/command.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { commandSource } from '../../src/drivers/command/config.ts'
-import { createCommandDriver } from '../../src/drivers/command/index.ts'
-import { parseTapOutput, parseCounts } from '../../src/drivers/command/call.ts'
+import { createCommandDriver } from '../../src/drivers/command/driver.ts'
+import { parseTapOutput, parseCounts } from '../../src/drivers/command/runner.ts'
 import type { InPlaceRestore, SourceDriver, RestoredInstance } from '../../src/drivers/driver.ts'
-import { createArtifactSource } from '../../src/pipeline/read.ts'
-import { createMemoryStore } from '../../src/storage/memory.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
+import { createMemoryStore } from '../../src/repository/stores/memory.ts'
 import {
   contextFor,
   describeDriver,

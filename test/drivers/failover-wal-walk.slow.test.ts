@@ -4,10 +4,10 @@ import { join } from 'node:path'
 import pg from 'pg'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { type Cluster, createCluster, OS_USER, POSTGRES_BIN, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
-import { folderSink } from '../../src/failover/database/lost-rows.ts'
-import { removeOldDataCopy } from '../../src/failover/database/kept-copy.ts'
-import { exportLostWrites } from '../../src/failover/database/lost-writes.ts'
-import { type WalScanResult, scanCommitsAfter } from '../../src/failover/database/wal-walk.ts'
+import { folderSink } from '../../src/failover/lost-writes/rows.ts'
+import { removeOldDataCopy } from '../../src/failover/rebuild/old-data-dir.ts'
+import { exportLostWrites } from '../../src/failover/lost-writes/export.ts'
+import { type WalScanResult, scanCommitsAfter } from '../../src/failover/lost-writes/wal-scan.ts'
 
 let cluster: Cluster
 let folder: string

@@ -7,9 +7,9 @@ import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import type { RedisServer } from '../../scripts/toolbox/redis.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { InPlaceRestore, DriverRestoreOptions, SourceDriver, RestoredInstance } from '../../src/drivers/driver.ts'
-import { checkRdb } from '../../src/drivers/redis/fetch.ts'
-import { processesIn } from '../../src/process/in-folder.ts'
-import { createArtifactSource } from '../../src/pipeline/read.ts'
+import { checkRdb } from '../../src/drivers/redis/rdb.ts'
+import { processesIn } from '../../src/process/find-processes.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import {
   contextFor,
   describeDriver,

@@ -3,7 +3,7 @@ import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, expect, test } from 'vitest'
-import { fenceByCommand, releaseCommandFence } from '../../src/failover/fences/command.ts'
+import { fenceByCommand, releaseCommandFence } from '../../src/failover/fence/command-fence.ts'
 
 let dir: string
 let cut: string

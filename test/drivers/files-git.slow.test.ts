@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { filesSource } from '../../src/drivers/files/config.ts'
-import { createFilesDriver } from '../../src/drivers/files/index.ts'
+import { createFilesDriver } from '../../src/drivers/files/driver.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 

@@ -5,9 +5,9 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import type { RestoredInstance } from '../../src/drivers/driver.ts'
 import { filesSource, type FilesSourceConfig } from '../../src/drivers/files/config.ts'
-import { createFilesDriver } from '../../src/drivers/files/index.ts'
-import { getTreePath } from '../../src/drivers/files/fill.ts'
-import { createArtifactSource } from '../../src/pipeline/read.ts'
+import { createFilesDriver } from '../../src/drivers/files/driver.ts'
+import { getTreePath } from '../../src/drivers/files/extract.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { run } from '../../src/process/run.ts'
 import {
   contextFor,

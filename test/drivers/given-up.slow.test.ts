@@ -1,8 +1,8 @@
 /** Backups of the engine that became no recovery point: they go, nothing builds on them, and nothing of a point's goes with them. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { PointKind } from '../../src/core/ids.ts'
-import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest.ts'
-import { createArtifactSink } from '../../src/pipeline/capture.ts'
+import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest/engine.ts'
+import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createPhysicalSource, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
 
 let source: PhysicalSource

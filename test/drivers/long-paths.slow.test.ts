@@ -4,8 +4,8 @@ import { lstat, rm, symlink } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterEach, beforeEach, expect, it, onTestFinished } from 'vitest'
 import { POSTGRES_BIN, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
-import { shortPath } from '../../src/drivers/common/own-folder.ts'
-import { withClient } from '../../src/drivers/postgres-common/connect.ts'
+import { shortPath } from '../../src/drivers/common/scratch-dir.ts'
+import { withClient } from '../../src/postgres/client.ts'
 import {
   destroyInstance,
   makeScratchFolder,
@@ -13,7 +13,7 @@ import {
   scratchSocketDir,
   startInstance,
   stopInstance,
-} from '../../src/drivers/postgres-common/instance.ts'
+} from '../../src/postgres/instance.ts'
 import { makeScratch, resumeScratch, startScratch, withScratch } from '../../src/drivers/redis/restore.ts'
 import { run } from '../../src/process/run.ts'
 import { REDIS_PROGRAMS } from '../support/redis.ts'

@@ -8,9 +8,9 @@ import { findProgram } from '../../scripts/toolbox/find.ts'
 import { type NatsServer, startNats } from '../../scripts/toolbox/nats.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { natsSource } from '../../src/drivers/nats/config.ts'
-import { createDriver } from '../../src/drivers/nats/index.ts'
+import { createDriver } from '../../src/drivers/nats/driver.ts'
 import type { SourceDriver } from '../../src/drivers/driver.ts'
-import { createArtifactSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 
 let servers: NatsServer[]

@@ -7,8 +7,8 @@ import { pipeline } from 'node:stream/promises'
 import { setTimeout as delay } from 'node:timers/promises'
 import { AckPolicy, RetentionPolicy } from 'nats'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { findStream, type JetStream, listConsumers, type StreamConfig, streamInfo } from '../../src/drivers/nats/jetstream.ts'
-import { loadStream, recreateMissingConsumers, RESTORE_MARKER_KEY } from '../../src/drivers/nats/load.ts'
+import { findStream, type JetStream, listConsumers, type StreamConfig, streamInfo } from '../../src/drivers/nats/client.ts'
+import { loadStream, recreateMissingConsumers, RESTORE_MARKER_KEY } from '../../src/drivers/nats/load-stream.ts'
 import { openSnapshot, type StreamSnapshot, type StreamSnapshotOptions } from '../../src/drivers/nats/snapshot.ts'
 import { run } from '../../src/process/run.ts'
 import { makeIdentity } from '../support/age.ts'
@@ -120,7 +120,7 @@ describe('a snapshot', () => {
   it('that stops when it is cancelled is cancelled, within seconds', async () => {
     await fill('STOP', 64, 64 * 1024)
     const cancel = new AbortController()
-    const { withJetStream } = await import('../../src/drivers/nats/jetstream.ts')
+    const { withJetStream } = await import('../../src/drivers/nats/client.ts')
     const read = withJetStream(nats.place, cancel.signal, async (js) => {
       const { stream } = await open(js, 'STOP', { windowBytes: 128 * 1024 })
       for await (const _ of stream) cancel.abort()

@@ -2,9 +2,9 @@ import { readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { type Cluster, createCluster, postgresCommand } from '../../scripts/toolbox/postgres.ts'
-import { completeConfiguration, PORT, listStartCommands } from '../../src/cli/offline-physical.ts'
-import { makePostgresFolder, resolvePostgresUser } from '../../src/drivers/postgres-common/instance.ts'
-import { writeAutoConf } from '../../src/drivers/postgres-physical/quarantine.ts'
+import { completeConfiguration, PORT, listStartCommands } from '../../src/cli/offline/physical.ts'
+import { makePostgresFolder, resolvePostgresUser } from '../../src/postgres/instance.ts'
+import { writeAutoConf } from '../../src/drivers/postgres-physical/recovery-settings.ts'
 import { run } from '../../src/process/run.ts'
 
 let cluster: Cluster

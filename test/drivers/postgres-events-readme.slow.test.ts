@@ -8,7 +8,7 @@ import { eventStoreContents, fillEventStore } from '../../scripts/sources/event-
 import { type Cluster, createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import { applicationSchema, projectionSchema } from '../../src/config/schema/applications.ts'
 import { sourceSchema } from '../../src/config/schema.ts'
-import { createPostgresEvents } from '../../src/drivers/postgres-events/index.ts'
+import { createPostgresEvents } from '../../src/drivers/postgres-events/driver.ts'
 import { run } from '../../src/process/run.ts'
 import { nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { eventsConfig } from '../support/events.ts'

@@ -6,11 +6,11 @@ import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vites
 import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import type { ArtifactSource, InPlaceRestore } from '../../src/drivers/driver.ts'
 import type { Artifact, DatabaseContent } from '../../src/core/records.ts'
-import { formatConnection, parseConnection, withClient } from '../../src/drivers/postgres-common/connect.ts'
-import { restoreGlobals } from '../../src/drivers/postgres-logical/load.ts'
-import { loadScript } from '../../src/drivers/postgres-logical/load-script.ts'
-import type { ArchiveLoadOptions } from '../../src/drivers/postgres-logical/load-archive.ts'
-import { runPgRestore } from '../../src/drivers/postgres-logical/refused.ts'
+import { formatConnection, parseConnection, withClient } from '../../src/postgres/client.ts'
+import { restoreGlobals } from '../../src/drivers/postgres-logical/load/load.ts'
+import { loadScript } from '../../src/drivers/postgres-logical/load/load-script.ts'
+import type { ArchiveLoadOptions } from '../../src/drivers/postgres-logical/load/load-archive.ts'
+import { runPgRestore } from '../../src/drivers/postgres-logical/load/restore-errors.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import {
   closeLogicalCases,

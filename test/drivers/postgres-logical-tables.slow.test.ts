@@ -5,7 +5,7 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { Artifact, Manifest } from '../../src/core/records.ts'
 import { formatPointId } from '../../src/core/ids.ts'
 import type { ArtifactSource } from '../../src/drivers/driver.ts'
-import { findReusablePieces } from '../../src/drivers/postgres-logical/cut.ts'
+import { findReusablePieces } from '../../src/drivers/postgres-logical/dump/split-archive.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import {
   closeLogicalCases,
@@ -20,7 +20,7 @@ import {
   source,
 } from '../support/logical-cases.ts'
 import { run } from '../../src/process/run.ts'
-import { readObject } from '../../src/storage/store.ts'
+import { readObject } from '../../src/repository/stores/store.ts'
 import { commandOf } from '../support/format.ts'
 import { connect } from '../support/session.ts'
 

@@ -15,9 +15,9 @@ import {
 import { logicalSource } from '../../src/config/schema.ts'
 import type { VerificationCheck, Manifest } from '../../src/core/records.ts'
 import type { InPlaceRestore } from '../../src/drivers/driver.ts'
-import { parseMinorVersion } from '../../src/drivers/postgres-common/programs.ts'
-import { createPostgresLogical } from '../../src/drivers/postgres-logical/index.ts'
-import { createArtifactSource } from '../../src/pipeline/read.ts'
+import { parseMinorVersion } from '../../src/postgres/programs.ts'
+import { createPostgresLogical } from '../../src/drivers/postgres-logical/driver.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { FEW_ORDERS, fillShop } from '../support/shop.ts'
 

@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import { createPostgresPhysical, type PhysicalDriver } from '../../src/drivers/postgres-physical/index.ts'
+import { createPostgresPhysical, type PhysicalDriver } from '../../src/drivers/postgres-physical/driver.ts'
 import { createPhysicalSource, inCopy, type PhysicalSource, quiet } from '../support/physical.ts'
 import { withCommandLines } from '../support/spawned.ts'
 

@@ -14,7 +14,7 @@ import {
 } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { InPlaceRestore } from '../../src/drivers/driver.ts'
-import { createPostgresPhysical, type PhysicalDriver } from '../../src/drivers/postgres-physical/index.ts'
+import { createPostgresPhysical, type PhysicalDriver } from '../../src/drivers/postgres-physical/driver.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { createPhysicalSource, dropTemplates, inCopy, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'

@@ -6,8 +6,8 @@ import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from
 import { type RedisServer, startRedis } from '../../scripts/toolbox/redis.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { DriverContext, InPlaceRestore, DriverRestoreOptions, SourceDriver } from '../../src/drivers/driver.ts'
-import { createArtifactSource } from '../../src/pipeline/read.ts'
-import { processesIn } from '../../src/process/in-folder.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
+import { processesIn } from '../../src/process/find-processes.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { ask, contentsOf, fillRedis, REDIS_PROGRAMS, redisConfig, redisDriver } from '../support/redis.ts'
 

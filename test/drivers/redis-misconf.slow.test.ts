@@ -8,7 +8,7 @@ import { findProgram, lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { type RedisServer, startRedis } from '../../scripts/toolbox/redis.ts'
 import { startValkey } from '../../scripts/toolbox/valkey.ts'
 import type { InPlaceRestore } from '../../src/drivers/driver.ts'
-import { createArtifactSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { ask, redisConfig, redisDriver } from '../support/redis.ts'
 

@@ -3,7 +3,7 @@ import { basename, join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
 import type { InPlaceRestore } from '../../src/drivers/driver.ts'
-import { createArtifactSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { holdOpen, ldb, makeStore, type Store } from '../support/rocksdb.ts'
 

@@ -4,8 +4,8 @@ import { type FileHandle, mkdir, mkdtemp, open, realpath, rm, stat } from 'node:
 import { tmpdir } from 'node:os'
 import { join, relative } from 'node:path'
 import { afterEach, beforeEach, expect, it, vi } from 'vitest'
-import { writeSwapJournal } from '../../src/drivers/files/target.ts'
-import { swapStore } from '../../src/drivers/rocksdb/live.ts'
+import { writeSwapJournal } from '../../src/drivers/files/staging.ts'
+import { swapStore } from '../../src/drivers/rocksdb/in-place.ts'
 import { writeJournal } from '../../src/drivers/vault/scratch.ts'
 
 let dir: string

@@ -15,7 +15,7 @@ import { type MotoServer, startMoto } from '../../scripts/toolbox/moto.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import type { Route53Config } from '../../src/config/schema.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
-import { createDnsProvider, type DnsRecordState } from '../../src/failover/traffic/index.ts'
+import { createDnsProvider, type DnsRecordState } from '../../src/failover/dns/provider.ts'
 import { startDaemon } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 

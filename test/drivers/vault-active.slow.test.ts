@@ -9,7 +9,7 @@ import { afterAll, beforeAll, beforeEach, describe, expect, it, onTestFinished }
 import type { Manifest } from '../../src/core/records.ts'
 import type { InPlaceRestore } from '../../src/drivers/driver.ts'
 import { writeJournal } from '../../src/drivers/vault/scratch.ts'
-import { createArtifactSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { ask, backupToken, type Filled, fillVault, openVault, unseal, VAULTS, vaultConfig, vaultDriver } from '../support/vault.ts'
 

@@ -7,7 +7,7 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { SourceDriver } from '../../src/drivers/driver.ts'
-import { createArtifactSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import {
   ask,

@@ -2,7 +2,7 @@
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from '../../src/cli/doctor/grants.ts'
-import { type Client, formatConnection, parseConnection, withClient } from '../../src/drivers/postgres-common/connect.ts'
+import { type Client, formatConnection, parseConnection, withClient } from '../../src/postgres/client.ts'
 import { setTraps, sprungIn } from '../support/traps.ts'
 
 let cluster: Cluster

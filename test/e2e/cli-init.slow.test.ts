@@ -6,7 +6,7 @@ import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createCluster, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { findServer } from '../../src/cli/init/find-server.ts'
-import type { DoctorCheck } from '../../src/cli/doctor/finding.ts'
+import type { DoctorCheck } from '../../src/cli/doctor/checks.ts'
 import { answer, refusal } from '../support/cli.ts'
 
 const PASSWORD = `it's a \\secret`

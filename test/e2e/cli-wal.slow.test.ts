@@ -23,7 +23,7 @@ import {
   signalled,
   writeArchiveConfig,
 } from '../support/wal-shipping.ts'
-import { REPOSITORY_ID_KEY } from '../../src/storage/repository-id.ts'
+import { REPOSITORY_ID_KEY } from '../../src/repository/stores/repository-id.ts'
 
 const MIB = 1024 * 1024
 
@@ -262,7 +262,7 @@ describe('the exit codes', () => {
     await mkdir(join(broken, 'workers'), { recursive: true })
     await mkdir(join(broken, 'src', 'cli'), { recursive: true })
     const source = new URL('../../', import.meta.url)
-    for (const path of ['workers/holdfast.ts', 'src/cli/words.ts']) await copyFile(new URL(path, source), join(broken, path))
+    for (const path of ['workers/holdfast.ts', 'src/cli/argv.ts']) await copyFile(new URL(path, source), join(broken, path))
     await writeFile(join(broken, 'package.json'), '{"type":"module"}')
     const args = [join(broken, 'workers', 'holdfast.ts'), ...on('wal-fetch', ARCHIVE, NAME, out)]
     const { exitCode, stderr } = await run({ program: process.execPath, args }, { accept: [201] })

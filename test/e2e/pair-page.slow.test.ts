@@ -10,8 +10,8 @@ import { type Cluster, createCluster, OS_USER, createPostgresDir, createAccessib
 import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from '../../src/cli/doctor/grants.ts'
 import { parseConfig } from '../../src/config/load.ts'
 import { VERSION } from '../../src/core/version.ts'
-import { type Client, formatConnection, parseConnection, withClient } from '../../src/drivers/postgres-common/connect.ts'
-import { fetchArchiveHealth, checkArchiveHealth } from '../../src/drivers/postgres-physical/archive-health.ts'
+import { type Client, formatConnection, parseConnection, withClient } from '../../src/postgres/client.ts'
+import { fetchArchiveHealth, checkArchiveHealth } from '../../src/drivers/postgres-physical/archiver.ts'
 import { run } from '../../src/process/run.ts'
 
 const PAGE = readFileSync(new URL('../../docs/pair.md', import.meta.url), 'utf8')

@@ -6,7 +6,7 @@ import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vites
 import { openEvents } from '../../scripts/sources/events.ts'
 import type { OpenSample, SampleSource } from '../../scripts/sources/sample.ts'
 import { createCluster } from '../../scripts/toolbox/postgres.ts'
-import { withClient } from '../../src/drivers/postgres-common/connect.ts'
+import { withClient } from '../../src/postgres/client.ts'
 import { holdfast } from '../support/cli.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
 import { askSql } from '../support/events.ts'

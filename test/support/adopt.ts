@@ -1,7 +1,7 @@
 /** Backups that were taken without Holdfast, adopted by a driver alone: found, taken, and the manifest around each. */
 import type { Manifest } from '../../src/core/records.ts'
 import type { ImportScanResult, SourceDriver } from '../../src/drivers/driver.ts'
-import { createArtifactSink } from '../../src/pipeline/capture.ts'
+import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { contextFor, type Repository } from '../conformance/driver.ts'
 import { manifestOf } from './manifest.ts'
 

@@ -1,10 +1,10 @@
 /** A bucket of the stand-in for what no S3 server on this machine has: storage classes that have to be thawed. */
 import { CreateBucketCommand, PutBucketVersioningCommand, S3Client } from '@aws-sdk/client-s3'
 import { type MotoServer, startMoto } from '../../scripts/toolbox/moto.ts'
-import { createRetryingStore } from '../../src/storage/retrying.ts'
-import { createS3Store } from '../../src/storage/s3.ts'
-import type { S3Options } from '../../src/storage/s3-client.ts'
-import type { Store } from '../../src/storage/store.ts'
+import { createRetryingStore } from '../../src/repository/stores/retrying.ts'
+import { createS3Store } from '../../src/repository/stores/s3.ts'
+import type { S3Options } from '../../src/repository/stores/s3-client.ts'
+import type { Store } from '../../src/repository/stores/store.ts'
 
 export const ACCESS = { accessKeyId: 'test', secretAccessKey: 'test' }
 

@@ -13,10 +13,10 @@ import {
 } from '../../scripts/sources/bucket.ts'
 import { startS3 } from '../../scripts/toolbox/s3.ts'
 import { bucketSource } from '../../src/drivers/bucket/config.ts'
-import { createBucketDriver } from '../../src/drivers/bucket/index.ts'
+import { createBucketDriver } from '../../src/drivers/bucket/driver.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { DriverRestoreOptions, SourceDriver } from '../../src/drivers/driver.ts'
-import { createArtifactSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, openRepository } from '../conformance/driver.ts'
 
 export interface Shop {

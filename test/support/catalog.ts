@@ -1,10 +1,10 @@
 /** A catalogue with keys of its own, and points to put into it. */
-import { createCatalog, type Catalog } from '../../src/catalog/catalog.ts'
-import { blake3Hex, createSigner, createVerifier, generateSigningKey } from '../../src/catalog/signing.ts'
-import { dataPrefix } from '../../src/catalog/keys.ts'
+import { createCatalog, type Catalog } from '../../src/repository/catalog/catalog.ts'
+import { blake3Hex, createSigner, createVerifier, generateSigningKey } from '../../src/repository/catalog/signing.ts'
+import { dataPrefix } from '../../src/repository/catalog/layout.ts'
 import { parsePointId } from '../../src/core/ids.ts'
 import type { Artifact, Manifest, VerificationRecord } from '../../src/core/records.ts'
-import { computeCrc32, type Store } from '../../src/storage/store.ts'
+import { computeCrc32, type Store } from '../../src/repository/stores/store.ts'
 
 export const SIGNING = { keyId: 'test-key', ...generateSigningKey() }
 const STRANGER = { keyId: 'test-key', ...generateSigningKey() }

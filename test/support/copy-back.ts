@@ -3,7 +3,7 @@ import { randomUUID } from 'node:crypto'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach } from 'vitest'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
-import { copyTablesBack, type CopyTablesOptions, previewTables } from '../../src/copy-back/copy-back.ts'
+import { copyTablesBack, type CopyTablesOptions, previewTables } from '../../src/table-restore/copy-tables.ts'
 
 export let cluster: Cluster
 

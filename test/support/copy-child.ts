@@ -1,7 +1,7 @@
 /** A worker that copies a point between two folders, in a process of its own that a test kills: stands still at one object, and says so. */
-import { replicatePoint } from '../../src/catalog/copy.ts'
-import { createVerifier } from '../../src/catalog/signing.ts'
-import { createFolderStore } from '../../src/storage/folder.ts'
+import { replicatePoint } from '../../src/repository/catalog/replicate.ts'
+import { createVerifier } from '../../src/repository/catalog/signing.ts'
+import { createFolderStore } from '../../src/repository/stores/folder.ts'
 
 const { from, to, source, id, publicKeys, standsAt } = JSON.parse(process.argv[2] ?? '{}') as {
   from: string

@@ -1,7 +1,7 @@
 /** A FalkorDB with graphs of every kind of value, and what is in them. */
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { falkorDBModule } from '../../scripts/toolbox/falkordb-install.ts'
-import { digestLines } from '../../src/drivers/redis/parts.ts'
+import { digestLines } from '../../src/drivers/redis/manifest.ts'
 import type { RedisSourceConfig } from '../../src/drivers/redis/config.ts'
 import { redisConfig, withRedis } from './redis.ts'
 

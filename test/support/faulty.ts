@@ -1,7 +1,7 @@
 /** A store that fails on demand: before the effect, after it (the reply is lost), or in the middle of a download. */
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../../src/core/errors.ts'
-import type { Store, MultipartUpload } from '../../src/storage/store.ts'
+import type { Store, MultipartUpload } from '../../src/repository/stores/store.ts'
 
 export type Operation = 'list' | 'head' | 'get' | 'put' | 'startUpload' | 'part' | 'complete' | 'pendingUploads' | 'abortUpload' | 'delete'
 export type Fault = 'busy' | 'lost reply' | 'cut' | 'denied'

@@ -2,7 +2,7 @@
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 
-const FORMAT = join(import.meta.dirname, '../../src/catalog/FORMAT.md')
+const FORMAT = join(import.meta.dirname, '../../src/repository/catalog/FORMAT.md')
 
 export async function commandOf(name: string): Promise<string> {
   const found = new RegExp(`^\`\`\`sh ${name}\n(.*?)^\`\`\``, 'ms').exec(await readFile(FORMAT, 'utf8'))

@@ -1,8 +1,8 @@
 /** Prints the result of one process or file inspection as JSON. Tests run it with fewer privileges: `inspect-processes.ts WHAT PATH [UID]`. */
-import { findLockHolders as storeHolders } from '../../src/drivers/rocksdb/files.ts'
-import { isStartBlocked } from '../../src/failover/database/control-data.ts'
-import { listLockHolders as lockHolders } from '../../src/failover/database/epoch.ts'
-import { processesIn, stopMarked } from '../../src/process/in-folder.ts'
+import { findLockHolders as storeHolders } from '../../src/drivers/rocksdb/store-directory.ts'
+import { isStartBlocked } from '../../src/failover/control-data.ts'
+import { listLockHolders as lockHolders } from '../../src/failover/epoch.ts'
+import { processesIn, stopMarked } from '../../src/process/find-processes.ts'
 
 const [what = '', path = '', uid] = process.argv.slice(2)
 const INSPECTIONS: Record<string, () => Promise<unknown>> = {

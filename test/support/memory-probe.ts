@@ -1,6 +1,6 @@
 /** Stores the given MiB of noise through the sink, in a store that keeps nothing, and prints the most resident MiB seen. */
-import { createArtifactSink } from '../../src/pipeline/capture.ts'
-import { createMemoryStore } from '../../src/storage/memory.ts'
+import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
+import { createMemoryStore } from '../../src/repository/stores/memory.ts'
 
 const [mebibytes, recipient] = process.argv.slice(2) as [string, string]
 const memory = createMemoryStore()

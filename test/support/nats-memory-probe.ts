@@ -1,8 +1,8 @@
 /** Captures a stream through the sink, in a store that keeps nothing, and prints the most resident MiB seen. */
 import { natsSource } from '../../src/drivers/nats/config.ts'
-import { createDriver } from '../../src/drivers/nats/index.ts'
-import { createArtifactSink } from '../../src/pipeline/capture.ts'
-import { createMemoryStore } from '../../src/storage/memory.ts'
+import { createDriver } from '../../src/drivers/nats/driver.ts'
+import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
+import { createMemoryStore } from '../../src/repository/stores/memory.ts'
 
 const [url, stream, recipient] = process.argv.slice(2) as [string, string, string]
 const memory = createMemoryStore()

@@ -1,9 +1,9 @@
 /** The raft cluster `pages` with its points in one folder, its log in another and copies elsewhere: all that its real driver needs but the cluster. */
 import { join } from 'node:path'
-import type { Services } from '../../activities/services.ts'
+import type { Services } from '../../activities/runtime/services.ts'
 import { configSchema } from '../../src/config/schema.ts'
-import { createDriver } from '../../src/drivers/raft-cluster/index.ts'
-import { createFolderStore } from '../../src/storage/folder.ts'
+import { createDriver } from '../../src/drivers/raft-cluster/driver.ts'
+import { createFolderStore } from '../../src/repository/stores/folder.ts'
 import { openWalArchive } from '../../workers/services.ts'
 import { catalogOn, SIGNING } from './catalog.ts'
 

@@ -10,7 +10,7 @@ import { createStanza, writePgbackrestConfig } from '../../scripts/toolbox/pgbac
 import { findProgram } from '../../scripts/toolbox/find.ts'
 import { OS_USER, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { startTemporal } from '../../scripts/toolbox/temporal.ts'
-import { generateSigningKey } from '../../src/catalog/signing.ts'
+import { generateSigningKey } from '../../src/repository/catalog/signing.ts'
 import { loadConfig } from '../../src/config/load.ts'
 import type { Config } from '../../src/config/schema.ts'
 import { connectClient } from '../../src/temporal/connection.ts'

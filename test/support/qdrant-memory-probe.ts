@@ -2,8 +2,8 @@
 import { createHash } from 'node:crypto'
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../../src/core/errors.ts'
-import { withServer } from '../../src/drivers/qdrant/server.ts'
-import { downloadSnapshot, uploadSnapshot } from '../../src/drivers/qdrant/transfer.ts'
+import { withServer } from '../../src/drivers/qdrant/client.ts'
+import { downloadSnapshot, uploadSnapshot } from '../../src/drivers/qdrant/snapshot-transfer.ts'
 import { qdrantConfig } from './qdrant.ts'
 
 const [url, mebibytes] = process.argv.slice(2) as [string, string]

@@ -1,8 +1,8 @@
 /** Qdrant servers, filled, and what is asked of them in tests. They are stand-ins, but where QDRANT_URL names a real one. */
 import { QdrantClient } from '@qdrant/js-client-rest'
 import { type QdrantSourceConfig, qdrantSource } from '../../src/drivers/qdrant/config.ts'
-import { createDriver } from '../../src/drivers/qdrant/index.ts'
-import { canonicalJson, normalizePoint } from '../../src/drivers/qdrant/scroll.ts'
+import { createDriver } from '../../src/drivers/qdrant/driver.ts'
+import { canonicalJson, normalizePoint } from '../../src/drivers/qdrant/points.ts'
 import type { SourceDriver } from '../../src/drivers/driver.ts'
 
 export const clientOf = (url: string, apiKey?: string): QdrantClient =>

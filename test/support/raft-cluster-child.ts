@@ -1,5 +1,5 @@
 /** A process that takes a cold snapshot as a worker does, to be killed in the middle: config as JSON, then the point's id. */
-import { createDriver } from '../../src/drivers/raft-cluster/index.ts'
+import { createDriver } from '../../src/drivers/raft-cluster/driver.ts'
 import { raftClusterSource } from '../../src/drivers/raft-cluster/config.ts'
 
 const [, , config = '{}', id = ''] = process.argv

@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import type { RedisServer } from '../../scripts/toolbox/redis.ts'
 import type { RestoredInstance } from '../../src/drivers/driver.ts'
 import type { RedisSourceConfig } from '../../src/drivers/redis/config.ts'
-import { processesIn } from '../../src/process/in-folder.ts'
+import { processesIn } from '../../src/process/find-processes.ts'
 import type { DriverHarness } from '../conformance/driver.ts'
 import { ask, contentsOf, fillRedis, leftIn, redisConfig, redisDriver, withRedis } from './redis.ts'
 

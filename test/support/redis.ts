@@ -3,7 +3,7 @@ import { readdir } from 'node:fs/promises'
 import { Redis } from 'ioredis'
 import { findProgram } from '../../scripts/toolbox/find.ts'
 import { redisSource, type RedisSourceConfig } from '../../src/drivers/redis/config.ts'
-import { createDriver } from '../../src/drivers/redis/index.ts'
+import { createDriver } from '../../src/drivers/redis/driver.ts'
 import type { SourceDriver } from '../../src/drivers/driver.ts'
 
 export const REDIS_PROGRAMS = () => ({

@@ -1,7 +1,7 @@
 /** Sessions as an application has them, with the search path of its database: those of Holdfast find no table without its schema. */
-import * as own from '../../src/drivers/postgres-common/connect.ts'
+import * as own from '../../src/postgres/client.ts'
 
-export * from '../../src/drivers/postgres-common/connect.ts'
+export * from '../../src/postgres/client.ts'
 
 export async function connect(connection: string, options?: own.ConnectOptions): Promise<own.Client> {
   const client = await own.connect(connection, options)

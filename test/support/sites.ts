@@ -1,7 +1,7 @@
 /** Pairs as the failover code sees them. */
 import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import type { Pair, PairSite } from '../../scripts/toolbox/pair.ts'
-import type { Site } from '../../src/failover/database/site.ts'
+import type { Site } from '../../src/failover/site.ts'
 
 export const siteOf = (pair: Pair, side: PairSite, change: Partial<Site> = {}): Site => ({
   binDir: POSTGRES_BIN,

@@ -4,8 +4,8 @@
  */
 import { access } from 'node:fs/promises'
 import { messageOf } from '../../src/core/errors.ts'
-import { promoteStandby } from '../../src/failover/database/promote.ts'
-import type { Site } from '../../src/failover/database/site.ts'
+import { promoteStandby } from '../../src/failover/promote/promote.ts'
+import type { Site } from '../../src/failover/site.ts'
 import { until } from '../../src/process/wait.ts'
 
 const { site, epoch, go } = JSON.parse(process.argv[2] ?? '{}') as { site: Site; epoch: number; go: string }

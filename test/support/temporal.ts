@@ -5,7 +5,7 @@ import { dirname, join } from 'node:path'
 import type { Client } from '@temporalio/client'
 import { openTemporalSample, type TemporalSample } from '../../scripts/sources/temporal.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import { requireManifestPart } from '../../src/drivers/common/part.ts'
+import { requireManifestPart } from '../../src/drivers/common/manifest.ts'
 import type { ArtifactSource, SourceDriver } from '../../src/drivers/driver.ts'
 import {
   type BundleIndexLine,
@@ -16,8 +16,8 @@ import {
   readIndexLines,
 } from '../../src/drivers/temporal/bundles.ts'
 import { temporalSource } from '../../src/drivers/temporal/config.ts'
-import { createTemporalDriver } from '../../src/drivers/temporal/index.ts'
-import { createArtifactSource } from '../../src/pipeline/read.ts'
+import { createTemporalDriver } from '../../src/drivers/temporal/driver.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 
 export interface TemporalBench {

@@ -4,7 +4,7 @@ import type { Server } from '../../scripts/toolbox/server.ts'
 import { startVault } from '../../scripts/toolbox/vault.ts'
 import type { SourceDriver } from '../../src/drivers/driver.ts'
 import { type VaultSourceConfig, vaultSource } from '../../src/drivers/vault/config.ts'
-import { createDriver } from '../../src/drivers/vault/index.ts'
+import { createDriver } from '../../src/drivers/vault/driver.ts'
 import { until } from '../../src/process/wait.ts'
 import { startVaultStandIn, type VaultStandIn } from './stand-ins/vault/start.ts'
 

@@ -1,6 +1,6 @@
 /** Waits for the worker of a stack, which starts in the background. */
 import type { Stack } from '../../scripts/quickstart/stack.ts'
-import { listRequiredQueues } from '../../src/state/queues.ts'
+import { listRequiredQueues } from '../../src/status/task-queues.ts'
 import { until } from '../../src/process/wait.ts'
 
 /** TASK_QUEUE_TYPE_ACTIVITY in Temporal's API. */

@@ -1,9 +1,9 @@
 /** What a run of adoption is told of the backups that were found, and what it may not store. */
 import { describe, expect, it } from 'vitest'
-import { createImportActivities } from '../../activities/adopt.ts'
-import type { Services } from '../../activities/services.ts'
+import { createImportActivities } from '../../activities/backup/import.ts'
+import type { Services } from '../../activities/runtime/services.ts'
 import type { ImportableBackup, ImportScanResult, SourceDriver } from '../../src/drivers/driver.ts'
-import { createMemoryStore } from '../../src/storage/memory.ts'
+import { createMemoryStore } from '../../src/repository/stores/memory.ts'
 import { inActivity } from '../support/activity.ts'
 import { addPoint, catalogOn } from '../support/catalog.ts'
 

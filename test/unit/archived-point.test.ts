@@ -1,7 +1,7 @@
 /** Which point is meant, and from where, where some have to be thawed. */
 import { describe, expect, it } from 'vitest'
-import { createPointSelectionActivities } from '../../activities/find-point.ts'
-import type { Services } from '../../activities/services.ts'
+import { createPointSelectionActivities } from '../../activities/restore/select-point.ts'
+import type { Services } from '../../activities/runtime/services.ts'
 import { parseConfig } from '../../src/config/load.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
 import type { PointSummary } from '../../src/core/records.ts'

@@ -1,7 +1,7 @@
 /** Which set a recovery takes, where repositories are gone, silent or behind. */
 import { afterEach, expect, it, vi } from 'vitest'
-import type { Services } from '../../activities/services.ts'
-import { createSetActivities } from '../../activities/sets.ts'
+import type { Services } from '../../activities/runtime/services.ts'
+import { createSetActivities } from '../../activities/backup/sets.ts'
 
 afterEach(() => void vi.useRealTimers())
 

@@ -4,9 +4,9 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { spawn } from 'node:child_process'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { createMigrateActivities } from '../../activities/migrate.ts'
-import type { Services } from '../../activities/services.ts'
-import { markerEnv, stopMarked } from '../../src/process/in-folder.ts'
+import { createMigrateActivities } from '../../activities/restore/migrate.ts'
+import type { Services } from '../../activities/runtime/services.ts'
+import { markerEnv, stopMarked } from '../../src/process/find-processes.ts'
 import { inActivity } from '../support/activity.ts'
 
 let dir: string

@@ -2,12 +2,12 @@
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { formatPointId } from '../../src/core/ids.ts'
-import { choosePitrBase } from '../../src/core/planning.ts'
-import { describeVerificationFailure, findUnclearedFailures } from '../../src/core/points.ts'
+import { choosePitrBase } from '../../src/core/pitr-plan.ts'
+import { describeVerificationFailure, findUnclearedFailures } from '../../src/core/select-point.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { planRetention } from '../../src/core/retention.ts'
 import { type WalArchiveListing, listBranchTimelines, formatLsn, segmentName } from '../../src/core/wal.ts'
-import { type ArchivedBackup, listWindowBaseLabels, planWalExpiry } from '../../src/core/wal-expiry.ts'
+import { type ArchivedBackup, listWindowBaseLabels, planWalExpiry } from '../../src/core/wal-retention.ts'
 import { NONE, point } from '../support/retention.ts'
 
 const SEGMENT = 16 * 1024 * 1024

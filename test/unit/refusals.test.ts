@@ -1,14 +1,14 @@
 /** What activities refuse: the next step names what would be right, not something about something else. */
 import { describe, expect, it } from 'vitest'
-import { createBackupActivities } from '../../activities/backup.ts'
-import { instanceDir } from '../../activities/instances.ts'
-import { createRestoreActivities } from '../../activities/restore.ts'
-import type { Services } from '../../activities/services.ts'
-import { getFailoverGroup } from '../../activities/sites.ts'
+import { createBackupActivities } from '../../activities/backup/backup.ts'
+import { instanceDir } from '../../activities/restore/instances.ts'
+import { createRestoreActivities } from '../../activities/restore/restore.ts'
+import type { Services } from '../../activities/runtime/services.ts'
+import { getFailoverGroup } from '../../activities/failover/sites.ts'
 import type { Config } from '../../src/config/schema.ts'
 import type { HoldfastError } from '../../src/core/errors.ts'
 import { bucketSource } from '../../src/drivers/bucket/config.ts'
-import { createBucketDriver } from '../../src/drivers/bucket/index.ts'
+import { createBucketDriver } from '../../src/drivers/bucket/driver.ts'
 import { inActivity } from '../support/activity.ts'
 
 const config = (failoverGroups: object = {}) =>

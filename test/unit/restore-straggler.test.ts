@@ -1,8 +1,8 @@
 /** A swap that Temporal has given up can ask, and hears of it. */
 import { Context } from '@temporalio/activity'
 import { expect, it } from 'vitest'
-import { createRestoreActivities } from '../../activities/restore.ts'
-import type { Services } from '../../activities/services.ts'
+import { createRestoreActivities } from '../../activities/restore/restore.ts'
+import type { Services } from '../../activities/runtime/services.ts'
 import type { InPlaceCommitContext } from '../../src/drivers/driver.ts'
 import { inActivity } from '../support/activity.ts'
 

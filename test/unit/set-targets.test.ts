@@ -1,7 +1,7 @@
 /** What a member of a set would be restored over: a live system with a fingerprint, or nothing. */
 import { expect, it } from 'vitest'
-import type { Services } from '../../activities/services.ts'
-import { createSetActivities } from '../../activities/sets.ts'
+import type { Services } from '../../activities/runtime/services.ts'
+import { createSetActivities } from '../../activities/backup/sets.ts'
 import { NEW_INSTANCE_FINGERPRINT } from '../../src/core/sets.ts'
 import { inActivity } from '../support/activity.ts'
 

@@ -1,5 +1,5 @@
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import type { PlannedSetMember, SetMemberBackup } from '../../activities/sets.ts'
+import type { PlannedSetMember, SetMemberBackup } from '../../activities/backup/sets.ts'
 import { createGate, endOf, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 

@@ -1,8 +1,8 @@
 /** Holds whose try is given up and comes to its effect late: the real step, in a real run. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import { createRetentionActivities } from '../../activities/retention.ts'
-import type { Services } from '../../activities/services.ts'
-import { createMemoryStore } from '../../src/storage/memory.ts'
+import { createRetentionActivities } from '../../activities/retention/retention.ts'
+import type { Services } from '../../activities/runtime/services.ts'
+import { createMemoryStore } from '../../src/repository/stores/memory.ts'
 import { addPoint, catalogOn } from '../support/catalog.ts'
 import { POINT, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'

@@ -2,7 +2,7 @@
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { lockQuery, type LockView, type RunView, viewQuery } from '../../src/contract/messages.ts'
-import { PRIORITY } from '../../src/contract/vocabulary.ts'
+import { PRIORITY } from '../../src/contract/constants.ts'
 import { until } from '../../src/process/wait.ts'
 import { pairFakes, PLAN } from '../support/workflows/pair.ts'
 import { createGate, endOf, FINGERPRINT, refused, sourceFakes } from '../support/workflows/source.ts'

@@ -7,9 +7,9 @@ import type { Config } from '../../src/config/schema.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { WORKFLOWS } from '../../src/contract/inputs.ts'
 import { until } from '../../src/process/wait.ts'
-import { inspectSchedules } from '../../src/state/schedules.ts'
+import { inspectSchedules } from '../../src/status/schedules.ts'
 import { connectClient } from '../../src/temporal/connection.ts'
-import { planSchedules, reconcileSchedules } from '../../src/temporal/schedules.ts'
+import { planSchedules, reconcileSchedules } from '../../src/temporal/reconcile-schedules.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 
 const base = `

@@ -15,7 +15,7 @@ import {
   viewQuery,
 } from '../../src/contract/messages.ts'
 import { until } from '../../src/process/wait.ts'
-import { failureOf as shownBy } from '../../src/runs/failure.ts'
+import { failureOf as shownBy } from '../../src/temporal/runs/failure.ts'
 import { pairFakes, PLAN } from '../support/workflows/pair.ts'
 import { failureOf, openStage, type Stage } from '../support/workflows/stage.ts'
 

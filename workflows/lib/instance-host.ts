@@ -1,9 +1,9 @@
 /** Finds the host of a restored instance. An instance stays on its host even if the primary moves. */
 import { isCancellation, proxyActivities } from '@temporalio/workflow'
-import type { PitrActivities } from '../../activities/recover.ts'
+import type { PitrActivities } from '../../activities/restore/point-in-time.ts'
 import type { DiscardInput } from '../../src/contract/inputs.ts'
 import { workflowFailure, unwrapFailure } from './failure.ts'
-import { CONTROL_OPTIONS, DATA_OPTIONS, hostOptions } from './options.ts'
+import { CONTROL_OPTIONS, DATA_OPTIONS, hostOptions } from './activity-options.ts'
 
 const { hostsOf } = proxyActivities<PitrActivities>(CONTROL_OPTIONS)
 

@@ -8,12 +8,12 @@ import {
   setHandler,
   workflowInfo,
 } from '@temporalio/workflow'
-import type { LockActivities } from '../../activities/lock.ts'
+import type { LockActivities } from '../../activities/runtime/lock.ts'
 import { type LockAnswer, lockAnswerSignal, preemptSignal, releaseSignal } from '../../src/contract/messages.ts'
-import { PRIORITY, type OperationKind } from '../../src/contract/vocabulary.ts'
+import { PRIORITY, type OperationKind } from '../../src/contract/constants.ts'
 import { workflowFailure } from './failure.ts'
-import { CONTROL_OPTIONS } from './options.ts'
-import type { ProgressReporter } from './view.ts'
+import { CONTROL_OPTIONS } from './activity-options.ts'
+import type { ProgressReporter } from './progress.ts'
 
 const { acquireLock } = proxyActivities<LockActivities>(CONTROL_OPTIONS)
 

@@ -1,7 +1,7 @@
 /** Implements the commands for failover groups: `failover`, `failback`, `rebuild-standby` and `readiness`. */
 import type { Command } from 'commander'
 import { EXIT } from '../../core/errors.ts'
-import { formatFailbackReport, formatFailoverReport, formatStandbyReport } from '../../runs/outcome.ts'
+import { formatFailbackReport, formatFailoverReport, formatStandbyReport } from '../../temporal/runs/format.ts'
 import { byOption, type CommandContext, DETACH_OPTION } from '../context.ts'
 import type { ActionWrapper } from '../program.ts'
 import { runWorkflow } from '../follow.ts'

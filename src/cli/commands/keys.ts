@@ -1,13 +1,13 @@
 /** Implements the commands for encryption and signing keys: `rotate-keys`, `check-keys` and `new-signing-key`. */
 import { resolve } from 'node:path'
 import type { Command } from 'commander'
-import { generateSigningKey } from '../../catalog/signing.ts'
+import { generateSigningKey } from '../../repository/catalog/signing.ts'
 import { loadConfig } from '../../config/load.ts'
 import type { DecryptionCheck, WorkflowResult } from '../../contract/results.ts'
 import { abbreviateRecipient } from '../../core/age-recipients.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { type CommandContext, DETACH_OPTION, RETRIEVE_OPTION } from '../context.ts'
-import { writeNewFile } from '../init/files.ts'
+import { writeNewFile } from '../init/create-installation.ts'
 import type { ActionWrapper } from '../program.ts'
 import { runWorkflow } from '../follow.ts'
 

@@ -1,22 +1,22 @@
 /** Implements the commands that manage recovery points: `list`, `show`, `stats`, `delete`, `hold`, `accept-shrink` and `import`. */
 import type { Command } from 'commander'
-import type { CatalogListing } from '../../catalog/survey.ts'
+import type { CatalogListing } from '../../repository/catalog/list.ts'
 import { loadConfig } from '../../config/load.ts'
 import type { ImportResult } from '../../contract/results.ts'
 import { abbreviateRecipient } from '../../core/age-recipients.ts'
-import { formatBytes } from '../../core/duration.ts'
+import { formatBytes } from '../../core/format.ts'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
 import { POINT_KINDS } from '../../core/ids.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import type { Hold, Manifest, PointSummary, VerificationRecord } from '../../core/records.ts'
 import { findShrinkHold, findUnacceptedShrink, shrinkWarning } from '../../core/shrink.ts'
-import { openPoint, type LocatedPoint, type PointListing, listRecoveryPoints } from '../../state/points.ts'
-import { computeSourceStats } from '../../state/source-stats.ts'
+import { openPoint, type LocatedPoint, type PointListing, listRecoveryPoints } from '../../status/points.ts'
+import { computeSourceStats } from '../../status/source-stats.ts'
 import { byOption, type CommandContext, DETACH_OPTION, oneOf, withServices } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
 import { formatColumns } from '../output.ts'
 import type { ActionWrapper } from '../program.ts'
-import { formatReplicas, formatSourceStats } from '../status-lines.ts'
+import { formatReplicas, formatSourceStats } from '../format-status.ts'
 
 interface PointFilter {
   kind?: string

@@ -2,7 +2,7 @@
 import { type Command, Option } from 'commander'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { formatProgress } from '../../runs/describe.ts'
+import { formatProgress } from '../../temporal/runs/describe.ts'
 import {
   formatCopyBackResult,
   formatDiscardHint,
@@ -10,10 +10,10 @@ import {
   formatRecoveryReport,
   formatRestoreReport,
   formatWorkflowResult,
-} from '../../runs/outcome.ts'
+} from '../../temporal/runs/format.ts'
 import { byOption, collectRepeated, type CommandContext, DETACH_OPTION } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
-import { restoreOffline } from '../offline.ts'
+import { restoreOffline } from '../offline/restore.ts'
 import type { ActionWrapper } from '../program.ts'
 
 interface RestoreCommandOptions {

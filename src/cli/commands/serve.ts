@@ -1,11 +1,11 @@
 /** Implements `serve` and `mcp`, which start the servers, and `token`, which manages access to them. */
 import type { Command } from 'commander'
-import { createToken, readTokens, revokeToken } from '../../access/tokens.ts'
+import { createToken, readTokens, revokeToken } from '../../server/auth/tokens.ts'
 import { loadConfig } from '../../config/load.ts'
-import { ROLES, type Role } from '../../contract/vocabulary.ts'
-import { parseDurationSeconds } from '../../core/duration.ts'
+import { ROLES, type Role } from '../../contract/constants.ts'
+import { parseDurationSeconds } from '../../core/format.ts'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
-import { DEFAULT_WEB_PORT } from '../../web/paths.ts'
+import { DEFAULT_WEB_PORT } from '../../server/urls.ts'
 import { byOption, type CommandContext, oneOf, parsePort, withServices } from '../context.ts'
 import { formatColumns } from '../output.ts'
 import type { ActionWrapper } from '../program.ts'
@@ -36,7 +36,7 @@ export function addServeCommand(program: Command, action: ActionWrapper): void {
             next: 'give both, or leave both out',
           })
         // Imported lazily, so that other commands do not load Fastify.
-        const { servePage } = await import('../../web/serve.ts')
+        const { servePage } = await import('../../server/serve.ts')
         await withServices(context, (services, config) =>
           servePage(
             { services, config, port, ...(host !== undefined && { host }), ...(cert && key && { tls: { cert, key } }) },
@@ -60,7 +60,7 @@ export function addMcpCommand(program: Command, action: ActionWrapper): void {
     .option('--page <url>', 'set the address of holdfast serve, where a person confirms requests')
     .action(
       action(async (context, { by, page: pageUrl }: { by: string; page?: string }) => {
-        const { serveStdin } = await import('../../mcp/stdio.ts')
+        const { serveStdin } = await import('../../server/mcp/stdio.ts')
         await withServices(context, (services, config) => serveStdin({ services, config, name: by, pageUrl }))
         return EXIT.ok
       }),

@@ -1,6 +1,6 @@
 /** Implements the commands for sets of sources that are backed up together: `backup-set`, `recover-site` and `sets`. */
 import type { Command } from 'commander'
-import { getConfigEntry } from '../../config/named.ts'
+import { getConfigEntry } from '../../config/lookup.ts'
 import type { BackupSetResult } from '../../contract/results.ts'
 import type { SetRecord } from '../../core/sets.ts'
 import { byOption, type CommandContext, DETACH_OPTION, withServices } from '../context.ts'

@@ -4,9 +4,9 @@ import type { Command } from 'commander'
 import type { Config } from '../../config/schema.ts'
 import type { RunView } from '../../contract/messages.ts'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
-import { describeRun, formatProgress, readActivityProgress } from '../../runs/describe.ts'
-import { createOverviewCollector } from '../../state/collect.ts'
-import type { Overview, RunListing } from '../../state/overview.ts'
+import { describeRun, formatProgress, readActivityProgress } from '../../temporal/runs/describe.ts'
+import { createOverviewCollector } from '../../status/collect.ts'
+import type { Overview, RunListing } from '../../status/overview.ts'
 import { type CommandContext, withServices, withTemporalClient } from '../context.ts'
 import { formatRunPhase, formatStep } from '../follow.ts'
 import type { ActionWrapper } from '../program.ts'
@@ -17,7 +17,7 @@ import {
   formatSourceTable,
   formatVerdict,
   formatRecoveryWindows,
-} from '../status-lines.ts'
+} from '../format-status.ts'
 
 interface StatusCommandOptions {
   run?: string

@@ -1,15 +1,15 @@
 /** Checks the signing keys, encryption keys and secret references of the configuration. */
 import { stat } from 'node:fs/promises'
-import { derivePublicKey } from '../../catalog/signing.ts'
-import { listRecipients, readKeyFile } from '../../config/key-files.ts'
+import { derivePublicKey } from '../../repository/catalog/signing.ts'
+import { listRecipients, readKeyFile } from '../../config/keys.ts'
 import type { Config } from '../../config/schema.ts'
 import { isLiteralSecret, isVerbatimKey, resolveSecret } from '../../config/secrets.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { parseConnection } from '../../drivers/postgres-common/connect.ts'
-import { checkAgeKeys } from '../../pipeline/try-keys.ts'
+import { parseConnection } from '../../postgres/client.ts'
+import { checkAgeKeys } from '../../repository/stream/check-keys.ts'
 import { run } from '../../process/run.ts'
-import { listUpcomingClockChanges } from '../../temporal/clock-change-spec.ts'
-import type { DoctorRecorder } from './finding.ts'
+import { listUpcomingClockChanges } from '../../temporal/daylight-saving.ts'
+import type { DoctorRecorder } from './checks.ts'
 
 export async function checkConfig(config: Config, findings: DoctorRecorder): Promise<void> {
   const { sources, repositories, failoverGroups, encryption, signing } = config

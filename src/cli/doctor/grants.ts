@@ -1,9 +1,9 @@
 /**
  * Finds the privileges that a PostgreSQL role lacks. Results are SQL statements that a superuser can run in the session's database. The
- * privileges for `pg_rewind` are in src/failover/database/rewind.ts.
+ * privileges for `pg_rewind` are in src/failover/rebuild/rewind.ts.
  */
-import type { Client } from '../../drivers/postgres-common/connect.ts'
-import { listMissingRewindGrants } from '../../failover/database/rewind.ts'
+import type { Client } from '../../postgres/client.ts'
+import { listMissingRewindGrants } from '../../failover/rebuild/rewind.ts'
 
 interface DatabaseRole {
   /** The role name as a quoted identifier. */

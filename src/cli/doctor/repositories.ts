@@ -1,9 +1,9 @@
 /** Checks that each repository is reachable, uses TLS, and provides the storage guarantees that Holdfast relies on. */
 import type { Config, RepositoryConfig } from '../../config/schema.ts'
-import { openStore } from '../../storage/open.ts'
-import { probeStore } from '../../storage/probe.ts'
-import type { Store } from '../../storage/store.ts'
-import type { DoctorRecorder } from './finding.ts'
+import { openStore } from '../../repository/stores/open.ts'
+import { probeStore } from '../../repository/stores/probe.ts'
+import type { Store } from '../../repository/stores/store.ts'
+import type { DoctorRecorder } from './checks.ts'
 import { checkUrlTls } from './tls.ts'
 
 /** The user is waiting. Two attempts are enough to distinguish an outage from a transient error. */

@@ -1,11 +1,11 @@
 /** Checks that Temporal is reachable and has the search attributes, the schedules, and a worker on every task queue. */
 import type { Client } from '@temporalio/client'
 import type { Config } from '../../config/schema.ts'
-import { countWorkers, type RequiredQueue, listRequiredQueues } from '../../state/queues.ts'
+import { countWorkers, type RequiredQueue, listRequiredQueues } from '../../status/task-queues.ts'
 import { connectClient, connectionSettings } from '../../temporal/connection.ts'
-import { reconcileSchedules } from '../../temporal/schedules.ts'
-import { listMissingSearchAttributes } from '../../runs/start.ts'
-import type { DoctorRecorder } from './finding.ts'
+import { reconcileSchedules } from '../../temporal/reconcile-schedules.ts'
+import { listMissingSearchAttributes } from '../../temporal/runs/control.ts'
+import type { DoctorRecorder } from './checks.ts'
 import { checkTemporalTls } from './tls.ts'
 
 export async function checkTemporal(config: Config, findings: DoctorRecorder): Promise<void> {

@@ -1,9 +1,9 @@
 /** Checks that the external programs that the configuration requires are installed, and reports their versions. */
 import { join } from 'node:path'
 import { type Config, isPostgres } from '../../config/schema.ts'
-import { checkProgramVersion } from '../../drivers/redis/connect.ts'
+import { checkProgramVersion } from '../../drivers/redis/client.ts'
 import { run } from '../../process/run.ts'
-import type { DoctorRecorder } from './finding.ts'
+import type { DoctorRecorder } from './checks.ts'
 
 interface Tool {
   program: string

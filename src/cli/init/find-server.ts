@@ -11,8 +11,8 @@ import {
   formatConnection,
   parseConnection,
   withClient,
-} from '../../drivers/postgres-common/connect.ts'
-import { quoteIdentifier } from '../../drivers/postgres-common/sql.ts'
+} from '../../postgres/client.ts'
+import { quoteIdentifier } from '../../postgres/sql.ts'
 
 export interface FindServerOptions {
   /** A libpq connection string: `postgres://…` or `host=… user=…`. */

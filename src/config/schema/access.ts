@@ -1,6 +1,6 @@
 /** Schema of `access`: authentication and roles for the web UI and API of `holdfast serve`. */
 import { z } from 'zod'
-import { ROLES } from '../../contract/vocabulary.ts'
+import { ROLES } from '../../contract/constants.ts'
 import { secret } from './values.ts'
 
 const proxySchema = z.strictObject({

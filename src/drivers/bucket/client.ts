@@ -6,8 +6,8 @@
 import { GetBucketAclCommand, GetBucketVersioningCommand, ListObjectsV2Command, type S3Client } from '@aws-sdk/client-s3'
 import { ERRORS, HoldfastError } from '../../core/errors.ts'
 import { watchRequest } from '../../process/watchdog.ts'
-import { createS3Client, toS3StoreError } from '../../storage/s3-client.ts'
-import { type BackoffFactory, createBackoffFactory } from '../../storage/tries.ts'
+import { createS3Client, toS3StoreError } from '../../repository/stores/s3-client.ts'
+import { type BackoffFactory, createBackoffFactory } from '../../repository/stores/backoff.ts'
 import type { DriverContext, DriverDependencies } from '../driver.ts'
 import type { BucketSourceConfig } from './config.ts'
 

@@ -4,7 +4,7 @@ import { GetObjectCommand, ListObjectVersionsCommand, type ListObjectVersionsCom
 import { HoldfastError } from '../../core/errors.ts'
 import type { DriverContext } from '../driver.ts'
 import { type BucketClient, decodeKey, type ListedBucketObject, type ListingPage, listPages, unquoteEtag } from './client.ts'
-import { compareKeys } from './entries.ts'
+import { compareKeys } from './object-index.ts'
 import { ignoreMissingObject } from './read-object.ts'
 
 /** Selects the keys that start with `below + prefix`. Listings return them without `below`. */

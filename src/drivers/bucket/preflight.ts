@@ -1,11 +1,11 @@
 /** Read-only checks before a bucket backup: access, size estimate, versioning, and the store's own replication. */
 import { GetBucketReplicationCommand, HeadBucketCommand, HeadObjectCommand } from '@aws-sdk/client-s3'
-import { parseDurationSeconds } from '../../core/duration.ts'
+import { parseDurationSeconds } from '../../core/format.ts'
 import { messageOf } from '../../core/errors.ts'
 import type { DriverContext, PreflightResult } from '../driver.ts'
 import { type BucketAccess, type BucketClient, getVersioningStatus, withBucket, type ListedBucketObject } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
-import { checkCopyBucket } from './copies.ts'
+import { checkCopyBucket } from './copy-bucket.ts'
 import { listObjects } from './listing.ts'
 import { ignoreMissingObject } from './read-object.ts'
 import { createKeyFilter } from './selection.ts'

@@ -11,7 +11,7 @@ import {
 import { HoldfastError } from '../../core/errors.ts'
 import { type BucketClient, unquoteEtag } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
-import type { BucketObjectInfo } from './entries.ts'
+import type { BucketObjectInfo } from './object-index.ts'
 
 export interface OpenObject {
   facts: BucketObjectInfo

@@ -6,7 +6,7 @@ import {
   buildSchedulesSchema,
   buildStallTimeoutSchema,
   buildVerifySchema,
-} from '../../config/schema/copies.ts'
+} from '../../config/schema/source-common.ts'
 import { duration, secret } from '../../config/schema/values.ts'
 
 const program = z

@@ -2,7 +2,7 @@
 import { messageOf } from '../../core/errors.ts'
 import type { VerificationCheck, Manifest } from '../../core/records.ts'
 import type { DriverContext, UserDefinedCheck } from '../driver.ts'
-import { type CommandRunner, type CommandStep, type CommandVariables, parseCounts, parseTapOutput } from './call.ts'
+import { type CommandRunner, type CommandStep, type CommandVariables, parseCounts, parseTapOutput } from './runner.ts'
 
 export interface CommandVerifyOptions {
   depth: 'restore' | 'full'

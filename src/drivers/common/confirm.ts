@@ -1,5 +1,5 @@
 /** The confirmation of a restore in place: the operator must repeat the fingerprint of the live target before it is replaced. */
-import { formatDuration } from '../../core/duration.ts'
+import { formatDuration } from '../../core/format.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'

@@ -1,6 +1,6 @@
 /** Configuration schema of the `files` driver. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/copies.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
 import { duration } from '../../config/schema/values.ts'
 
 const globs = z.array(z.string().min(1).regex(/^[^!]/, 'do not use "!": write the pattern into the opposite list'))

@@ -14,7 +14,7 @@ import {
   requireSpace,
   stageTree,
   type TreeDestination,
-} from './target.ts'
+} from './staging.ts'
 import {
   createTreeDir,
   extractTree,
@@ -26,7 +26,7 @@ import {
   resolveRequestedPaths,
   streamIndex,
   type TreeRestoreInput,
-} from './fill.ts'
+} from './extract.ts'
 import { SELECT_ALL, recordedSelection } from './selection.ts'
 import { requireEmpty, commitStagedTree } from './swap.ts'
 

@@ -1,13 +1,13 @@
 /** Decides which files belong to a source (by include and exclude patterns, secret names and age), and walks the tree to list them. */
 import type { BigIntStats, Dirent } from 'node:fs'
 import { lstat, opendir, readlink } from 'node:fs/promises'
-import { parseDurationSeconds } from '../../core/duration.ts'
+import { parseDurationSeconds } from '../../core/format.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { createOmissions, excludedBy, type OmissionCollector, type OmissionReason } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
 import { noteProgress } from '../../process/watchdog.ts'
 import type { FilesSourceConfig } from './config.ts'
-import { type TreeEntry, entryFromStat } from './entries.ts'
+import { type TreeEntry, entryFromStat } from './tree-index.ts'
 import {
   type BytePath,
   compilePatterns,
@@ -18,7 +18,7 @@ import {
   toAbsoluteBytes,
   toFsPath,
   toText,
-} from './names.ts'
+} from './paths.ts'
 import { secretNameReason } from './secrets.ts'
 import type { TarMemberType } from './tar-reader.ts'
 

@@ -5,14 +5,14 @@ import { basename } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { renameDurably } from '../../storage/durable.ts'
-import { ifMissing } from '../../storage/missing.ts'
-import { syncFileSystem } from '../common/own-folder.ts'
+import { renameDurably } from '../../repository/stores/durable-files.ts'
+import { ifMissing } from '../../repository/stores/missing-files.ts'
+import { syncFileSystem } from '../common/scratch-dir.ts'
 import type { DriverContext, InPlaceCommitContext, DriverRestoreOptions, InPlaceCommitResult } from '../driver.ts'
-import { canReplaceWholeTree, listChanges, type TreeChange, type TreeComparison } from './difference.ts'
-import type { TreeEntry } from './entries.ts'
-import { getIndexPath, getTreePath, readIndexFile, removeScratch, resolveRequestedPaths } from './fill.ts'
-import { type BytePath, getParent, toFsPath, formatPath } from './names.ts'
+import { canReplaceWholeTree, listChanges, type TreeChange, type TreeComparison } from './diff.ts'
+import type { TreeEntry } from './tree-index.ts'
+import { getIndexPath, getTreePath, readIndexFile, removeScratch, resolveRequestedPaths } from './extract.ts'
+import { type BytePath, getParent, toFsPath, formatPath } from './paths.ts'
 import { type FileSelection, isMissingPathError } from './selection.ts'
 import {
   ABSENT_SUFFIX,
@@ -30,7 +30,7 @@ import {
   type TreeSwapJournal,
   writeRunMarker,
   writeSwapJournal,
-} from './target.ts'
+} from './staging.ts'
 
 /** The destination of a restore, and the selections that decide which existing files it may remove. */
 export interface TreeSwapTarget {

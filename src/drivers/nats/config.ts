@@ -1,6 +1,6 @@
 /** Configuration schema for NATS JetStream sources. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/copies.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
 import { secret, size } from '../../config/schema/values.ts'
 
 const userCheckSchema = z.strictObject({

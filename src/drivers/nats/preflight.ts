@@ -11,9 +11,9 @@ import {
   programVersion,
   type StreamInfo,
   withJetStream,
-} from './jetstream.ts'
+} from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
-import { filterByPattern, selectStreams } from './select.ts'
+import { filterByPattern, selectStreams } from './stream-selection.ts'
 
 type PreflightCheck = PreflightResult['findings'][number]
 

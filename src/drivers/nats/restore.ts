@@ -6,8 +6,8 @@ import type { Manifest } from '../../core/records.ts'
 import { orCancelled } from '../common/cancelled.ts'
 import type { ArtifactSource, DriverContext, DriverRestoreOptions, RestoreOutput } from '../driver.ts'
 import type { NatsSourceConfig } from './config.ts'
-import { listChangedFields, loadStream, recreateMissingConsumers, toScratchStreamConfig } from './load.ts'
-import { isOlder, type JetStream, programVersion } from './jetstream.ts'
+import { listChangedFields, loadStream, recreateMissingConsumers, toScratchStreamConfig } from './load-stream.ts'
+import { isOlder, type JetStream, programVersion } from './client.ts'
 import {
   type ConsumersRecord,
   getStreamArtifacts,
@@ -15,8 +15,8 @@ import {
   type StoredStream,
   getStreamRecords,
   selectStreamsToRestore,
-} from './records.ts'
-import { connectCommand, destroyScratch, makeScratch, scratchUrl, startScratch, withScratch } from './server.ts'
+} from './artifacts.ts'
+import { connectCommand, destroyScratch, makeScratch, scratchUrl, startScratch, withScratch } from './scratch.ts'
 
 /** Details of a restored stream that verification needs and the manifest lacks. They are stored in the scratch directory. */
 export interface StreamRestoreDetails extends Pick<ConsumersRecord, 'compared'> {

@@ -7,7 +7,7 @@
 import { Readable } from 'node:stream'
 import { createInbox, type Msg, type Subscription } from 'nats'
 import { HoldfastError } from '../../core/errors.ts'
-import { findStream, type JetStream, parseApiResponse, type StreamConfig, type StreamState } from './jetstream.ts'
+import { findStream, type JetStream, parseApiResponse, type StreamConfig, type StreamState } from './client.ts'
 
 export interface StreamSnapshot {
   /** The server's raw response. It holds `config` and `state`, which are not in the snapshot itself. */

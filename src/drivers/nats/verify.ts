@@ -16,7 +16,7 @@ import {
   isInRanges,
   type SequenceRange,
   type StreamFacts,
-} from './facts.ts'
+} from './inventory.ts'
 import {
   type ConsumerInfo,
   findStream,
@@ -26,10 +26,10 @@ import {
   streamInfo,
   type StreamInfo,
   type StreamState,
-} from './jetstream.ts'
-import { getStreamRecords } from './records.ts'
+} from './client.ts'
+import { getStreamRecords } from './artifacts.ts'
 import { type StreamRestoreDetails, restoreDetailsPath } from './restore.ts'
-import { startScratch, withScratch } from './server.ts'
+import { startScratch, withScratch } from './scratch.ts'
 
 export interface NatsVerifyOptions {
   depth: 'restore' | 'full'

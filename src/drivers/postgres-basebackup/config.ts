@@ -1,8 +1,8 @@
 /** Configuration schema of the postgres-basebackup driver. */
 import { z } from 'zod'
-import { buildSchedulesSchema } from '../../config/schema/copies.ts'
+import { buildSchedulesSchema } from '../../config/schema/source-common.ts'
 import { duration, name } from '../../config/schema/values.ts'
-import { postgresSourceFields } from '../postgres-common/config.ts'
+import { postgresSourceFields } from '../../postgres/config.ts'
 import { clusterConfigFields } from '../postgres-physical/config.ts'
 
 /** Schema of a source with `driver: postgres-basebackup`. */

@@ -1,10 +1,10 @@
 /** Read-only checks of a cluster before a backup with pg_basebackup. */
-import { parseDurationSeconds } from '../../core/duration.ts'
+import { parseDurationSeconds } from '../../core/format.ts'
 import type { PreflightResult } from '../driver.ts'
-import { checkClusterExtensions, checkCollations } from '../postgres-common/collations.ts'
-import { type Client, withClient } from '../postgres-common/connect.ts'
-import { parseMajorVersion } from '../postgres-common/programs.ts'
-import { checkArchiveHealth, readArchiveHealth } from '../postgres-physical/archive-health.ts'
+import { checkClusterExtensions, checkCollations } from '../../postgres/preflight.ts'
+import { type Client, withClient } from '../../postgres/client.ts'
+import { parseMajorVersion } from '../../postgres/programs.ts'
+import { checkArchiveHealth, readArchiveHealth } from '../postgres-physical/archiver.ts'
 import { checkDataChecksums, readContentVersions, describeServer, checkFunctionPrivileges } from '../postgres-physical/preflight.ts'
 import type { BasebackupConfig } from './config.ts'
 

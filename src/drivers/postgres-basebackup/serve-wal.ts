@@ -9,7 +9,7 @@ import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { quoteShellArg } from '../../core/shell.ts'
 import { parseSegmentName, segmentName } from '../../core/wal.ts'
-import { changeOwner, makePostgresFolder, resolvePostgresUser } from '../postgres-common/instance.ts'
+import { changeOwner, makePostgresFolder, resolvePostgresUser } from '../../postgres/instance.ts'
 import type { WalArchive } from '../postgres-physical/engine.ts'
 
 const FOLDER = 'served-wal'

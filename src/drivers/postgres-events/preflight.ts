@@ -1,10 +1,10 @@
 /** Read-only checks that an event store can be backed up and matches its configuration. */
 import type { DriverContext, PreflightResult } from '../driver.ts'
-import { type Client, withClient } from '../postgres-common/connect.ts'
+import { type Client, withClient } from '../../postgres/client.ts'
 import { preflightDatabase as preflightLogical } from '../postgres-logical/preflight.ts'
 import { type EventsSourceConfig, toLogicalConfig, type ResolvedEventsConfig } from './config.ts'
-import { findEventSequence } from './log.ts'
-import { quoteQualifiedName } from './names.ts'
+import { findEventSequence } from './event-log.ts'
+import { quoteQualifiedName } from './sql.ts'
 
 type PreflightCheck = PreflightResult['findings'][number]
 

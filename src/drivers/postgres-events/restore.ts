@@ -2,13 +2,13 @@
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { ArtifactSource, DriverContext, RestoreOutput, DriverRestoreOptions, ReplayStopTarget } from '../driver.ts'
-import { type Client, withClient } from '../postgres-common/connect.ts'
-import { destroyInstance } from '../postgres-common/instance.ts'
-import { listRelations } from '../postgres-common/relations.ts'
+import { type Client, withClient } from '../../postgres/client.ts'
+import { destroyInstance } from '../../postgres/instance.ts'
+import { listRelations } from '../../postgres/relations.ts'
 import { restoreScratch } from '../postgres-logical/restore.ts'
 import { type EventsSourceConfig, type ResolvedEventsConfig, toLogicalConfig } from './config.ts'
-import { readLogSize, readRecordedLog, readRecordedWatermark } from './log.ts'
-import { buildTriggerToggles, columnAsText, filterTablesBySchema, quoteQualifiedName } from './names.ts'
+import { readLogSize, readRecordedLog, readRecordedWatermark } from './event-log.ts'
+import { buildTriggerToggles, columnAsText, filterTablesBySchema, quoteQualifiedName } from './sql.ts'
 import { checkInvariants } from './verify.ts'
 
 export interface EventsRestoreOptions {

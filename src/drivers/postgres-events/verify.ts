@@ -1,15 +1,15 @@
 /** Verifies a restored event store: the logical driver's checks, the event log's invariants, and the user's check commands. */
-import { parseDurationSeconds } from '../../core/duration.ts'
+import { parseDurationSeconds } from '../../core/format.ts'
 import { messageOf } from '../../core/errors.ts'
 import type { Manifest, VerificationCheck } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
-import { type Client, parseConnection, pgEnvironment, withClient } from '../postgres-common/connect.ts'
-import { withTablesOnly } from '../postgres-common/session.ts'
+import { type Client, parseConnection, pgEnvironment, withClient } from '../../postgres/client.ts'
+import { withTablesOnly } from '../../postgres/session.ts'
 import { verifyDatabase as verifyLogical, type LogicalVerifyOptions } from '../postgres-logical/verify.ts'
 import { type EventsSourceConfig, type ResolvedEventsConfig, toLogicalConfig } from './config.ts'
-import { countEventsUpTo, readRecordedLog, readLogSize } from './log.ts'
-import { quoteQualifiedName } from './names.ts'
+import { countEventsUpTo, readRecordedLog, readLogSize } from './event-log.ts'
+import { quoteQualifiedName } from './sql.ts'
 
 export async function verifyEventStore(
   config: ResolvedEventsConfig,

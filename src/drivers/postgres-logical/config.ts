@@ -1,7 +1,7 @@
 /** Configuration of a postgres-logical source. */
 import { z } from 'zod'
-import { buildSchedulesSchema } from '../../config/schema/copies.ts'
-import { postgresSourceFields } from '../postgres-common/config.ts'
+import { buildSchedulesSchema } from '../../config/schema/source-common.ts'
+import { postgresSourceFields } from '../../postgres/config.ts'
 
 /** Schema of a source with `driver: postgres-logical`. */
 export const logicalSource = z.strictObject({

@@ -12,10 +12,10 @@
  */
 import { existsSync, readFileSync, readSync, renameSync, writeFileSync, writeSync } from 'node:fs'
 import { messageOf } from '../../core/errors.ts'
-import { RowDigest } from '../postgres-common/row-digest.ts'
-import { createArchiveReader, measureDirectoryDump, TruncatedArchiveError } from './archive.ts'
-import { createSplitter } from './cut.ts'
-import type { TocEntry } from './archive-head.ts'
+import { RowDigest } from '../../postgres/row-digest.ts'
+import { createArchiveReader, measureDirectoryDump, TruncatedArchiveError } from './dump/archive-reader.ts'
+import { createSplitter } from './dump/split-archive.ts'
+import type { TocEntry } from './dump/toc.ts'
 
 const CHUNK = 256 * 1024
 /** The answer that dump-stats.ts writes to let the dump continue. */

@@ -2,12 +2,12 @@
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { DriverContext, PreflightResult } from '../driver.ts'
-import { checkCollations, checkExtensions } from '../postgres-common/collations.ts'
-import { type Client, withClient } from '../postgres-common/connect.ts'
-import { parseMajorVersion, parseMinorVersion, readProgramVersion } from '../postgres-common/programs.ts'
-import { listRelations, type Relation, selectionCondition, type TableSelection } from '../postgres-common/relations.ts'
-import { quoteIdentifier } from '../postgres-common/sql.ts'
-import { type DatabaseInfo, readDatabaseInfo } from './facts.ts'
+import { checkCollations, checkExtensions } from '../../postgres/preflight.ts'
+import { type Client, withClient } from '../../postgres/client.ts'
+import { parseMajorVersion, parseMinorVersion, readProgramVersion } from '../../postgres/programs.ts'
+import { listRelations, type Relation, selectionCondition, type TableSelection } from '../../postgres/relations.ts'
+import { quoteIdentifier } from '../../postgres/sql.ts'
+import { type DatabaseInfo, readDatabaseInfo } from './database-info.ts'
 import type { ResolvedLogicalConfig } from './programs.ts'
 
 type PreflightCheck = PreflightResult['findings'][number]

@@ -1,7 +1,7 @@
 /** Selects the PostgreSQL programs for a dump or restore if the configuration has no `binDir`. */
 import type { Manifest } from '../../core/records.ts'
-import { withClient } from '../postgres-common/connect.ts'
-import { parseMajorVersion, findBinDir, type WithPrograms } from '../postgres-common/programs.ts'
+import { withClient } from '../../postgres/client.ts'
+import { parseMajorVersion, findBinDir, type WithPrograms } from '../../postgres/programs.ts'
 import type { LogicalSourceConfig } from './config.ts'
 
 export type ResolvedLogicalConfig = WithPrograms<LogicalSourceConfig>

@@ -6,9 +6,9 @@ import type { Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import { orCancelled } from '../common/cancelled.ts'
 import type { ArtifactSource, DriverContext, RestoreOutput, RestoredInstance } from '../driver.ts'
-import { formatConnection, withClient } from '../postgres-common/connect.ts'
-import { longRunningEnvironment } from '../postgres-common/session.ts'
-import { databaseArgument } from '../postgres-common/words.ts'
+import { formatConnection, withClient } from '../../postgres/client.ts'
+import { longRunningEnvironment } from '../../postgres/session.ts'
+import { databaseArgument } from '../../postgres/conninfo.ts'
 import {
   configurePreloadLibraries,
   destroyInstance,
@@ -17,13 +17,13 @@ import {
   resolvePostgresUser,
   scratchSocketDir,
   startInstance,
-} from '../postgres-common/instance.ts'
-import { quoteIdentifier } from '../postgres-common/sql.ts'
-import { readRecordedSource } from './facts.ts'
-import { loadDatabase, loadRoles } from './load.ts'
+} from '../../postgres/instance.ts'
+import { quoteIdentifier } from '../../postgres/sql.ts'
+import { readRecordedSource } from './database-info.ts'
+import { loadDatabase, loadRoles } from './load/load.ts'
 import { allowCron, hasCron } from './pg-cron.ts'
 import type { ResolvedLogicalConfig } from './programs.ts'
-import { estimateDumpFraction } from './load-archive.ts'
+import { estimateDumpFraction } from './load/load-archive.ts'
 
 /** Kept small so that WAL files are recycled, because they share the disk with the restored database. */
 const WAL_MB = 256

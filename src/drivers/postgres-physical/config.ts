@@ -1,8 +1,8 @@
 /** Configuration schema of the postgres-physical driver. */
 import { z } from 'zod'
-import { buildSchedulesSchema } from '../../config/schema/copies.ts'
+import { buildSchedulesSchema } from '../../config/schema/source-common.ts'
 import { command, duration, name, taskHost } from '../../config/schema/values.ts'
-import { postgresSourceFields } from '../postgres-common/config.ts'
+import { postgresSourceFields } from '../../postgres/config.ts'
 
 /** Configuration fields shared by all drivers that back up a whole PostgreSQL cluster. */
 export const clusterConfigFields = {

@@ -8,7 +8,7 @@ import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { quoteShellArg } from '../../core/shell.ts'
 import { run } from '../../process/run.ts'
-import { changeOwner, resolvePostgresUser } from '../postgres-common/instance.ts'
+import { changeOwner, resolvePostgresUser } from '../../postgres/instance.ts'
 import { GUARD } from './wal-guard.mjs'
 
 /**

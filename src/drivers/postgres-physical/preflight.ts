@@ -1,10 +1,10 @@
 /** Read-only checks of a cluster before a physical backup. */
-import { parseDurationSeconds } from '../../core/duration.ts'
+import { parseDurationSeconds } from '../../core/format.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import type { PreflightResult } from '../driver.ts'
-import { checkClusterExtensions, checkCollations } from '../postgres-common/collations.ts'
-import { type Client, withClient } from '../postgres-common/connect.ts'
-import { checkArchiveHealth, readArchiveHealth } from './archive-health.ts'
+import { checkClusterExtensions, checkCollations } from '../../postgres/preflight.ts'
+import { type Client, withClient } from '../../postgres/client.ts'
+import { checkArchiveHealth, readArchiveHealth } from './archiver.ts'
 import type { EngineInfo, PhysicalEngine } from './engine.ts'
 
 type PreflightCheck = PreflightResult['findings'][number]

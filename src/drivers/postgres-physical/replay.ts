@@ -6,8 +6,8 @@ import { open } from 'node:fs/promises'
 import { HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import type { Progress } from '../driver.ts'
-import { withClient } from '../postgres-common/connect.ts'
-import { findRunningInstance } from '../postgres-common/instance.ts'
+import { withClient } from '../../postgres/client.ts'
+import { findRunningInstance } from '../../postgres/instance.ts'
 
 export interface ReplayStopPosition {
   lsn: string

@@ -2,14 +2,14 @@
 import { copyFile, stat, statfs, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
-import { choosePitrBase, describeTarget, parseRecoveryTarget } from '../../core/planning.ts'
+import { choosePitrBase, describeTarget, parseRecoveryTarget } from '../../core/pitr-plan.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { type WalArchiveListing, newestSegment, parseLsn, segmentNumberBefore, segmentName, timelineAt } from '../../core/wal.ts'
 import { until } from '../../process/wait.ts'
 import type { ArtifactSource, DriverContext, DriverRestoreOptions, RestoreOutput, ReplayStopTarget } from '../driver.ts'
-import { listCollationWarnings } from '../postgres-common/collations.ts'
-import { formatConnection, withClient } from '../postgres-common/connect.ts'
+import { listCollationWarnings } from '../../postgres/preflight.ts'
+import { formatConnection, withClient } from '../../postgres/client.ts'
 import {
   configurePreloadLibraries,
   destroyInstance,
@@ -18,11 +18,11 @@ import {
   scratchSocketDir,
   startInstance,
   stopInstance,
-} from '../postgres-common/instance.ts'
-import { type PhysicalBackup, getPhysicalBackup, pitrBaseFromManifest } from './bases.ts'
+} from '../../postgres/instance.ts'
+import { type PhysicalBackup, getPhysicalBackup, pitrBaseFromManifest } from './pitr-plan.ts'
 import { type RestoreEngine, withWalDelivery } from './engine.ts'
 import { type RestoreCommandGuard, installGuard } from './install-guard.ts'
-import { hasBundledWal, downloadBundledWal } from './own-wal.ts'
+import { hasBundledWal, downloadBundledWal } from './bundled-wal.ts'
 import {
   getRequiredSettings,
   readControlData,
@@ -31,7 +31,7 @@ import {
   RESTORED_INSTANCE_SETTINGS,
   type TargetTimeline,
   writeAutoConf,
-} from './quarantine.ts'
+} from './recovery-settings.ts'
 import { awaitReplayStop, followLog, replayFailure, type ReplayStopPosition } from './replay.ts'
 
 /** The engine, artifacts, programs and credentials for restoring one recovery point. */

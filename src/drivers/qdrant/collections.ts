@@ -1,7 +1,7 @@
 /** Qdrant API calls for collections, aliases and snapshots, and the selection of a source's collections. */
 import type { Schemas } from '@qdrant/js-client-rest'
 import type { QdrantSourceConfig } from './config.ts'
-import { isStatus, type QdrantServer } from './server.ts'
+import { isStatus, type QdrantServer } from './client.ts'
 
 export type CollectionInfo = Schemas['CollectionInfo']
 export type SnapshotDescription = Schemas['SnapshotDescription']

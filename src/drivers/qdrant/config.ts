@@ -1,6 +1,6 @@
 /** Configuration schema for Qdrant sources: a single server or the nodes of a cluster. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/copies.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
 import { duration, secret } from '../../config/schema/values.ts'
 
 const serverUrl = z

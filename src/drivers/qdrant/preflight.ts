@@ -10,7 +10,7 @@ import {
   getShardInfo,
   getServerVersion,
 } from './collections.ts'
-import { type QdrantContext, type QdrantNodes, type QdrantServer, withNodes } from './server.ts'
+import { type QdrantContext, type QdrantNodes, type QdrantServer, withNodes } from './client.ts'
 
 type PreflightCheck = PreflightResult['findings'][number]
 

@@ -6,13 +6,19 @@ import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { orCancelled } from '../common/cancelled.ts'
-import { createMarkedDir, removeMarkedDir } from '../common/own-folder.ts'
+import { createMarkedDir, removeMarkedDir } from '../common/scratch-dir.ts'
 import type { ArtifactSource, DriverContext, DriverRestoreOptions, RestoreOutput } from '../driver.ts'
 import { collectionNames, deleteCollection, deleteSnapshot, getServerVersion, INTERNAL_PREFIX, listSnapshots } from './collections.ts'
-import { type CollectionLoadContext, loadFromExport, loadFromSnapshots, readStoredSample, requireSameOrNewerVersion } from './fill.ts'
-import { findArtifacts, selectCollectionsToRestore } from './parts.ts'
-import { canonicalJson } from './scroll.ts'
-import { getScratchEndpoint, type QdrantContext, type QdrantEndpoint, type QdrantServer, withServer } from './server.ts'
+import {
+  type CollectionLoadContext,
+  loadFromExport,
+  loadFromSnapshots,
+  readStoredSample,
+  requireSameOrNewerVersion,
+} from './load-collection.ts'
+import { findArtifacts, selectCollectionsToRestore } from './manifest.ts'
+import { canonicalJson } from './points.ts'
+import { getScratchEndpoint, type QdrantContext, type QdrantEndpoint, type QdrantServer, withServer } from './client.ts'
 
 export interface QdrantRestoreOptions {
   dir: string

@@ -1,6 +1,6 @@
 /** Configuration schema for Raft cluster sources: the nodes, their admin API and their admin commands. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/copies.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
 import { command, duration, name } from '../../config/schema/values.ts'
 
 const folder = z.string().regex(/^\/.*[^/]$/, 'write the full path, like /var/lib/neumann')

@@ -2,7 +2,7 @@
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { DriverContext, PreflightResult } from '../driver.ts'
-import { measureNodeBytes } from './capture.ts'
+import { measureNodeBytes } from './backup.ts'
 import {
   existsOnNode,
   getShellError,
@@ -12,7 +12,7 @@ import {
   type RaftNode,
   readClusterInfo,
   waitForLeader,
-} from './cluster.ts'
+} from './client.ts'
 
 type PreflightCheck = PreflightResult['findings'][number]
 

@@ -4,12 +4,12 @@ import { dirname, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
-import { stopMarked } from '../../process/in-folder.ts'
+import { stopMarked } from '../../process/find-processes.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { requireManifestPart } from '../common/part.ts'
+import { requireManifestPart } from '../common/manifest.ts'
 import type { ArtifactSource, DriverContext, RestoreOutput, ReplayStopTarget } from '../driver.ts'
-import { createMarkedDir, removeMarkedDir, requireMarkedDir } from '../common/own-folder.ts'
-import { buildCommand, listNodes, type RaftContext } from './cluster.ts'
+import { createMarkedDir, removeMarkedDir, requireMarkedDir } from '../common/scratch-dir.ts'
+import { buildCommand, listNodes, type RaftContext } from './client.ts'
 import {
   getStateLayout,
   nodeOfConfig,
@@ -22,7 +22,7 @@ import {
   STATE_PART,
   sumFileBytes,
   untarScript,
-} from './parts.ts'
+} from './artifacts.ts'
 import {
   describeReplicaWal,
   fetchSegments,

@@ -3,14 +3,14 @@ import { cp, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { createServer } from 'node:net'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
-import { markerEnv, stopMarked } from '../../process/in-folder.ts'
+import { markerEnv, stopMarked } from '../../process/find-processes.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { allowSilence, LOCAL_IO_MS } from '../../process/watchdog.ts'
-import { ifMissing } from '../../storage/missing.ts'
-import { runAdminCommand, fillPlaceholders, waitForLeader, readMetrics } from './cluster.ts'
+import { ifMissing } from '../../repository/stores/missing-files.ts'
+import { runAdminCommand, fillPlaceholders, waitForLeader, readMetrics } from './client.ts'
 import type { RaftClusterConfig } from './config.ts'
-import { resolveConfigDir, restoredDataDir, scratchNodeDir } from './parts.ts'
+import { resolveConfigDir, restoredDataDir, scratchNodeDir } from './artifacts.ts'
 
 /** A source configuration that contains only the scratch node. */
 export type ScratchClusterConfig = RaftClusterConfig

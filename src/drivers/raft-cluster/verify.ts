@@ -5,7 +5,7 @@ import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { VerificationCheck, Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
-import { buildCommand, listNodes, type RaftContext, runAdminCommand } from './cluster.ts'
+import { buildCommand, listNodes, type RaftContext, runAdminCommand } from './client.ts'
 import type { RaftClusterConfig } from './config.ts'
 import {
   digestFiles,
@@ -16,7 +16,7 @@ import {
   parseListing,
   restoredDataDir,
   sumFileBytes,
-} from './parts.ts'
+} from './artifacts.ts'
 import { type ScratchClusterConfig, startScratchNode } from './scratch.ts'
 
 export interface RaftVerifyOptions {

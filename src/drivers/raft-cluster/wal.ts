@@ -2,13 +2,13 @@
 import { mkdir, readdir, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import { compareEntryRanges, type EntryGap, type LogSegment, parseEntryRange } from '../../core/log.ts'
-import type { RecoveryWindows } from '../../core/planning.ts'
+import { compareEntryRanges, type EntryGap, type LogSegment, parseEntryRange } from '../../core/log-segments.ts'
+import type { RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { Manifest } from '../../core/records.ts'
 import { copyLargeFile } from '../../process/watchdog.ts'
-import { type ArchivedWalFile, listWalFiles } from '../../wal/contents.ts'
-import { fetchWal, readWalWithFallback } from '../../wal/fetch.ts'
-import { findWalRecord, parseWalName } from '../../wal/names.ts'
+import { type ArchivedWalFile, listWalFiles } from '../../repository/wal/list.ts'
+import { fetchWal, readWalWithFallback } from '../../repository/wal/fetch.ts'
+import { findWalRecord, parseWalName } from '../../repository/wal/layout.ts'
 import type { DriverContext, DriverDependencies, ReplayStopTarget, RestoreOutput } from '../driver.ts'
 import {
   getShellError,
@@ -20,9 +20,9 @@ import {
   shellLine,
   siblingPath,
   writeNodeFile,
-} from './cluster.ts'
+} from './client.ts'
 import { DEFAULT_SEGMENT_PATTERN, type RaftClusterConfig } from './config.ts'
-import { getInventoryValue } from './parts.ts'
+import { getInventoryValue } from './artifacts.ts'
 
 export interface SegmentTimes {
   /** When the archiver recorded the segment. The store's own timestamp may be later. */

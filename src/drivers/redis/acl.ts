@@ -1,6 +1,6 @@
 /** Backs up and restores ACL users, which an RDB file does not contain. Passwords appear only as hashes, as in `ACL LIST`. */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import type { RedisClient } from './connect.ts'
+import type { RedisClient } from './client.ts'
 
 export const ACL_PART = 'acl'
 

@@ -1,6 +1,6 @@
 /** Configuration schema for Redis sources, including FalkorDB, which is Redis with a graph module. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/copies.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
 import { secret } from '../../config/schema/values.ts'
 
 const db = z.number().int().nonnegative().default(0).describe('number of the database')

@@ -8,7 +8,7 @@ import type { Readable } from 'node:stream'
 import { blake3 } from '@napi-rs/blake-hash'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
-import type { RedisClient } from './connect.ts'
+import type { RedisClient } from './client.ts'
 import {
   type GraphConstraint,
   type GraphEdge,
@@ -21,7 +21,7 @@ import {
   quoteString,
   readGraph,
 } from './graph-read.ts'
-import { digestLines, graphInventoryKey, type GraphName } from './parts.ts'
+import { digestLines, graphInventoryKey, type GraphName } from './manifest.ts'
 
 /** Temporary label and property that hold each node's original ID during an import, so that edges can find their endpoints. */
 export const HELPER = { label: '_Holdfast', key: '_holdfast' }

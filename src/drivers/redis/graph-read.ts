@@ -4,8 +4,8 @@
  * Isolated and unlabeled nodes, self-loops and parallel edges are included.
  */
 import { HoldfastError } from '../../core/errors.ts'
-import type { RedisClient } from './connect.ts'
-import type { GraphName } from './parts.ts'
+import type { RedisClient } from './client.ts'
+import type { GraphName } from './manifest.ts'
 
 export interface GraphNode {
   id: number

@@ -1,7 +1,7 @@
 /** Builds the inventory of a scratch server: counts and digests that every later restore of the same RDB file must reproduce. */
 import type { Inventory } from '../../core/records.ts'
-import { readEngineLabel, readKeyspace, type RedisClient } from './connect.ts'
-import { digestLines, graphInventoryKey, type GraphName } from './parts.ts'
+import { readEngineLabel, readKeyspace, type RedisClient } from './client.ts'
+import { digestLines, graphInventoryKey, type GraphName } from './manifest.ts'
 import { graphDigest } from './graph-export.ts'
 import { countGraph } from './graph-read.ts'
 

@@ -19,7 +19,7 @@ import {
   type RedisContext,
   type RedisEngine,
   withServer,
-} from './connect.ts'
+} from './client.ts'
 
 type PreflightCheck = PreflightResult['findings'][number]
 type Info = Record<string, string>

@@ -10,7 +10,15 @@ import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import type { BackupRequest, DriverContext, SnapshotHandle } from '../driver.ts'
 import type { RocksdbSourceConfig } from './config.ts'
-import { cloneStoreFiles, exists, findLockHolders, getCheckpointDir, listStoreFiles, missingDirectoryError, statIfExists } from './files.ts'
+import {
+  cloneStoreFiles,
+  exists,
+  findLockHolders,
+  getCheckpointDir,
+  listStoreFiles,
+  missingDirectoryError,
+  statIfExists,
+} from './store-directory.ts'
 import { type LdbTarget, listColumnFamilies, readNumericProperty, runLdb, summarizeOutput } from './ldb.ts'
 import { copyOptions, copyWal, requireWalDir, separateWalDir } from './wal.ts'
 

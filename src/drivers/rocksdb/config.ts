@@ -1,6 +1,6 @@
 /** Configuration schema of the `rocksdb` driver. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/copies.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
 import { retention, getDefaultRetention } from '../../config/schema/retention.ts'
 import { command, duration, taskHost } from '../../config/schema/values.ts'
 

@@ -5,7 +5,7 @@ import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import type { DriverContext, PreflightResult } from '../driver.ts'
 import type { RocksdbSourceConfig } from './config.ts'
-import { exists, listStoreFiles, statIfExists, sumFileSizes } from './files.ts'
+import { exists, listStoreFiles, statIfExists, sumFileSizes } from './store-directory.ts'
 import { listColumnFamilies, type LdbTarget, getLdbVersion, CUSTOM_COMPARATOR_HINT } from './ldb.ts'
 import { readOption } from './wal.ts'
 

@@ -5,12 +5,12 @@ import { Readable } from 'node:stream'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { renameDurably } from '../../storage/durable.ts'
-import { mapOrdered } from '../common/in-order.ts'
-import { syncFileSystem } from '../common/own-folder.ts'
+import { renameDurably } from '../../repository/stores/durable-files.ts'
+import { mapOrdered } from '../common/map-ordered.ts'
+import { syncFileSystem } from '../common/scratch-dir.ts'
 import type { ArtifactSource, DriverContext, RestoreOutput, DriverRestoreOptions } from '../driver.ts'
 import type { RocksdbSourceConfig } from './config.ts'
-import { getScratchStorePath, exists, makeScratch, removeScratch, statIfExists } from './files.ts'
+import { getScratchStorePath, exists, makeScratch, removeScratch, statIfExists } from './store-directory.ts'
 
 export async function restore(
   config: RocksdbSourceConfig,

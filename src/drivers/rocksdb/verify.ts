@@ -5,10 +5,17 @@ import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { VerificationCheck, Manifest } from '../../core/records.ts'
 import { describeCommand } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
-import { digestOfFile } from '../common/file-digest.ts'
+import { digestOfFile } from '../common/digest.ts'
 import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
 import type { RocksdbSourceConfig } from './config.ts'
-import { cloneStoreFiles, computeDirectoryDigest, exists, listStoreFiles, missingDirectoryError, type RocksdbFile } from './files.ts'
+import {
+  cloneStoreFiles,
+  computeDirectoryDigest,
+  exists,
+  listStoreFiles,
+  missingDirectoryError,
+  type RocksdbFile,
+} from './store-directory.ts'
 import { listColumnFamilies, estimateKeyCount, type LdbTarget, scanAllKeys, getValueHex } from './ldb.ts'
 
 export interface RocksdbVerifyDepth {

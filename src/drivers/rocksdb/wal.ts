@@ -3,7 +3,7 @@ import { readdir, readFile, realpath, rm, writeFile } from 'node:fs/promises'
 import { isAbsolute, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { copyLargeFile } from '../../process/watchdog.ts'
-import { exists } from './files.ts'
+import { exists } from './store-directory.ts'
 
 const WAL_FILE = /^(\d+)\.log$/
 const OPTIONS_FILE = /^OPTIONS-(\d+)$/

@@ -1,5 +1,5 @@
 /** Reads, creates and updates the settings and search attributes of a namespace. */
-import { canonicalBytes } from '../../catalog/signing.ts'
+import { canonicalBytes } from '../../repository/catalog/signing.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import { getGrpcStatusCode, GRPC, IndexedValueType, type NamespaceSession, toProtoDuration } from '../../temporal/namespace-session.ts'

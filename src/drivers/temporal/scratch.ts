@@ -5,11 +5,11 @@ import { readFile, writeFile } from 'node:fs/promises'
 import { createServer, type AddressInfo } from 'node:net'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import { processesIn, stopProcessesIn } from '../../process/in-folder.ts'
+import { processesIn, stopProcessesIn } from '../../process/find-processes.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { type NamespaceEndpoint, type NamespaceSession, withNamespaceSession } from '../../temporal/namespace-session.ts'
-import { createMarkedDir, removeMarkedDir, requireMarkedDir } from '../common/own-folder.ts'
+import { createMarkedDir, removeMarkedDir, requireMarkedDir } from '../common/scratch-dir.ts'
 import type { TemporalSourceConfig } from './config.ts'
 
 const namespaceFile = (dir: string): string => join(dir, 'namespace')

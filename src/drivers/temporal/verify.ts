@@ -1,6 +1,6 @@
 /** Verifies a restored scratch namespace and its history files against the manifest, and runs the user's checks. */
 import { readFile, stat } from 'node:fs/promises'
-import { blake3Hex, canonicalBytes } from '../../catalog/signing.ts'
+import { blake3Hex, canonicalBytes } from '../../repository/catalog/signing.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
 import type { NamespaceSession } from '../../temporal/namespace-session.ts'

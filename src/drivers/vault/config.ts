@@ -1,6 +1,6 @@
 /** Configuration of a Vault or OpenBao source with Raft storage, and of the scratch server that verifies its backups. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/copies.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
 import { duration, secret } from '../../config/schema/values.ts'
 
 const serverUrl = z

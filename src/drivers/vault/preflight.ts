@@ -1,8 +1,8 @@
 /** Read-only checks that a Vault can be backed up and restored. */
 import type { DriverContext, PreflightResult } from '../driver.ts'
-import { SNAPSHOT_PATH } from './capture.ts'
-import { type SealStatus, readSealStatus } from './facts.ts'
-import { sourceEndpoint, type VaultClient, type VaultSourceContext, withVault } from './server.ts'
+import { SNAPSHOT_PATH } from './backup.ts'
+import { type SealStatus, readSealStatus } from './inventory.ts'
+import { sourceEndpoint, type VaultClient, type VaultSourceContext, withVault } from './client.ts'
 
 type PreflightCheck = PreflightResult['findings'][number]
 

@@ -3,10 +3,10 @@ import type { Manifest } from '../../core/records.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { orCancelled } from '../common/cancelled.ts'
-import { createMarkedDir } from '../common/own-folder.ts'
+import { createMarkedDir } from '../common/scratch-dir.ts'
 import type { ArtifactSource, DriverContext, RestoreOutput } from '../driver.ts'
-import { validateSnapshotFile, type RaftSnapshotInfo } from './archive.ts'
-import { requireSealingToken } from './lasting-token.ts'
+import { validateSnapshotFile, type RaftSnapshotInfo } from './snapshot-archive.ts'
+import { requireSealingToken } from './scratch-token.ts'
 import {
   cleanUpScratch,
   ensureUnsealed,
@@ -18,8 +18,8 @@ import {
   snapshotFilePath,
   writeJournal,
 } from './scratch.ts'
-import { sendSnapshot } from './send.ts'
-import { hasHttpStatus, type VaultSourceContext, withVault } from './server.ts'
+import { sendSnapshot } from './send-snapshot.ts'
+import { hasHttpStatus, type VaultSourceContext, withVault } from './client.ts'
 
 export async function restoreScratch(
   vaultContext: VaultSourceContext,

@@ -6,15 +6,15 @@
  */
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { parseDurationSeconds } from '../../core/duration.ts'
+import { parseDurationSeconds } from '../../core/format.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { becomesTrue, until } from '../../process/wait.ts'
-import { writeDurably } from '../../storage/durable.ts'
-import { removeMarkedDir } from '../common/own-folder.ts'
-import { SNAPSHOT_PATH } from './capture.ts'
-import { readLeaderStatus, readSealStatus } from './facts.ts'
-import { hasHttpStatus, sourceEndpoint, type VaultClient, type VaultEndpoint, type VaultSourceContext, withVault } from './server.ts'
+import { writeDurably } from '../../repository/stores/durable-files.ts'
+import { removeMarkedDir } from '../common/scratch-dir.ts'
+import { SNAPSHOT_PATH } from './backup.ts'
+import { readLeaderStatus, readSealStatus } from './inventory.ts'
+import { hasHttpStatus, sourceEndpoint, type VaultClient, type VaultEndpoint, type VaultSourceContext, withVault } from './client.ts'
 
 export const FORCE_SNAPSHOT_PATH = `${SNAPSHOT_PATH}-force`
 export const snapshotFilePath = (dir: string): string => join(dir, 'raft.snap')

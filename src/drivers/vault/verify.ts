@@ -2,10 +2,10 @@
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { VerificationCheck, Manifest } from '../../core/records.ts'
 import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
-import { validateSnapshotFile } from './archive.ts'
-import { compareInventory, encodePath } from './facts.ts'
+import { validateSnapshotFile } from './snapshot-archive.ts'
+import { compareInventory, encodePath } from './inventory.ts'
 import { ensureUnsealed, readJournal, restoredScratchEndpoint, sealScratch, snapshotFilePath } from './scratch.ts'
-import { type VaultClient, type VaultSourceContext, withVault } from './server.ts'
+import { type VaultClient, type VaultSourceContext, withVault } from './client.ts'
 
 export interface VaultVerifyOptions {
   depth: 'restore' | 'full'

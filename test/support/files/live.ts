@@ -6,9 +6,9 @@ import { afterAll, afterEach, beforeAll, beforeEach } from 'vitest'
 import type { Manifest } from '../../../src/core/records.ts'
 import type { InPlaceRestore, DriverRestoreOptions } from '../../../src/drivers/driver.ts'
 import { filesSource } from '../../../src/drivers/files/config.ts'
-import { createFilesDriver } from '../../../src/drivers/files/index.ts'
-import { createArtifactSource } from '../../../src/pipeline/read.ts'
-import { createMemoryStore } from '../../../src/storage/memory.ts'
+import { createFilesDriver } from '../../../src/drivers/files/driver.ts'
+import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
+import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
 
 export let dir: string

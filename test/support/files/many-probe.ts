@@ -1,9 +1,9 @@
 /** Makes so many files, captures them into a store that keeps nothing, and prints what the point says it holds and the most resident MiB. */
 import { execFileSync } from 'node:child_process'
 import { filesSource } from '../../../src/drivers/files/config.ts'
-import { createFilesDriver } from '../../../src/drivers/files/index.ts'
-import { createArtifactSink } from '../../../src/pipeline/capture.ts'
-import { createMemoryStore } from '../../../src/storage/memory.ts'
+import { createFilesDriver } from '../../../src/drivers/files/driver.ts'
+import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
+import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
 
 const [root = '', files = '0'] = process.argv.slice(2)
 const MAKE = `

@@ -1,6 +1,6 @@
 /** Vectors on a stand-in for Qdrant: a collection that an alias leads to, and one without. */
 import type { OpenSample } from '../../../scripts/sources/sample.ts'
-import { canonicalJson, normalizePoint } from '../../../src/drivers/qdrant/scroll.ts'
+import { canonicalJson, normalizePoint } from '../../../src/drivers/qdrant/points.ts'
 import { clientOf, fillRich, leftOn } from '../qdrant.ts'
 import { startQdrantStandIn } from '../stand-ins/qdrant/start.ts'
 

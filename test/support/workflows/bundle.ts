@@ -1,6 +1,6 @@
 /** The workflows as workers run them: bundled by `npm test` once for all, else when a file first needs them. */
 import { readFile } from 'node:fs/promises'
-import { bundleWorkflows } from '../../../workers/workflows.ts'
+import { bundleWorkflows } from '../../../workers/workflow-bundle.ts'
 
 let bundled: Promise<string> | undefined
 

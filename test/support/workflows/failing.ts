@@ -1,5 +1,5 @@
 /** Real activities among fakes: their errors arrive as the worker's interceptor makes them. */
-import { toFailure } from '../../../activities/errors.ts'
+import { toFailure } from '../../../activities/runtime/errors.ts'
 import type { Fakes } from './stage.ts'
 
 export function failing(activities: Fakes): Fakes {

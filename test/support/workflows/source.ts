@@ -1,7 +1,7 @@
 /** Activities of a source that plays its part, and a gate: an activity that stays where it is until a test lets it go. */
 import { ApplicationFailure } from '@temporalio/common'
 import { ActivityFailure, ChildWorkflowFailure, WorkflowFailedError } from '@temporalio/client'
-import { withProgress } from '../../../activities/context.ts'
+import { withProgress } from '../../../activities/runtime/context.ts'
 import { asFailure } from '../../../src/core/errors.ts'
 import { until } from '../../../src/process/wait.ts'
 import type { Fakes } from './stage.ts'

@@ -1,11 +1,11 @@
 /** What WAL may go is asked with all that shares the archive in sight, and not while anything is wrong. */
 import { beforeEach, describe, expect, it } from 'vitest'
-import { createRetentionActivities } from '../../../activities/retention.ts'
-import type { Services } from '../../../activities/services.ts'
+import { createRetentionActivities } from '../../../activities/retention/retention.ts'
+import type { Services } from '../../../activities/runtime/services.ts'
 import { logicalSource, physicalSource } from '../../../src/config/schema.ts'
 import type { ArchiveExpiry } from '../../../src/contract/results.ts'
 import type { WalRetentionRequest, HealthCheckResult } from '../../../src/drivers/driver.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
 import { inActivity } from '../../support/activity.ts'
 import { addPoint, catalogOn, proofOf, stranger } from '../../support/catalog.ts'
 

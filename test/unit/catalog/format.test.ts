@@ -7,8 +7,8 @@ import { promisify } from 'node:util'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { findProgram } from '../../../scripts/toolbox/find.ts'
 import { createCluster } from '../../../scripts/toolbox/postgres.ts'
-import { canonicalBytes } from '../../../src/catalog/signing.ts'
-import { dataPrefix, manifestKey, parsePointKey } from '../../../src/catalog/keys.ts'
+import { canonicalBytes } from '../../../src/repository/catalog/signing.ts'
+import { dataPrefix, manifestKey, parsePointKey } from '../../../src/repository/catalog/layout.ts'
 import {
   manifestSchema,
   verificationRecordSchema,
@@ -19,19 +19,19 @@ import {
   referenceSchema,
 } from '../../../src/core/records.ts'
 import { setMemberSchema, setRecordSchema } from '../../../src/core/sets.ts'
-import { buildAgeHeader, readAgeHeader, readAgeIdentities, unwrapFileKey } from '../../../src/pipeline/age-header.ts'
-import { createArtifactSink } from '../../../src/pipeline/capture.ts'
-import { createFolderStore } from '../../../src/storage/folder.ts'
-import { createMemoryStore } from '../../../src/storage/memory.ts'
-import { readObject } from '../../../src/storage/store.ts'
-import { pushWal } from '../../../src/wal/push.ts'
-import { walRecordSchema } from '../../../src/wal/names.ts'
+import { buildAgeHeader, readAgeHeader, readAgeIdentities, unwrapFileKey } from '../../../src/repository/stream/age-header.ts'
+import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
+import { createFolderStore } from '../../../src/repository/stores/folder.ts'
+import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
+import { readObject } from '../../../src/repository/stores/store.ts'
+import { pushWal } from '../../../src/repository/wal/push.ts'
+import { walRecordSchema } from '../../../src/repository/wal/layout.ts'
 import { makeIdentity } from '../../support/age.ts'
 import { createArchive, segmentBytes } from '../../support/archive.ts'
 import { addPoint, signer, SIGNING } from '../../support/catalog.ts'
 import { commandOf } from '../../support/format.ts'
 
-const FORMAT = join(import.meta.dirname, '../../../src/catalog/FORMAT.md')
+const FORMAT = join(import.meta.dirname, '../../../src/repository/catalog/FORMAT.md')
 const ID = '20251018_214530_manual'
 const exec = promisify(execFile)
 

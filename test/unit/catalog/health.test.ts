@@ -1,10 +1,10 @@
 /** Whether anything of a source may be deleted, by the proofs of its points. */
 import { beforeEach, describe, expect, it } from 'vitest'
-import { createRetentionActivities } from '../../../activities/retention.ts'
-import type { Services } from '../../../activities/services.ts'
+import { createRetentionActivities } from '../../../activities/retention/retention.ts'
+import type { Services } from '../../../activities/runtime/services.ts'
 import { logicalSource } from '../../../src/config/schema.ts'
 import type { VerificationRecord } from '../../../src/core/records.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
 import { addPoint, catalogOn, proofOf } from '../../support/catalog.ts'
 
 const OLD = '20250101_120000_manual'

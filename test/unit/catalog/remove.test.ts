@@ -1,8 +1,8 @@
 import { beforeEach, describe, expect, it } from 'vitest'
-import type { Catalog } from '../../../src/catalog/catalog.ts'
-import { dataPrefix, manifestKey, pointPrefix, reservationKey } from '../../../src/catalog/keys.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
-import type { Store } from '../../../src/storage/store.ts'
+import type { Catalog } from '../../../src/repository/catalog/catalog.ts'
+import { dataPrefix, manifestKey, pointPrefix, reservationKey } from '../../../src/repository/catalog/layout.ts'
+import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import type { Store } from '../../../src/repository/stores/store.ts'
 import { addPoint, catalogOn, keysIn, manifestOf, proofOf, putArtifact } from '../../support/catalog.ts'
 
 const ID = '20251018_214530_manual'

@@ -1,8 +1,8 @@
 import { expect, it } from 'vitest'
-import { formatSetId } from '../../../src/catalog/sets.ts'
+import { formatSetId } from '../../../src/repository/catalog/recovery-sets.ts'
 import type { SetRecord } from '../../../src/core/sets.ts'
-import { createMemoryStore } from '../../../src/storage/memory.ts'
-import { readObject } from '../../../src/storage/store.ts'
+import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
+import { readObject } from '../../../src/repository/stores/store.ts'
 import { addPoint, catalogOn, stranger } from '../../support/catalog.ts'
 
 const at = (day: number) => `2025-10-${day}T21:45:30.000Z`

@@ -1,8 +1,8 @@
 import { beforeEach, expect, it } from 'vitest'
-import type { Catalog } from '../../../src/catalog/catalog.ts'
-import { dataPrefix, manifestKey, pointPrefix, reservationKey } from '../../../src/catalog/keys.ts'
-import { type StagedBackup, writeStagedBackup } from '../../../src/catalog/reserve.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
+import type { Catalog } from '../../../src/repository/catalog/catalog.ts'
+import { dataPrefix, manifestKey, pointPrefix, reservationKey } from '../../../src/repository/catalog/layout.ts'
+import { type StagedBackup, writeStagedBackup } from '../../../src/repository/catalog/pending-backup.ts'
+import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
 import { catalogOn, keysIn, manifestOf, proofOf, putArtifact } from '../../support/catalog.ts'
 
 const AT = new Date('2025-10-18T21:45:30Z')

@@ -1,8 +1,8 @@
 /** An incremental point whose artifacts are partly those of the point before it. */
 import { beforeEach, expect, it } from 'vitest'
-import { dataPrefix, manifestKey } from '../../../src/catalog/keys.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
-import type { Store } from '../../../src/storage/store.ts'
+import { dataPrefix, manifestKey } from '../../../src/repository/catalog/layout.ts'
+import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import type { Store } from '../../../src/repository/stores/store.ts'
 import { catalogOn, keysIn, manifestOf, putArtifact, stranger } from '../../support/catalog.ts'
 
 const FULL = '20251018_214530_manual'

@@ -1,8 +1,8 @@
 import { beforeEach, describe, expect, it } from 'vitest'
-import { createCatalog } from '../../../src/catalog/catalog.ts'
-import { manifestKey } from '../../../src/catalog/keys.ts'
-import { createSigner, createVerifier, generateSigningKey } from '../../../src/catalog/signing.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
+import { createCatalog } from '../../../src/repository/catalog/catalog.ts'
+import { manifestKey } from '../../../src/repository/catalog/layout.ts'
+import { createSigner, createVerifier, generateSigningKey } from '../../../src/repository/catalog/signing.ts'
+import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
 import { addPoint, proofOf } from '../../support/catalog.ts'
 
 const OLD = { keyId: 'key-2026', ...generateSigningKey() }

@@ -1,5 +1,11 @@
 import { describe, expect, it } from 'vitest'
-import { canonicalBytes, createSigner, createVerifier, derivePublicKey, generateSigningKey } from '../../../src/catalog/signing.ts'
+import {
+  canonicalBytes,
+  createSigner,
+  createVerifier,
+  derivePublicKey,
+  generateSigningKey,
+} from '../../../src/repository/catalog/signing.ts'
 import { signer, SIGNING, stranger, verifier } from '../../support/catalog.ts'
 
 const record = { type: 'thing', b: [1, 2.5, { z: null, a: 'ü "quoted" \n' }], a: true }

@@ -1,9 +1,9 @@
 /** A publish that was frozen and thaws after its run was given up: whatever the moment, no point without data is listed. */
 import { beforeEach, describe, expect, it } from 'vitest'
-import { dataPrefix, manifestKey } from '../../../src/catalog/keys.ts'
+import { dataPrefix, manifestKey } from '../../../src/repository/catalog/layout.ts'
 import type { Manifest } from '../../../src/core/records.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
-import type { Store } from '../../../src/storage/store.ts'
+import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import type { Store } from '../../../src/repository/stores/store.ts'
 import { catalogOn, keysIn, manifestOf, putArtifact } from '../../support/catalog.ts'
 
 const ID = '20251018_214530_manual'

@@ -1,8 +1,8 @@
 import { describe, expect, it } from 'vitest'
-import { formatBytes } from '../../../src/core/duration.ts'
+import { formatBytes } from '../../../src/core/format.ts'
 import { formatColumns, createOutput } from '../../../src/cli/output.ts'
 import { Detached, formatRunPhase, formatStep } from '../../../src/cli/follow.ts'
-import { formatProgress } from '../../../src/runs/describe.ts'
+import { formatProgress } from '../../../src/temporal/runs/describe.ts'
 import type { RunView } from '../../../src/contract/messages.ts'
 import { catchStreams } from './support.ts'
 

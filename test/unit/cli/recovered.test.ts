@@ -1,5 +1,5 @@
 import { expect, it } from 'vitest'
-import { formatRecoveryReport } from '../../../src/runs/outcome.ts'
+import { formatRecoveryReport } from '../../../src/temporal/runs/format.ts'
 
 it('a recovery names what was not there without a command for it, and prints each command as it is to be run', () => {
   const copyBack = 'holdfast copy-back shop pitr-1 --table public.kept'

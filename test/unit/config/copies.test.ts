@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { listReplicaTargets, listSourceRepositories, selectRepositories } from '../../../src/config/named.ts'
+import { listReplicaTargets, listSourceRepositories, selectRepositories } from '../../../src/config/lookup.ts'
 import { parseConfig } from '../../../src/config/load.ts'
 import { resolveRetentionRules } from '../../../src/config/retention-rules.ts'
 import { parseCalendar } from '../../../src/core/calendar.ts'

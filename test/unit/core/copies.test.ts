@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { type ReplicationRules, selectPointsToReplicate } from '../../../src/core/copies.ts'
+import { type ReplicationRules, selectPointsToReplicate } from '../../../src/core/replicas.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 import { planRetention } from '../../../src/core/retention.ts'
 import { failed, NONE, NOW, point, proved } from '../../support/retention.ts'

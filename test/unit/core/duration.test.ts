@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { parseSizeBytes, parseDurationSeconds, formatConfigSize } from '../../../src/core/duration.ts'
+import { parseSizeBytes, parseDurationSeconds, formatConfigSize } from '../../../src/core/format.ts'
 
 describe('durations and sizes', () => {
   it('are read as they are written', () => {

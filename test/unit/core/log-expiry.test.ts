@@ -1,7 +1,7 @@
 /** What of a log may go: always the old end, never what is young, never what a point is replayed with. */
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
-import { type LogSegment, planLogExpiry } from '../../../src/core/log.ts'
+import { type LogSegment, planLogExpiry } from '../../../src/core/log-segments.ts'
 
 const at = (day: number) => new Date(Date.UTC(2026, 0, day))
 const segment = (first: number, last: number, day: number): LogSegment => ({ name: `${first}-${last}`, first, last, archivedAt: at(day) })

@@ -1,7 +1,7 @@
 /** Several repositories asked for the same. */
 import { describe, expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
-import { FALLBACK_ERROR_CODES, tryRepositories } from '../../../src/core/copies.ts'
+import { FALLBACK_ERROR_CODES, tryRepositories } from '../../../src/core/replicas.ts'
 
 const away = new HoldfastError('STORE_UNREACHABLE', 'it is away')
 const stopped = new HoldfastError('CANCELLED', 'it was stopped')

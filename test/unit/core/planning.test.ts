@@ -1,7 +1,7 @@
 /** Which base, which timeline, what is out of reach. */
 import fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
-import { choosePitrBase, type PitrBase, computePitrWindows } from '../../../src/core/planning.ts'
+import { choosePitrBase, type PitrBase, computePitrWindows } from '../../../src/core/pitr-plan.ts'
 import { type WalArchiveListing, formatLsn, parseLsn, segmentName } from '../../../src/core/wal.ts'
 
 const SEGMENT = 16 * 1024 * 1024

@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { selectIncrementalBase, findNewestPoint, selectDefaultPoint } from '../../../src/core/points.ts'
+import { selectIncrementalBase, findNewestPoint, selectDefaultPoint } from '../../../src/core/select-point.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 
 const point = (day: number, kind: PointSummary['kind']) =>

@@ -1,5 +1,5 @@
 import { expect, it } from 'vitest'
-import { formatBytes, formatDuration } from '../../../src/core/duration.ts'
+import { formatBytes, formatDuration } from '../../../src/core/format.ts'
 
 it.each([
   [0, '0 s'],

@@ -2,7 +2,7 @@
 import { describe, expect, it } from 'vitest'
 import { POINT_KINDS } from '../../../src/core/ids.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
-import { checkRepositoryQuota, computeRepositoryUsage, type PlannedBackup } from '../../../src/core/repository-fill.ts'
+import { checkRepositoryQuota, computeRepositoryUsage, type PlannedBackup } from '../../../src/core/quota.ts'
 import { failed, point } from '../../support/retention.ts'
 
 const GB = 1024 ** 3

@@ -1,9 +1,9 @@
 /** What WAL may go, and that no moment of the window goes with it. */
 import fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
-import { choosePitrBase } from '../../../src/core/planning.ts'
+import { choosePitrBase } from '../../../src/core/pitr-plan.ts'
 import { type WalArchiveListing, formatLsn, segmentName } from '../../../src/core/wal.ts'
-import { type ArchivedBackup, planWalExpiry } from '../../../src/core/wal-expiry.ts'
+import { type ArchivedBackup, planWalExpiry } from '../../../src/core/wal-retention.ts'
 
 const SEGMENT = 16 * 1024 * 1024
 const minute = (count: number) => Date.UTC(2026, 0, 1) + count * 60_000

@@ -1,6 +1,6 @@
 /** Each archive setting is judged by itself, with what would be right. */
 import { expect, test } from 'vitest'
-import { type ArchiveHealth, checkArchiveHealth } from '../../../src/drivers/postgres-physical/archive-health.ts'
+import { type ArchiveHealth, checkArchiveHealth } from '../../../src/drivers/postgres-physical/archiver.ts'
 
 const command = 'pgbackrest --stanza=orders archive-push %p'
 const healthy: ArchiveHealth = {

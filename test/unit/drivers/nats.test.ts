@@ -1,9 +1,9 @@
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
-import { isOlder, type StreamConfig } from '../../../src/drivers/nats/jetstream.ts'
-import { configDigest, createRanges, isInRanges } from '../../../src/drivers/nats/facts.ts'
-import { withResumeSequences } from '../../../src/drivers/nats/origins.ts'
-import { doSubjectsOverlap } from '../../../src/drivers/nats/live.ts'
+import { isOlder, type StreamConfig } from '../../../src/drivers/nats/client.ts'
+import { configDigest, createRanges, isInRanges } from '../../../src/drivers/nats/inventory.ts'
+import { withResumeSequences } from '../../../src/drivers/nats/followers.ts'
+import { doSubjectsOverlap } from '../../../src/drivers/nats/in-place.ts'
 import { natsSource } from '../../../src/drivers/nats/config.ts'
 import {
   describeStreamKind,
@@ -11,7 +11,7 @@ import {
   filterByPattern,
   sortOriginsFirst,
   selectStreams,
-} from '../../../src/drivers/nats/select.ts'
+} from '../../../src/drivers/nats/stream-selection.ts'
 
 const config = (name: string, more: Partial<StreamConfig> = {}): StreamConfig => ({
   name,

@@ -1,6 +1,6 @@
 import { expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
-import { translatePgbackrestError } from '../../../src/drivers/postgres-physical/pgbackrest-errors.ts'
+import { translatePgbackrestError } from '../../../src/drivers/postgres-physical/pgbackrest/errors.ts'
 
 const WRITE_ERROR = "ERROR: [064]: raised from local-1 protocol: unable to write '/srv/data/base/1/1255'"
 

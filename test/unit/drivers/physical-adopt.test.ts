@@ -1,7 +1,7 @@
 /** Which backups of a stanza that several sources share a source adopts. */
 import { expect, it } from 'vitest'
-import { createImporter } from '../../../src/drivers/postgres-physical/adopt.ts'
-import type { PhysicalBackupSetup } from '../../../src/drivers/postgres-physical/capture.ts'
+import { createImporter } from '../../../src/drivers/postgres-physical/import.ts'
+import type { PhysicalBackupSetup } from '../../../src/drivers/postgres-physical/backup.ts'
 import type { EngineBackup } from '../../../src/drivers/postgres-physical/engine.ts'
 import { contextFor } from '../../conformance/driver.ts'
 

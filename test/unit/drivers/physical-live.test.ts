@@ -1,8 +1,8 @@
 /** Where a restore of a physical point may take the place of a cluster, and what may end the replay there. */
 import { expect, it } from 'vitest'
 import { physicalSource } from '../../../src/config/schema.ts'
-import { createPostgresPhysical } from '../../../src/drivers/postgres-physical/index.ts'
-import { buildStrictRestoreCommand, stripRecoverySettings } from '../../../src/drivers/postgres-physical/live-ending.ts'
+import { createPostgresPhysical } from '../../../src/drivers/postgres-physical/driver.ts'
+import { buildStrictRestoreCommand, stripRecoverySettings } from '../../../src/drivers/postgres-physical/recovery-target.ts'
 import { run } from '../../../src/process/run.ts'
 
 const config = (more: object) =>

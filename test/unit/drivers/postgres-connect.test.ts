@@ -1,7 +1,7 @@
 /** Sessions on servers that misbehave: they answer, and never close; or they are no PostgreSQL, but a pooler in front of it. */
 import { createServer, type AddressInfo, type Socket } from 'node:net'
 import { expect, onTestFinished, test } from 'vitest'
-import { withClient } from '../../../src/drivers/postgres-common/connect.ts'
+import { withClient } from '../../../src/postgres/client.ts'
 
 /** AuthenticationOk, and ReadyForQuery outside of a transaction. */
 const WELCOME = Buffer.from('R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I', 'latin1')

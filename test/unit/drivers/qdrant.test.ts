@@ -1,9 +1,9 @@
 import { describe, expect, it } from 'vitest'
-import { createUnorderedDigest } from '../../../src/drivers/common/file-digest.ts'
-import { canonicalJson, isNear, normalizePoint, parseJson, scrollPoints } from '../../../src/drivers/qdrant/scroll.ts'
+import { createUnorderedDigest } from '../../../src/drivers/common/digest.ts'
+import { canonicalJson, isNear, normalizePoint, parseJson, scrollPoints } from '../../../src/drivers/qdrant/points.ts'
 import { selectCollections } from '../../../src/drivers/qdrant/collections.ts'
-import type { QdrantServer } from '../../../src/drivers/qdrant/server.ts'
-import { requireCompatibleVersion, requireSameOrNewerVersion } from '../../../src/drivers/qdrant/fill.ts'
+import type { QdrantServer } from '../../../src/drivers/qdrant/client.ts'
+import { requireCompatibleVersion, requireSameOrNewerVersion } from '../../../src/drivers/qdrant/load-collection.ts'
 import type { Manifest } from '../../../src/core/records.ts'
 
 describe('a point as text', () => {

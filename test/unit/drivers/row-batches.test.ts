@@ -1,7 +1,7 @@
 import { Readable } from 'node:stream'
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
-import { readRowBatches } from '../../../src/drivers/postgres-logical/large-tables.ts'
+import { readRowBatches } from '../../../src/drivers/postgres-logical/load/large-tables.ts'
 
 const HEAD = 'SET row_security = off;\nCOPY public.t (a) FROM stdin;\n'
 

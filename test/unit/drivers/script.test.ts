@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { summarizeScript } from '../../../src/drivers/postgres-logical/script.ts'
+import { summarizeScript } from '../../../src/drivers/postgres-logical/dump/sql-script.ts'
 
 /** In pieces of every size: a line ends where it ends, wherever a chunk does. */
 async function* pieces(text: string, size: number): AsyncGenerator<Buffer> {

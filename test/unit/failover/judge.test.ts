@@ -1,7 +1,7 @@
 /** Who moves where, for every state that a pair can be in when somebody asks. */
 import { describe, expect, it } from 'vitest'
 import type { SiteFacts } from '../../../src/contract/failover.ts'
-import { decideFailover, type FailoverPlanInput } from '../../../src/failover/judge.ts'
+import { decideFailover, type FailoverPlanInput } from '../../../src/failover/plan.ts'
 
 const facts = (role: SiteFacts['role'], more: Partial<SiteFacts> = {}): SiteFacts => ({
   reachable: true,

@@ -1,7 +1,7 @@
 /** Whose consumers a switch would leave without a word. */
 import { expect, it } from 'vitest'
 import type { SiteFacts } from '../../../src/contract/failover.ts'
-import { checkMissingSlots } from '../../../src/failover/judge.ts'
+import { checkMissingSlots } from '../../../src/failover/plan.ts'
 
 const FACTS: SiteFacts = { reachable: true, running: true, role: 'standby', pinned: false, epoch: 0, walReadable: true, streaming: true }
 const slot = (name: string, kind: 'logical' | 'physical' = 'logical', synced = false) => ({ name, kind, synced })

@@ -1,7 +1,7 @@
 /** The parsers of the log, on what pg_waldump 15 printed. */
 import { expect, test } from 'vitest'
-import { findBranchLsn, formatLsn, historyFileName, parseLsn, segmentName, xidPrecedes } from '../../../src/failover/database/wal-files.ts'
-import { createTally, parseChange, parseRecord } from '../../../src/failover/database/wal-walk.ts'
+import { findBranchLsn, formatLsn, historyFileName, parseLsn, segmentName, xidPrecedes } from '../../../src/failover/wal-files.ts'
+import { createTally, parseChange, parseRecord } from '../../../src/failover/lost-writes/wal-scan.ts'
 
 /** Recorded: a commit before the fork, one with a subtransaction and one undone, an update, a delete, a prepared one, a rollback, a moved row. */
 const RECORDED = `

@@ -2,8 +2,8 @@
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { expect, onTestFinished, test } from 'vitest'
-import type { Site } from '../../../src/failover/database/site.ts'
-import { probePort, openConnectionProbes } from '../../../src/failover/database/witnesses.ts'
+import type { Site } from '../../../src/failover/site.ts'
+import { probePort, openConnectionProbes } from '../../../src/failover/fence/connection-probes.ts'
 
 /** Takes connections without a word, and dies `ms` after it is told to. HELLO and ANSWER are said at once, and when asked. */
 const SILENT = `

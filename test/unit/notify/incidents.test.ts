@@ -1,8 +1,8 @@
 import { describe, expect, it } from 'vitest'
-import type { GroupOverview } from '../../../src/state/groups.ts'
-import { groupIncidents, healthIncidents, runIncidents } from '../../../src/notify/incident.ts'
-import { planNotifications } from '../../../src/notify/look.ts'
-import { failedRuns } from '../../../src/state/overview.ts'
+import type { GroupOverview } from '../../../src/status/failover-groups.ts'
+import { groupIncidents, healthIncidents, runIncidents } from '../../../src/notify/incidents.ts'
+import { planNotifications } from '../../../src/notify/plan.ts'
+import { failedRuns } from '../../../src/status/overview.ts'
 import { AT, CHANNELS, configOf, minutesLater, overviewOf, runOf, well } from './support.ts'
 
 const config = configOf(CHANNELS)

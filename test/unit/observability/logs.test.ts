@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { createLogger } from '../../../src/observability/logs.ts'
+import { createLogger } from '../../../src/observability/logger.ts'
 import { hideSecret } from '../../../src/observability/redaction.ts'
 import { run } from '../../../src/process/run.ts'
 
@@ -46,7 +46,7 @@ describe('a log', () => {
   )
 
   it('goes to stderr, so that stdout is what a command answers', async () => {
-    const script = `import { logger } from ${JSON.stringify(new URL('../../../src/observability/logs.ts', import.meta.url).href)}; logger('test').info('said'); console.log('answer')`
+    const script = `import { logger } from ${JSON.stringify(new URL('../../../src/observability/logger.ts', import.meta.url).href)}; logger('test').info('said'); console.log('answer')`
     const { stdout, stderr } = await run({
       program: process.execPath,
       args: ['--disable-warning=ExperimentalWarning', '--input-type=module', '-e', script],

@@ -12,9 +12,9 @@ import {
   readAgeHeader,
   readAgeIdentities,
   unwrapFileKey,
-} from '../../../src/pipeline/age-header.ts'
+} from '../../../src/repository/stream/age-header.ts'
 import { run } from '../../../src/process/run.ts'
-import { createMemoryStore } from '../../../src/storage/memory.ts'
+import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'
 
 const BODY = randomBytes(200_000)

@@ -5,9 +5,9 @@ import { chmod, chown, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
-import { markerEnv, processesIn } from '../../../src/process/in-folder.ts'
+import { markerEnv, processesIn } from '../../../src/process/find-processes.ts'
 import { run } from '../../../src/process/run.ts'
-import { HEAD_SCRIPT, LIST_SCRIPT } from '../../../src/storage/ssh-far.ts'
+import { HEAD_SCRIPT, LIST_SCRIPT } from '../../../src/repository/stores/ssh-scripts.ts'
 
 const OWNER = 54_321
 const STRANGER = 54_322

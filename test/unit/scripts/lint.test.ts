@@ -48,7 +48,7 @@ describe('the arrows', () => {
     ['src/contract/inputs.ts', '@temporalio/client'],
     ['src/drivers/x/capture.ts', '@temporalio/activity'],
     ['src/drivers/x/capture.ts', '@temporalio/client'],
-    ['src/storage/s3.ts', '@temporalio/common'],
+    ['src/repository/stores/s3.ts', '@temporalio/common'],
     ['src/cli/main.ts', '../../workers/worker.ts'],
     ['activities/dump.ts', '../workflows/backup.ts'],
     ['workers/worker.ts', '../test/support/x.ts'],

@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { findProgram } from '../../../scripts/toolbox/find.ts'
 import { run } from '../../../src/process/run.ts'
-import { readCertificateExpiries } from '../../../src/state/certificates.ts'
+import { readCertificateExpiries } from '../../../src/status/certificates.ts'
 
 const DAY_MS = 86_400_000
 let dir: string

@@ -3,7 +3,7 @@ import { afterAll, beforeAll, expect, it } from 'vitest'
 import { emptyObservations, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
 import { showStatus } from '../../../src/cli/commands/status.ts'
 import type { CommandOutput } from '../../../src/cli/output.ts'
-import { planNotifications } from '../../../src/notify/look.ts'
+import { planNotifications } from '../../../src/notify/plan.ts'
 import {
   assessHealth,
   type Health,
@@ -11,11 +11,11 @@ import {
   REASONS,
   type HealthReason,
   formatReasonTitle,
-} from '../../../src/state/health.ts'
-import type { Observations, Overview, SourceFacts } from '../../../src/state/overview.ts'
-import { HEALTH_VALUES } from '../../../src/web/metrics.ts'
-import { HEALTH_LABELS } from '../../../src/web/pages/parts.ts'
-import { createOverviewCache } from '../../../src/web/serve.ts'
+} from '../../../src/status/health.ts'
+import type { Observations, Overview, SourceFacts } from '../../../src/status/overview.ts'
+import { HEALTH_VALUES } from '../../../src/server/metrics.ts'
+import { HEALTH_LABELS } from '../../../src/server/pages/components.ts'
+import { createOverviewCache } from '../../../src/server/serve.ts'
 import { AT, CHANNELS, configOf, minutesLater, runOf, well } from '../notify/support.ts'
 
 type State = Partial<Observations>

@@ -1,7 +1,7 @@
 import { expect, it } from 'vitest'
 import type { Config } from '../../../src/config/schema.ts'
-import type { RecoveryWindows } from '../../../src/core/planning.ts'
-import { createWalInspector } from '../../../src/state/collect.ts'
+import type { RecoveryWindows } from '../../../src/core/pitr-plan.ts'
+import { createWalInspector } from '../../../src/status/collect.ts'
 
 it('each log is looked at every ten minutes; one that cannot be read is told', async () => {
   const config = { sources: { orders: {}, files: {}, far: {} } } as unknown as Config

@@ -1,15 +1,15 @@
 import { describe, expect, it } from 'vitest'
-import { formatObjectives } from '../../../src/cli/status-lines.ts'
+import { formatObjectives } from '../../../src/cli/format-status.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
-import { healthIncidents } from '../../../src/notify/incident.ts'
+import { healthIncidents } from '../../../src/notify/incidents.ts'
 import {
   type ObservedWindows,
   describeMissedObjective,
   missesRpo,
   missesRto,
   computeObjectiveStatus,
-} from '../../../src/state/source-status.ts'
-import { buildSourceFacts } from '../../../src/state/overview.ts'
+} from '../../../src/status/source-status.ts'
+import { buildSourceFacts } from '../../../src/status/overview.ts'
 import { configOf, overviewOf as stateOf } from '../notify/support.ts'
 
 const NOW = Date.parse('2026-01-15T12:00:00Z')

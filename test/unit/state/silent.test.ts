@@ -1,8 +1,8 @@
 import { expect, it } from 'vitest'
-import type { Catalog } from '../../../src/catalog/catalog.ts'
+import type { Catalog } from '../../../src/repository/catalog/catalog.ts'
 import { HoldfastError } from '../../../src/core/errors.ts'
-import { createOverviewCollector } from '../../../src/state/collect.ts'
-import { createMemoryStore } from '../../../src/storage/memory.ts'
+import { createOverviewCollector } from '../../../src/status/collect.ts'
+import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
 import { addPoint, catalogOn } from '../../support/catalog.ts'
 import { configOf } from '../notify/support.ts'
 

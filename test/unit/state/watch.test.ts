@@ -1,5 +1,5 @@
 import { expect, it, vi } from 'vitest'
-import { createRefreshingCache } from '../../../src/state/watch.ts'
+import { createRefreshingCache } from '../../../src/status/cache.ts'
 
 it('a state is read once for all who ask at the same time', async () => {
   let looks = 0

@@ -1,8 +1,8 @@
 /** Stores that break one promise each, silently: the probe of that name, and only where it follows another, says so. */
 import { describe, expect, it } from 'vitest'
-import { createMemoryStore } from '../../../src/storage/memory.ts'
-import { probeStore } from '../../../src/storage/probe.ts'
-import type { Store } from '../../../src/storage/store.ts'
+import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
+import { probeStore } from '../../../src/repository/stores/probe.ts'
+import type { Store } from '../../../src/repository/stores/store.ts'
 import { keysIn } from '../../support/catalog.ts'
 import { createFaultyStore } from '../../support/faulty.ts'
 

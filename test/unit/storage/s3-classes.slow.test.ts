@@ -1,9 +1,9 @@
 /** Objects moved between storage classes, on the stand-in for S3 that has them. */
 import { CopyObjectCommand, ListObjectVersionsCommand, PutObjectCommand, PutObjectRetentionCommand } from '@aws-sdk/client-s3'
 import { afterAll, beforeAll, expect, it } from 'vitest'
-import { computeCrc32, readObject, type StorageClassOperations, type Store } from '../../../src/storage/store.ts'
-import { createS3StorageClasses } from '../../../src/storage/s3-classes.ts'
-import type { S3Context } from '../../../src/storage/s3-upload.ts'
+import { computeCrc32, readObject, type StorageClassOperations, type Store } from '../../../src/repository/stores/store.ts'
+import { createS3StorageClasses } from '../../../src/repository/stores/s3-storage-class.ts'
+import type { S3Context } from '../../../src/repository/stores/s3-upload.ts'
 import { type ArchivingS3, startArchivingS3 } from '../../support/archived.ts'
 
 let s3: ArchivingS3

@@ -6,9 +6,9 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { type SshServer, startSsh } from '../../../scripts/toolbox/ssh.ts'
 import { until } from '../../../src/process/wait.ts'
-import { createSshStore, sha256 } from '../../../src/storage/ssh.ts'
-import { SCRIPT_EXIT_CODES, PUT_SCRIPT } from '../../../src/storage/ssh-far.ts'
-import { readObject, type Store } from '../../../src/storage/store.ts'
+import { createSshStore, sha256 } from '../../../src/repository/stores/ssh.ts'
+import { SCRIPT_EXIT_CODES, PUT_SCRIPT } from '../../../src/repository/stores/ssh-scripts.ts'
+import { readObject, type Store } from '../../../src/repository/stores/store.ts'
 import { keysIn } from '../../support/catalog.ts'
 
 let dir: string

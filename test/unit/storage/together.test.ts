@@ -1,9 +1,9 @@
 /** Stores that are read as one: what the first lacks is taken from the next, and what a store fails with is not taken for that. */
 import { expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
-import { readObject } from '../../../src/storage/store.ts'
-import { createUnionReader } from '../../../src/storage/together.ts'
+import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { readObject } from '../../../src/repository/stores/store.ts'
+import { createUnionReader } from '../../../src/repository/stores/union-store.ts'
 
 async function holding(...keys: string[]): Promise<MemoryStore> {
   const store = createMemoryStore()

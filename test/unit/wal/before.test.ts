@@ -2,7 +2,7 @@
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { segmentName } from '../../../src/core/wal.ts'
-import { selectWalFilesBefore } from '../../../src/wal/before.ts'
+import { selectWalFilesBefore } from '../../../src/repository/wal/prune.ts'
 
 const held = (...names: string[]) => names.map((name) => ({ name, archivedAt: new Date(0), storedBytes: 1, objects: [] }))
 const going = (names: string[], oldest: string) => selectWalFilesBefore(held(...names), oldest, 'shop').map(({ name }) => name)

@@ -2,9 +2,9 @@
 import fc from 'fast-check'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { type WalArchiveListing, segmentName } from '../../../src/core/wal.ts'
-import { createMemoryStore } from '../../../src/storage/memory.ts'
-import { summarizeWalArchive, findWalGaps } from '../../../src/wal/contents.ts'
-import { pushWal } from '../../../src/wal/push.ts'
+import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
+import { summarizeWalArchive, findWalGaps } from '../../../src/repository/wal/list.ts'
+import { pushWal } from '../../../src/repository/wal/push.ts'
 import { type ArchiveUnderTest, createArchive, MIB, segmentBytes } from '../../support/archive.ts'
 
 const SIZE = 16 * MIB

@@ -1,8 +1,8 @@
 /** A damaged file of an archive is read where it is whole; all other trouble is what it is. */
 import { expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
-import { createMemoryStore } from '../../../src/storage/memory.ts'
-import { type FetchableWalArchive, readWalWithFallback } from '../../../src/wal/fetch.ts'
+import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
+import { type FetchableWalArchive, readWalWithFallback } from '../../../src/repository/wal/fetch.ts'
 import { verifier } from '../../support/catalog.ts'
 
 const place = (copyIn?: string): FetchableWalArchive => ({

@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest'
-import { parsePointKey, CATALOG_ROOT, sourcePrefix } from '../../../src/catalog/keys.ts'
-import { parseWalKey, parseWalName, walFilePrefix, walRecordKey } from '../../../src/wal/names.ts'
+import { parsePointKey, CATALOG_ROOT, sourcePrefix } from '../../../src/repository/catalog/layout.ts'
+import { parseWalKey, parseWalName, walFilePrefix, walRecordKey } from '../../../src/repository/wal/layout.ts'
 
 describe('a name', () => {
   it.each([

@@ -1,11 +1,11 @@
 /** Archived files that go: oldest first, their record before their content; what was killed in between is taken away later. */
 import { afterAll, beforeAll, beforeEach, expect, it } from 'vitest'
-import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
-import type { Store } from '../../../src/storage/store.ts'
-import { listWalFiles } from '../../../src/wal/contents.ts'
-import { parseWalName, walRecordKey } from '../../../src/wal/names.ts'
-import { pushWal } from '../../../src/wal/push.ts'
-import { deleteUnrecordedWal, deleteWalFiles } from '../../../src/wal/before.ts'
+import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import type { Store } from '../../../src/repository/stores/store.ts'
+import { listWalFiles } from '../../../src/repository/wal/list.ts'
+import { parseWalName, walRecordKey } from '../../../src/repository/wal/layout.ts'
+import { pushWal } from '../../../src/repository/wal/push.ts'
+import { deleteUnrecordedWal, deleteWalFiles } from '../../../src/repository/wal/prune.ts'
 import { type ArchiveUnderTest, createArchive } from '../../support/archive.ts'
 import { keysIn } from '../../support/catalog.ts'
 

@@ -2,7 +2,7 @@
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { DEFAULT_SEGMENT_PATTERN } from '../../../src/drivers/raft-cluster/config.ts'
-import { detectSeries } from '../../../src/wal/series.ts'
+import { detectSeries } from '../../../src/repository/wal/name-series.ts'
 
 const gapsOf = (names: string[], expression?: string) =>
   detectSeries(names, expression).series.map(({ form, counts, gaps }) => [form, counts, gaps])

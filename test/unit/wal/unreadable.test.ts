@@ -1,11 +1,11 @@
 /** Files of an archive whose record is of no use: told from those that are gone, and from a store that does not answer. */
 import { afterAll, beforeAll, beforeEach, expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
-import { readObject, type Store } from '../../../src/storage/store.ts'
-import { parseWalName, walRecordKey } from '../../../src/wal/names.ts'
-import { pushWal } from '../../../src/wal/push.ts'
-import { findDamagedRecords } from '../../../src/wal/contents.ts'
+import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { readObject, type Store } from '../../../src/repository/stores/store.ts'
+import { parseWalName, walRecordKey } from '../../../src/repository/wal/layout.ts'
+import { pushWal } from '../../../src/repository/wal/push.ts'
+import { findDamagedRecords } from '../../../src/repository/wal/list.ts'
 import { type ArchiveUnderTest, createArchive } from '../../support/archive.ts'
 
 const NAMES = ['1-10.wal', '11-20.wal', '21-30.wal']

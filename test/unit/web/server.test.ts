@@ -1,6 +1,6 @@
 import { readFileSync } from 'node:fs'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { type Observations, buildSourceFacts } from '../../../src/state/overview.ts'
+import { type Observations, buildSourceFacts } from '../../../src/status/overview.ts'
 import { emptyObservations, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
 
 const NOW = Date.parse('2026-03-10T12:00:00Z')

@@ -1,9 +1,9 @@
 /** Keys: every point opens for a person who was none of its readers, by one note each; and a look that changes nothing. */
 import { readFile } from 'node:fs/promises'
-import { listOwnEncryptedArtifacts } from '../../../../src/catalog/notes.ts'
+import { listOwnEncryptedArtifacts } from '../../../../src/repository/catalog/annotations.ts'
 import type { KeyCheck, RotationReport } from '../../../../src/contract/results.ts'
 import { messageOf } from '../../../../src/core/errors.ts'
-import { checkDecryptable } from '../../../../src/pipeline/read.ts'
+import { checkDecryptable } from '../../../../src/repository/stream/artifact-source.ts'
 import { type Identity, makeIdentity } from '../../age.ts'
 import { freshId, type Scenario } from '../scenario.ts'
 import { common, idsOf, starting, type Subject, takePoint } from './points.ts'

@@ -5,7 +5,7 @@ import type { FailbackReport, FailoverReport, StandbyReport } from '../../../../
 import type { Config } from '../../../../src/config/schema.ts'
 import { formatErrorChain } from '../../../../scripts/causes.ts'
 import type { RestoreReport } from '../../../../src/contract/results.ts'
-import { readEpoch } from '../../../../src/failover/database/epoch.ts'
+import { readEpoch } from '../../../../src/failover/epoch.ts'
 import { freshId, type Prepared, type Scenario } from '../scenario.ts'
 import type { Crashed, CrashStage, Lane, Start } from '../stage.ts'
 import { ensurePoint, starting } from './points.ts'

@@ -1,6 +1,6 @@
 /** Sources taken together, under one record; and all of them brought back by it, each once and after those that it names. */
-import { createSetActivities } from '../../../../activities/sets.ts'
-import type { Services } from '../../../../activities/services.ts'
+import { createSetActivities } from '../../../../activities/backup/sets.ts'
+import type { Services } from '../../../../activities/runtime/services.ts'
 import type { BackupSetResult } from '../../../../src/contract/results.ts'
 import type { SetRecord } from '../../../../src/core/sets.ts'
 import { formatErrorChain } from '../../../../scripts/causes.ts'

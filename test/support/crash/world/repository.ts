@@ -6,11 +6,11 @@ import {
   verificationsPrefix,
   rotationsPrefix,
   sourcePrefix,
-} from '../../../../src/catalog/keys.ts'
+} from '../../../../src/repository/catalog/layout.ts'
 import { messageOf } from '../../../../src/core/errors.ts'
 import type { Manifest, PointSummary } from '../../../../src/core/records.ts'
-import { readAndDiscardArtifact } from '../../../../src/pipeline/read.ts'
-import type { Store } from '../../../../src/storage/store.ts'
+import { readAndDiscardArtifact } from '../../../../src/repository/stream/artifact-source.ts'
+import type { Store } from '../../../../src/repository/stores/store.ts'
 import type { Lane } from '../stage.ts'
 
 export async function pointsOf(lane: Lane, source: string, repository = repositoryOf(lane, source)): Promise<PointSummary[]> {

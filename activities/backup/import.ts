@@ -1,0 +1,96 @@
+/** Activities that find backups taken without Holdfast and stage them as recovery points. */
+import { mapConcurrently } from '../../src/repository/catalog/map-concurrently.ts'
+import { HoldfastError } from '../../src/core/errors.ts'
+import type { BackupImporter, ImportableBackup, ImportScanResult } from '../../src/drivers/driver.ts'
+import { type BackupRef, checkQuota, createCapture } from './backup.ts'
+import { withProgress } from '../runtime/context.ts'
+import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
+
+/** Limit per run, which bounds the size of the workflow history. */
+const MAX_BACKUPS_PER_RUN = 200
+/** Maximum number of skipped entries that the result lists. */
+const MAX_SKIPPED_LISTED = 50
+
+/** The backups that an import found. `leftCount` and `brokenCount` are totals, even if the list `left` is truncated. */
+export interface ImportScan extends ImportScanResult {
+  /** Number of backups that exceed the limit and wait for the next run. */
+  more: number
+  leftCount: number
+  brokenCount: number
+}
+
+/** Creates the activities of the import workflow. */
+export function createImportActivities(services: Services) {
+  const { stageWith, labelsOfStanza } = createCapture(services)
+
+  const getImporter = async (source: string, host: string | undefined): Promise<BackupImporter> => {
+    const { kind, adoption } = await services.repositoryDriver(source, host)
+    if (adoption) return adoption
+    throw new HoldfastError('INPUT_INVALID', `Cannot import backups into ${source}: its driver ${kind} has no import`, {
+      object: source,
+      next: 'choose a source with the driver postgres-logical, postgres-events, postgres-physical or rocksdb',
+    })
+  }
+
+  /**
+   * Lists the backups that already have a recovery point. `known` has the origins of imported backups and the labels of all sources that
+   * share the stanza. `own` has the labels of this source only.
+   */
+  const listKnownBackups = async (source: string): Promise<{ known: Set<string>; own: Set<string> }> => {
+    const { catalog } = await openSourceRepository(services, source)
+    const points = await catalog.listPoints(source)
+    const adopted = points.filter(({ tags }) => tags.includes('adopted'))
+    const manifests = await mapConcurrently(adopted, ({ id }) => catalog.findManifest(source, id))
+    return {
+      known: new Set([...manifests.flatMap((manifest) => manifest?.adopted?.origin ?? []), ...(await labelsOfStanza(source))]),
+      own: new Set(points.flatMap(({ label }) => label ?? [])),
+    }
+  }
+
+  /** Checks the quota. A recovery point that only references a pgBackRest backup uses no space in the repository. */
+  const requireQuota = async (source: string, { kind, sizeBytes: estimateBytes }: ImportableBackup): Promise<void> => {
+    if (!('stanza' in getSourceConfig(services.config, source))) await checkQuota(services, { source, kind, estimateBytes })
+  }
+
+  return {
+    /** Scans the given locations for backups to import. Read-only. */
+    async findBackups({ source, from }: { source: string; from: string[] }): Promise<ImportScan> {
+      return withProgress(async (context) => {
+        const adoption = await getImporter(source, context.host)
+        const { known, own } = await listKnownBackups(source)
+        const { backups, already, left } = await adoption.find(context, from, known, own)
+        // Broken backups come first, so that they survive the truncation.
+        const listedSkips = left.toSorted((a, b) => Number(b.broken) - Number(a.broken)).slice(0, MAX_SKIPPED_LISTED)
+        return {
+          backups: backups.slice(0, MAX_BACKUPS_PER_RUN),
+          more: Math.max(0, backups.length - MAX_BACKUPS_PER_RUN),
+          already,
+          left: listedSkips,
+          leftCount: left.length,
+          brokenCount: left.filter(({ broken }) => broken).length,
+        }
+      })
+    },
+
+    /**
+     * Stages one backup like a new capture, but with its original timestamps.
+     *
+     * @throws REPOSITORY_FULL if it would exceed the quota.
+     */
+    async adoptBackup({ source, id, backup }: BackupRef & { backup: ImportableBackup }) {
+      return withProgress(async (context) => {
+        const adoption = await getImporter(source, context.host)
+        await requireQuota(source, backup)
+        const { createdAt: startedAt, completedAt, from, origin } = backup
+        return stageWith(context, { source, id }, async (sink) => ({
+          ...(await adoption.take(context, backup, id, sink)),
+          startedAt,
+          completedAt,
+          adopted: { from, origin },
+        }))
+      })
+    },
+  }
+}
+/** The activities of the import workflow. */
+export type ImportActivities = ReturnType<typeof createImportActivities>

@@ -1,0 +1,170 @@
+/** Activities that check a staged backup and then publish or discard it. The manifest is always written last. */
+import { parsePointKey } from '../../src/repository/catalog/layout.ts'
+import { readStagedBackup, type StagedBackup } from '../../src/repository/catalog/pending-backup.ts'
+import { listRecipients } from '../../src/config/keys.ts'
+import { HoldfastError } from '../../src/core/errors.ts'
+import type { PointKind } from '../../src/core/ids.ts'
+import type { Artifact, Manifest, PointSummary, Shrink } from '../../src/core/records.ts'
+import { checkShrink, findUnacceptedShrink, parseShrinkThreshold } from '../../src/core/shrink.ts'
+import { VERSION } from '../../src/core/version.ts'
+import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
+import { isActivityAbandoned, requireCurrentAttempt } from '../runtime/stale-attempt.ts'
+
+interface StagedPointRef {
+  source: string
+  id: string
+}
+/** Identifies the staging record of one attempt. The digest detects tampering, because others can write to the repository. */
+interface StagingRecordRef {
+  attempt: number
+  digest: string
+}
+interface PublishInput extends StagedPointRef, StagingRecordRef {
+  kind: PointKind
+  tags: string[]
+  description?: string
+  schemaVersion?: string | number
+  preflightWarnings?: string[]
+  workflowId: string
+  runId: string
+}
+
+/** Age after which unpublished objects count as orphans. A source has only one backup at a time. */
+const ORPHAN_AGE_MS = 24 * 3600 * 1000
+
+export function createPublishActivities(services: Services) {
+  const { config } = services
+  const open = (source: string) => openSourceRepository(services, source)
+  return {
+    /**
+     * Compares the size and whole-object checksum of each artifact with the values that the store reports.
+     *
+     * @throws INTEGRITY if an object is missing or differs.
+     */
+    async checksum({ source, id, attempt, digest }: StagedPointRef & StagingRecordRef) {
+      const { store } = await open(source)
+      const { artifacts } = await readStagedBackup(store, { source, id, attempt, digest })
+      for (const artifact of artifacts) {
+        const found = await store.head(artifact.key)
+        if (!found)
+          throw new HoldfastError('INTEGRITY', `${artifact.key} was stored, but is missing from the repository`, { object: artifact.key })
+        if (found.size !== artifact.storedBytes)
+          throw new HoldfastError(
+            'INTEGRITY',
+            `${artifact.key} has ${found.size} bytes in the repository, but ${artifact.storedBytes} were stored`,
+            {
+              object: artifact.key,
+            },
+          )
+        if (found.crc32 && artifact.storeChecksum && found.crc32 !== artifact.storeChecksum.value)
+          throw new HoldfastError('INTEGRITY', `${artifact.key} has a different checksum in the repository than when it was stored`, {
+            object: artifact.key,
+          })
+      }
+      return { objects: artifacts.length, bytes: artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0) }
+    },
+
+    /**
+     * Creates the recovery point by writing its manifest, unless the manifest exists. Also returns the source's unaccepted shrink, if any.
+     */
+    async publish(input: PublishInput): Promise<{ id: string; shrink?: Shrink }> {
+      const { source, id, attempt, digest, kind } = input
+      const { store, catalog } = await open(source)
+      const staged = await readStagedBackup(store, { source, id, attempt, digest }).catch(async (error) => {
+        // An earlier attempt may have published the manifest and removed the staging record before it was killed.
+        if (await catalog.hasManifest(source, id)) return undefined
+        throw error
+      })
+      if (!staged) {
+        await catalog.settle(source, id)
+        const shrink = findUnacceptedShrink(await catalog.listPoints(source))
+        return { id, ...(shrink && { shrink }) }
+      }
+      const { driver, shrinkThreshold } = getSourceConfig(config, source)
+      const storedBytes = staged.storedBytes ?? staged.artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0)
+      const points = await catalog.listPoints(source)
+      const counts = countItems(staged)
+      // An imported backup says nothing about the current size of the source.
+      const threshold = staged.adopted ? undefined : parseShrinkThreshold(shrinkThreshold)
+      const guard = checkShrink({ id, kind, driver, createdAt: staged.startedAt, sizeBytes: staged.sizeBytes, counts }, points, threshold)
+      const parents = [...resolveParentIds(source, staged.reference?.needs ?? [], points), ...listObjectOwners(id, staged.artifacts)]
+      const manifest: Manifest = {
+        format: 'holdfast/v1',
+        type: 'manifest',
+        source,
+        id,
+        driver,
+        kind,
+        createdAt: staged.startedAt,
+        completedAt: staged.completedAt ?? new Date().toISOString(),
+        ...(input.description !== undefined && { description: input.description }),
+        ...(input.schemaVersion !== undefined && { schemaVersion: input.schemaVersion }),
+        tags: input.tags,
+        holdfastVersion: VERSION,
+        sizeBytes: staged.sizeBytes,
+        storedBytes,
+        fileCount: staged.fileCount,
+        counts,
+        ...guard,
+        artifacts: staged.artifacts,
+        ...(staged.reference && { reference: staged.reference }),
+        consistency: staged.consistency,
+        ...(staged.content && { content: staged.content }),
+        ...(staged.inventory && { inventory: staged.inventory }),
+        versions: staged.versions,
+        encryption: { recipients: listRecipients(config.encryption) },
+        parents,
+        warnings: [...(input.preflightWarnings ?? []), ...staged.warnings],
+        ...(!staged.adopted && { omissions: staged.omissions ?? [] }),
+        ...(staged.adopted && { adopted: staged.adopted }),
+        workflowId: input.workflowId,
+        runId: input.runId,
+      }
+      await catalog.publishManifest(manifest, { stillWanted: () => requireCurrentAttempt(), givenUp: () => isActivityAbandoned() })
+      await catalog.settle(source, id)
+      await catalog.sweepOrphans(source, { olderThan: new Date(Date.now() - ORPHAN_AGE_MS), inUse: [id] })
+      return { id, ...(guard.shrink && { shrink: guard.shrink }) }
+    },
+
+    /** Deletes the objects and incomplete uploads of an unpublished recovery point. Does nothing if it is published. */
+    async discard({ source, id }: StagedPointRef): Promise<void> {
+      const { catalog } = await open(source)
+      await catalog.discard(source, id)
+    },
+  }
+}
+
+/** Returns the driver's counts, and the total number of rows if it recorded the contents of tables. */
+function countItems({ counts, content }: StagedBackup): Record<string, number> {
+  const rows = content && Object.values(content.tables).reduce((sum, table) => sum + table.rows, 0)
+  return Object.fromEntries(
+    Object.entries({ rows, ...counts }).flatMap(([unit, n]) => (n !== undefined && Number.isFinite(n) ? [[unit, n]] : [])),
+  )
+}
+
+/** Returns the ids of the other recovery points whose objects this backup reuses. */
+function listObjectOwners(id: string, artifacts: readonly Artifact[]): string[] {
+  const owners = new Set(artifacts.flatMap(({ key }) => parsePointKey(key)?.id ?? []))
+  owners.delete(id)
+  return [...owners].sort()
+}
+
+/**
+ * Maps the labels of the engine backups that this backup depends on to recovery point ids.
+ *
+ * @throws INTEGRITY if a label has no recovery point, because retention could not protect that backup.
+ */
+function resolveParentIds(source: string, needs: readonly string[], points: readonly PointSummary[]): string[] {
+  return needs.map((label) => {
+    const point = points.find((one) => one.label === label)
+    if (point) return point.id
+    throw new HoldfastError(
+      'INTEGRITY',
+      `Cannot publish this backup: it depends on the backup ${label}, which has no recovery point of ${source}`,
+      {
+        object: label,
+        next: `holdfast backup ${source} --kind full`,
+      },
+    )
+  })
+}

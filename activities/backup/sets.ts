@@ -1,0 +1,159 @@
+/** Activities that plan, record and find recovery sets, which are groups of sources that are backed up together. */
+import { createHash } from 'node:crypto'
+import { formatSetId } from '../../src/repository/catalog/recovery-sets.ts'
+import { getConfigEntry, listSourceRepositories } from '../../src/config/lookup.ts'
+import { type Config, isCluster } from '../../src/config/schema.ts'
+import { HoldfastError, messageOf } from '../../src/core/errors.ts'
+import type { VerificationCheck, Manifest } from '../../src/core/records.ts'
+import { NEW_INSTANCE_FINGERPRINT, sortByDependencies, evaluateSetCheck, type SetMember, type SetRecord } from '../../src/core/sets.ts'
+import { withProgress } from '../runtime/context.ts'
+import { withRepositoryTimeout } from '../replicas/read-fallback.ts'
+import { resolveLiveHost, resolveRestoreHost } from './source-host.ts'
+import { type Services, getSourceConfig } from '../runtime/services.ts'
+
+/** A source in a recovery set. `after` names the members that must be restored before it. */
+export interface PlannedSetMember {
+  name: string
+  required: boolean
+  after: string[]
+  host?: string
+  /** The recovery target for a restore of the set, if replay continues past the recovery point. */
+  to?: string
+}
+
+export interface SetPlan {
+  /** In restore order. */
+  members: PlannedSetMember[]
+  parallel: number
+}
+
+/** The result of one member's backup: its position at the barrier, and a recovery point id or a problem. */
+export type SetMemberBackup = Pick<SetMember, 'source' | 'barrier' | 'id' | 'problem'>
+
+/** `unread` has a warning for each unreadable repository, which may contain a newer set. */
+export type SetLookupResult = SetRecord & { unread?: string[] }
+
+/** Creates the activities that back up and recover sets. */
+export function createSetActivities(services: Services) {
+  const { config } = services
+  return {
+    /**
+     * Lists the members and their hosts. With `restored`, plans a restore in place, which also works while a failover group has no primary.
+     */
+    async planSet({ set, restored }: { set: string; restored?: boolean }): Promise<SetPlan> {
+      const members = listSetMembers(config, set)
+      const placed = members.map(async ({ name, required, after }) => {
+        const host = await (restored ? resolveRestoreHost : resolveLiveHost)(config, name)
+        // Replays all archived WAL, because after a total loss the archive is the only source of writes newer than the set.
+        const archived = isCluster(getSourceConfig(config, name))
+        return { name, required, after, ...(host !== undefined && { host }), ...(archived && { to: 'latest' }) }
+      })
+      return { members: await Promise.all(placed), parallel: getSetConfig(config, set).parallel }
+    },
+
+    /** Returns the current position of a source. Every later backup contains all data up to this position. */
+    async markBarrier({ source, label }: { source: string; label: string }): Promise<Record<string, string>> {
+      return withProgress(async (context) => {
+        const driver = await services.driver(source)
+        return { time: new Date().toISOString(), ...(await driver.mark?.(context, label)) }
+      })
+    },
+
+    /** Runs the set's checks, and writes its record to the repository of every member. */
+    async recordSet(input: {
+      set: string
+      at: string
+      taken: SetMemberBackup[]
+      workflowId: string
+      runId: string
+    }): Promise<{ id: string; complete: boolean; checks: VerificationCheck[] }> {
+      const { set, at, taken, workflowId, runId } = input
+      const points = new Map<string, Manifest>()
+      for (const { source, id } of taken) {
+        if (id === undefined) continue
+        const catalog = await services.catalog(getSourceConfig(config, source).repository)
+        points.set(source, (await catalog.readManifest(source, id)).manifest)
+      }
+      const members = listSetMembers(config, set).map(({ name, required, after }): SetMember => {
+        const found = taken.find(({ source }) => source === name)
+        const { repository } = getSourceConfig(config, name)
+        return { barrier: {}, ...found, source: name, repository, required, after }
+      })
+      const record: SetRecord = {
+        format: 'holdfast/v1',
+        type: 'set',
+        set,
+        id: formatSetId(set, new Date(at)),
+        createdAt: at,
+        completedAt: new Date().toISOString(),
+        complete: members.every(({ required, id }) => !required || id !== undefined),
+        members,
+        checks: getSetConfig(config, set).checks.map((check) => evaluateSetCheck(check, points)),
+        workflowId,
+        runId,
+      }
+      for (const repository of new Set(members.map((member) => member.repository)))
+        await (await services.catalog(repository)).publishSet(record)
+      return { id: record.id, complete: record.complete, checks: record.checks }
+    },
+
+    /** Returns the fingerprint of the live system that a restore would replace, or a fixed marker if the driver cannot restore in place. */
+    async fingerprintOf({ source }: { source: string }): Promise<string> {
+      return withProgress(async ({ host }) => (await services.driver(source, host)).live?.fingerprint() ?? NEW_INSTANCE_FINGERPRINT)
+    },
+
+    /** Returns the digest with which an operator confirms all targets at once. */
+    async confirmationOf({ recoverySet, targets }: { recoverySet: string; targets: { source: string; fingerprint: string }[] }) {
+      const serialized = JSON.stringify([recoverySet, targets.map(({ source, fingerprint }) => [source, fingerprint])])
+      return { digest: createHash('sha256').update(serialized).digest('hex').slice(0, 16) }
+    },
+
+    /**
+     * Returns the set with the id `recoverySet`, or by default the newest complete set. Searches replica repositories too.
+     *
+     * @throws NOT_FOUND if no repository has it.
+     */
+    async findSet({ set, recoverySet }: { set: string; recoverySet?: string }): Promise<SetLookupResult> {
+      const places = listSetMembers(config, set).map(({ name }) => listSourceRepositories(getSourceConfig(config, name)))
+      // The sources' own repositories come first, so their records take precedence over replicas.
+      const repositories = [...new Set([...places.flatMap(([own]) => own ?? []), ...places.flat()])]
+      const listed = async (repository: string) => (await services.catalog(repository)).listSets(set)
+      const answers = await Promise.allSettled(repositories.map((repository) => withRepositoryTimeout(listed(repository), repository)))
+      const failures: unknown[] = []
+      const unread: string[] = []
+      const records = answers.flatMap((answer, index) => {
+        if (answer.status === 'fulfilled') return answer.value
+        failures.push(answer.reason)
+        unread.push(`Cannot read the repository ${repositories[index]}, which may have a newer recovery set: ${messageOf(answer.reason)}`)
+        return []
+      })
+      if (recoverySet !== undefined) {
+        const named = records.find(({ id }) => id === recoverySet)
+        if (named) return named
+      }
+      const newest = records.filter(({ complete }) => complete).sort((a, b) => Date.parse(b.createdAt) - Date.parse(a.createdAt))[0]
+      if (recoverySet === undefined && newest) return { ...newest, ...(unread.length > 0 && { unread }) }
+      if (failures.length > 0) throw failures[0]
+      throw new HoldfastError(
+        'NOT_FOUND',
+        recoverySet === undefined ? `${set} has no complete recovery set` : `${set} has no recovery set ${recoverySet}`,
+        {
+          object: recoverySet ?? set,
+          next: `holdfast sets ${set}`,
+        },
+      )
+    },
+  }
+}
+/** The activities that back up and recover sets. */
+export type SetActivities = ReturnType<typeof createSetActivities>
+
+const getSetConfig = (config: Config, set: string) => getConfigEntry('set', config.sets, set)
+
+/** Returns the members of a set in restore order. */
+export function listSetMembers(config: Config, set: string): { name: string; required: boolean; after: string[] }[] {
+  const { sources, order } = getSetConfig(config, set)
+  const members = sources.map((one) => (typeof one === 'string' ? { name: one, required: true, after: [] as string[] } : one))
+  if (order === 'dependency') return sortByDependencies(members)
+  return members.map((one, index) => ({ ...one, after: members.slice(Math.max(0, index - 1), index).map(({ name }) => name) }))
+}

@@ -1,0 +1,140 @@
+/** Decides which host runs the activities of a source. A source in a failover group moves with the primary. */
+import { type Config, type FailoverGroupConfig, isPostgres, type SiteConfig, type SourceConfig } from '../../src/config/schema.ts'
+import { HoldfastError, messageOf } from '../../src/core/errors.ts'
+import { readPosition, withSite } from '../../src/failover/site.ts'
+import { getSourceConfig } from '../runtime/services.ts'
+import { resolveSite } from '../failover/sites.ts'
+
+/** Returns the name and configuration of the failover group that a source belongs to, if any. */
+export function findGroupOfSource(config: Config, source: string): [string, FailoverGroupConfig] | undefined {
+  const configured = config.sources[source]
+  const named = configured && isPostgres(configured) ? configured.group : undefined
+  return Object.entries(config.failoverGroups).find(([name, group]) => name === named || group.source === source)
+}
+
+/**
+ * Returns the name of the site that currently accepts writes.
+ *
+ * @throws SOURCE_UNREACHABLE if no site or both sites accept writes.
+ */
+export async function findPrimarySite(group: FailoverGroupConfig): Promise<string> {
+  const roles = await probeSiteRoles(group)
+  const primaries = roles.filter((one) => one.primary)
+  if (primaries.length === 1 && primaries[0]) return primaries[0].site
+  const summary = roles.map((one) => `${one.site}: ${one.primary ? 'takes writes' : one.why || 'standby'}`).join('; ')
+  throw new HoldfastError(
+    'SOURCE_UNREACHABLE',
+    primaries.length > 1 ? `both sites take writes: ${summary}` : `no site takes writes: ${summary}`,
+    {
+      next:
+        primaries.length > 1
+          ? 'stop one of the two now: clients may be writing to both'
+          : 'fail over: holdfast failover <group> --reason <text>',
+      retryable: false,
+    },
+  )
+}
+
+/**
+ * Selects the site for work that needs only the repository: the primary, if there is exactly one. Otherwise selects a reachable site,
+ * preferably on the configured host, because restores must work during an outage.
+ */
+async function selectRepositorySite(group: FailoverGroupConfig, configured: string | undefined): Promise<string | undefined> {
+  const roles = await probeSiteRoles(group)
+  const primaries = roles.filter((one) => one.primary)
+  if (primaries.length === 1) return primaries[0]?.site
+  const isConfigured = ({ site }: { site: string }) => group.sites[site]?.host === configured
+  const answering = roles.filter((one) => !one.why)
+  return (answering.find(isConfigured) ?? answering[0] ?? roles.find(isConfigured))?.site
+}
+
+/**
+ * Selects the site for a restore in place: the primary, or else the site that is not the standby. If the roles do not decide it, selects
+ * the configured primary site.
+ *
+ * @throws SOURCE_UNREACHABLE if both sites accept writes.
+ */
+async function selectRestoreSite(group: FailoverGroupConfig): Promise<string> {
+  const roles = await probeSiteRoles(group)
+  if (roles.some(({ primary }) => primary)) return findPrimarySite(group)
+  const standbys = roles.filter(({ why }) => why === '')
+  const others = roles.filter(({ why }) => why !== '')
+  return standbys.length === 1 && others[0] ? others[0].site : group.primary
+}
+
+interface SiteRoleProbe {
+  site: string
+  primary: boolean
+  /** The connection error, or an empty string if the site responded. */
+  why: string
+}
+
+function probeSiteRoles(group: FailoverGroupConfig): Promise<SiteRoleProbe[]> {
+  return Promise.all(
+    Object.keys(group.sites).map(async (site) => {
+      try {
+        return { site, primary: !(await withSite(await resolveSite(group, site), readPosition)).standby, why: '' }
+      } catch (error) {
+        return { site, primary: false, why: messageOf(error) || 'no answer' }
+      }
+    }),
+  )
+}
+
+/**
+ * Returns the host for work on the live source, or undefined if any data worker can do it.
+ *
+ * @throws SOURCE_UNREACHABLE if the failover group of a `postgres-physical` source has no primary, or two.
+ */
+export async function resolveLiveHost(config: Config, name: string): Promise<string | undefined> {
+  const source = getSourceConfig(config, name)
+  const pair = findGroupOfSource(config, name)
+  if (source.driver !== 'postgres-physical') return source.host
+  return pair ? pair[1].sites[await findPrimarySite(pair[1])]?.host : source.host
+}
+
+/** Returns the host for a restore in place. Also works while a failover group has no primary. */
+export async function resolveRestoreHost(config: Config, name: string): Promise<string | undefined> {
+  const pair = findGroupOfPhysicalSource(config, name)
+  return pair ? pair[1].sites[await selectRestoreSite(pair[1])]?.host : getSourceConfig(config, name).host
+}
+
+/** Returns the failover group of a `postgres-physical` source. Other drivers do not replace a whole site when they restore. */
+export const findGroupOfPhysicalSource = (config: Config, name: string): [string, FailoverGroupConfig] | undefined =>
+  getSourceConfig(config, name).driver === 'postgres-physical' ? findGroupOfSource(config, name) : undefined
+
+/** Returns the site on `host`, if the source is a `postgres-physical` source in a failover group. */
+export function findSiteOnHost(config: Config, name: string, host: string | undefined): SiteConfig | undefined {
+  return Object.values(findGroupOfPhysicalSource(config, name)?.[1].sites ?? {}).find((one) => one.host === host)
+}
+
+/** Returns the host for work that needs only the repository. Works in any state of a failover group. */
+export async function resolveRepositoryHost(config: Config, name: string): Promise<string | undefined> {
+  const source = getSourceConfig(config, name)
+  const pair = findGroupOfSource(config, name)
+  if (source.driver !== 'postgres-physical') return source.host
+  const site = pair && (await selectRepositorySite(pair[1], source.host))
+  return (site !== undefined && pair?.[1].sites[site]?.host) || source.host
+}
+
+/** Lists all hosts that may have files of this source. Empty if any data worker runs its activities. */
+export function listSourceHosts(config: Config, name: string): string[] {
+  const source = getSourceConfig(config, name)
+  if (source.driver !== 'postgres-physical') return source.host ? [source.host] : []
+  const sites = Object.values(findGroupOfSource(config, name)?.[1].sites ?? {})
+  return [...new Set([source.host, ...sites.map(({ host }) => host)])]
+}
+
+/**
+ * Returns the configuration of a source on `host`. On a site of its failover group, the site's paths and service commands override the
+ * source's settings.
+ */
+export function getSourceConfigOnHost(config: Config, name: string, host: string | undefined): SourceConfig {
+  const source = getSourceConfig(config, name)
+  const site = findSiteOnHost(config, name, host)
+  if (source.driver !== 'postgres-physical' || !site) return source
+  const { osUser, pgbackrestConfig, binDir, dataDir, supervisor } = site
+  const service = { stop: supervisor.stop, start: supervisor.start }
+  const own = { ...(osUser && { osUser }), ...(pgbackrestConfig && { pgbackrestConfig }) }
+  return { ...source, host: site.host, binDir, dataDir, service, ...own }
+}

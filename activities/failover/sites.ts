@@ -1,0 +1,124 @@
+/** Resolves the configuration of a failover site into the form that `src/failover` needs, including secrets and WAL archive commands. */
+import { dirname } from 'node:path'
+import type { Config, FailoverGroupConfig } from '../../src/config/schema.ts'
+import { resolveSecret } from '../../src/config/secrets.ts'
+import { parseDurationSeconds } from '../../src/core/format.ts'
+import { HoldfastError } from '../../src/core/errors.ts'
+import { changeOwner, resolvePostgresUser } from '../../src/postgres/instance.ts'
+import { withControlFileDir } from '../../src/failover/control-data.ts'
+import type { ArchivePush } from '../../src/failover/promote/drain.ts'
+import { getRebuildPaths } from '../../src/failover/rebuild/state.ts'
+import { resolveSiteBinDir, type Site } from '../../src/failover/site.ts'
+import type { ArchiveGet } from '../../src/failover/wal-files.ts'
+import type { Command } from '../../src/process/command.ts'
+import { run } from '../../src/process/run.ts'
+
+/**
+ * Returns the configuration of a failover group.
+ *
+ * @throws NOT_FOUND if the name is unknown.
+ */
+export function getFailoverGroup(config: Config, name: string): FailoverGroupConfig {
+  const group = config.failoverGroups[name]
+  if (group) return group
+  const known = Object.keys(config.failoverGroups)
+  const next = known.length > 0 ? `choose one of ${known.join(', ')}` : 'add one to failoverGroups in holdfast.yaml: docs/pair.md shows how'
+  throw new HoldfastError(
+    'NOT_FOUND',
+    `There is no failover group "${name}"; ${known.length > 0 ? `the configuration has ${known.join(', ')}` : 'failoverGroups is empty'}`,
+    {
+      object: name,
+      next,
+    },
+  )
+}
+
+/**
+ * Returns a site with its passwords and program directory resolved.
+ *
+ * @throws NOT_FOUND if the group has no such site.
+ */
+export async function resolveSite(group: FailoverGroupConfig, name: string, signal?: AbortSignal): Promise<Site> {
+  const site = group.sites[name]
+  if (!site)
+    throw new HoldfastError('NOT_FOUND', `There is no site "${name}"; the failover group has ${Object.keys(group.sites).join(', ')}`, {
+      object: name,
+    })
+  const { password, replicationPassword, ...database } = group.database
+  return {
+    ...site,
+    name,
+    binDir: await resolveSiteBinDir(site),
+    database: {
+      ...database,
+      ...(password !== undefined && { password: await resolveSecret(password) }),
+      ...(replicationPassword !== undefined && { replicationPassword: await resolveSecret(replicationPassword) }),
+    },
+    ...(signal && { signal }),
+  }
+}
+
+/** Returns the name of the group's other site. */
+export function getOtherSiteName(group: FailoverGroupConfig, name: string): string {
+  const other = Object.keys(group.sites).find((site) => site !== name)
+  if (!other) throw new HoldfastError('CONFIG_INVALID', `The failover group of ${name} has only one site`, { object: name })
+  return other
+}
+
+/** Returns the milliseconds that a clean shutdown may take before the processes are killed. */
+export function getStopTimeoutMs({ fence }: FailoverGroupConfig): number {
+  const stopFence = fence.find((one) => one.type === 'stop-instance')
+  return parseDurationSeconds(stopFence?.timeout ?? '10s') * 1000
+}
+
+/** Identifies a site in the input of an activity. */
+export interface SiteRef {
+  group: string
+  site: string
+}
+
+/** Resolves a `SiteRef` to the group's configuration and the site. */
+export async function resolveGroupAndSite(config: Config, { group, site }: SiteRef, signal?: AbortSignal) {
+  const found = getFailoverGroup(config, group)
+  return { group: found, site: await resolveSite(found, site, signal) }
+}
+
+/** The pgBackRest commands that write and read the WAL archive of a failover group on one site. */
+export interface SiteWalCommands {
+  push: ArchivePush
+  get: ArchiveGet
+  /** The `restore_command` for a rewind, which runs in a directory next to the data directory. PostgreSQL expands `%f` and `%p`. */
+  restoreCommand: string
+}
+
+/** Builds the archive commands from the group's `postgres-physical` source. Returns undefined if the group has no such source. */
+export function createWalCommands(config: Config, group: FailoverGroupConfig, site: Site): SiteWalCommands | undefined {
+  const source = group.source ? config.sources[group.source] : undefined
+  if (source?.driver !== 'postgres-physical') return undefined
+  const configFile = site.pgbackrestConfig ?? source.pgbackrestConfig
+  const user = resolvePostgresUser(site.osUser)
+  const base = [
+    `--config=${configFile}`,
+    `--stanza=${source.stanza}`,
+    '--log-level-file=off',
+    '--log-level-console=off',
+    '--log-level-stderr=warn',
+  ]
+  const command = (args: string[]): Command => ({ program: 'pgbackrest', args: [...base, ...args], cwd: '/', user, env: { LC_ALL: 'C' } })
+  return {
+    push: ({ path, pgPath }) => command([`--pg1-path=${pgPath}`, 'archive-push', path]),
+    async get(segment, into) {
+      if (user) await changeOwner(user, dirname(into))
+      // pgBackRest exits with 1 if the archive lacks the segment. It also needs the control file, which a fenced site does not have in the
+      // usual location.
+      const { exitCode } = await withControlFileDir(site, (pgPath) =>
+        run(command([`--pg1-path=${pgPath}`, 'archive-get', segment, into]), {
+          accept: [0, 1],
+          ...(site.signal && { signal: site.signal }),
+        }),
+      )
+      return exitCode === 0
+    },
+    restoreCommand: `pgbackrest ${[...base, `--pg1-path=${getRebuildPaths(site.dataDir).rebuild}`].join(' ')} archive-get %f "%p"`,
+  }
+}

@@ -1,0 +1,218 @@
+/** Activities that replicate recovery points and their WAL to other repositories. */
+import type { ReplicatedPoint } from '../../src/repository/catalog/replicate.ts'
+import { createVerifier } from '../../src/repository/catalog/signing.ts'
+import { listArchiveRepositories, listReplicaTargets, listReplicatedArchives, type ReplicaSettings } from '../../src/config/lookup.ts'
+import { resolveRetentionRules } from '../../src/config/retention-rules.ts'
+import { selectPointsToReplicate, type ReplicationSelection } from '../../src/core/replicas.ts'
+import { HoldfastError } from '../../src/core/errors.ts'
+import { replicateWal } from '../../src/repository/wal/replicate.ts'
+import {
+  analyzeWalArchive,
+  type AssessedPoint,
+  mergeInventories,
+  readFormerSourcePoints,
+  readPointInventory,
+  type WalArchiveAnalysis,
+} from '../retention/prune-wal.ts'
+import { type AttemptContext, withProgress } from '../runtime/context.ts'
+import { getSourceConfig, openSourceRepository, type Services } from '../runtime/services.ts'
+import { partitionByReadability, type PendingRetrieval } from '../restore/retrieve.ts'
+
+interface ReplicationRoute {
+  source: string
+  to: string
+}
+
+type PlanCopiesResult = ReplicationSelection & {
+  /** Ids of existing replicas that have not been verified. */
+  unproved: string[]
+  /** Recovery points that must first be retrieved from an archive storage class. */
+  frozen?: PendingRetrieval[]
+}
+
+/** Limit per run, because each recovery point adds events to the workflow history. The next run continues. */
+const MAX_POINTS_PER_RUN = 500
+/** Age after which an unfinished replica counts as an orphan. Only one run at a time replicates a source to a repository. */
+const ORPHAN_AGE_MS = 24 * 3600 * 1000
+
+/** `log` is set if the source's WAL is replicated to this repository too. */
+type ReplicaTargetInfo = Pick<ReplicaSettings, 'to' | 'verify'> & { log?: true }
+
+/** Creates the activities of the replication workflow. */
+export function createReplicationActivities(services: Services) {
+  const { config } = services
+  const getReplicaTarget = ({ source, to }: ReplicationRoute): ReplicaSettings => {
+    const targets = listReplicaTargets(getSourceConfig(config, source))
+    const found = targets.find((target) => target.to === to)
+    if (found) return found
+    const names = targets.map((target) => target.to).join(', ')
+    throw new HoldfastError(
+      'INPUT_INVALID',
+      `Cannot copy ${source} to "${to}": its configuration ${names ? `names the repositories ${names}` : 'names no repository for copies'}`,
+      {
+        object: to,
+        next: names ? `choose one of ${names}` : `add copies to sources.${source} in holdfast.yaml`,
+      },
+    )
+  }
+  const openSourceCatalog = (source: string) => services.catalog(getSourceConfig(config, source).repository)
+  return {
+    ...createWalReplicationActivities(services),
+
+    /**
+     * Returns the replica repository `to`, or by default all replica repositories of the source.
+     *
+     * @throws INPUT_INVALID if the source has no such repository.
+     */
+    async copyTargets({ source, to }: { source: string; to?: string }): Promise<{ targets: ReplicaTargetInfo[] }> {
+      const targets = to === undefined ? listReplicaTargets(getSourceConfig(config, source)) : [getReplicaTarget({ source, to })]
+      if (targets.length === 0) getReplicaTarget({ source, to: '' })
+      const hasLog = (to: string) => listReplicatedArchives(config, getSourceConfig(config, source), to).length > 0
+      return { targets: targets.map((target) => ({ to: target.to, verify: target.verify, ...(hasLog(target.to) && { log: true }) })) }
+    },
+
+    /** Lists the recovery points to replicate and the replicas to verify. With `thaw`, also lists the recovery points to retrieve first. */
+    async planCopies({ source, to, thaw = false }: ReplicationRoute & { thaw?: boolean }): Promise<PlanCopiesResult> {
+      return withProgress(async ({ signal }) => {
+        const { kinds, newest } = getReplicaTarget({ source, to })
+        const rules = resolveRetentionRules(getSourceConfig(config, source), to)
+        const { store, catalog } = await openSourceRepository(services, source)
+        await (await services.catalog(to)).checkRepositoryId()
+        const [here, replicas] = [await catalog.listPoints(source), await (await services.catalog(to)).listPoints(source)]
+        const now = new Date()
+        const choose = (thawed?: ReadonlySet<string>) =>
+          selectPointsToReplicate(here, replicas, { kinds, newest, rules, most: MAX_POINTS_PER_RUN, thawed }, now)
+        const { choice, frozen } = thaw
+          ? await partitionByReadability({ source, store, catalog, here, signal }, choose)
+          : { choice: choose(), frozen: [] }
+        const states = await catalog.compareCopies(await services.store(to), source)
+        const unproved = states.flatMap(({ id, looked }) => (looked || choice.points.some((point) => point.id === id) ? [] : [id]))
+        return { ...choice, unproved: unproved.slice(0, MAX_POINTS_PER_RUN), ...(frozen.length > 0 && { frozen }) }
+      })
+    },
+
+    /** Replicates the annotations that were added after a recovery point was replicated, and the recovery sets that include it. */
+    async bringNotes({ source, to }: ReplicationRoute): Promise<{ problems: string[] }> {
+      return withProgress(async () => ({ problems: await (await openSourceCatalog(source)).bringNotes(await services.store(to), source) }))
+    },
+
+    async copyPoint({ source, to, id, again = false }: ReplicationRoute & { id: string; again?: boolean }): Promise<ReplicatedPoint> {
+      return withProgress(async (context) => {
+        const { signal } = context
+        const onProgress = context.onProgress.bind(context)
+        const { bandwidth } = services.limits(to)
+        const stillWanted = () => context.requireCurrent()
+        return (await openSourceCatalog(source)).copyPoint(await services.store(to), source, id, {
+          signal,
+          onProgress,
+          bandwidth,
+          again,
+          stillWanted,
+        })
+      })
+    },
+
+    /** Deletes the objects of interrupted replications that never wrote a manifest. */
+    async sweepCopies({ source, to }: ReplicationRoute): Promise<{ removed: number }> {
+      return withProgress(async () => {
+        const catalog = await services.catalog(to)
+        const { deleted } = await catalog.sweepOrphans(source, { olderThan: new Date(Date.now() - ORPHAN_AGE_MS), inUse: [] })
+        return { removed: deleted.length }
+      })
+    },
+  }
+}
+/** The activities of the replication workflow. */
+export type ReplicationActivities = ReturnType<typeof createReplicationActivities>
+
+interface WalRoute {
+  source: string
+  to: string
+}
+
+/** The result of replicating one `holdfast wal-push` archive. */
+export interface WalArchiveReplicationReport {
+  archive: string
+  segments: number
+  bytes: number
+  /** Segments that the replica still lacks, with the reasons. */
+  problems?: string[]
+}
+
+function createWalReplicationActivities(services: Services) {
+  const { config } = services
+  return {
+    /** Replicates the missing WAL segments that the recovery points in the repository `to` need. */
+    async copyLogs({ source, to }: WalRoute): Promise<WalArchiveReplicationReport[]> {
+      return withProgress(async (context) => {
+        const done: WalArchiveReplicationReport[] = []
+        const own = await readPointInventory(services, source, to)
+        for (const archive of listReplicatedArchives(config, getSourceConfig(config, source), to)) {
+          const { points } = mergeInventories([own, await readFormerSourcePoints(services, { source, archive }, to)])
+          done.push(await replicateWalArchive(services, { source, to, archive }, points, context))
+        }
+        return done
+      })
+    },
+  }
+}
+
+/** Replicates one archive from its own repository. Falls back to other replicas for damaged or missing segments. */
+async function replicateWalArchive(
+  services: Services,
+  { source, to, archive }: WalRoute & { archive: string },
+  points: AssessedPoint[],
+  context: AttemptContext,
+): Promise<WalArchiveReplicationReport> {
+  const { signal, host } = context
+  // No `before` is passed, so even recent segments are skipped if no recovery point needs them.
+  const analyze = (repository: string) => analyzeWalArchive(services, { source, archive, repository }, { points, host })
+  const verifier = createVerifier(services.config.signing.publicKeys)
+  const options = { signal, onProgress: context.onProgress.bind(context), bandwidth: services.limits(to).bandwidth }
+  const damaged = new Map<string, string>()
+  const done: WalArchiveReplicationReport = { archive, segments: 0, bytes: 0 }
+  let destination = await analyze(to)
+  const [own, ...others] = listArchiveRepositories(services.config, archive).filter((place) => place !== to)
+  for (const place of own === undefined || destination.left !== undefined ? [] : [own, ...others]) {
+    const origin = place === own ? await analyze(place) : await analyze(place).catch(ignoreReplicaError)
+    if (!origin) continue
+    const sent = await replicateWal(
+      { archive, store: origin.store, verifier },
+      destination.store,
+      listMissingSegments(origin, destination),
+      options,
+    )
+    done.segments += sent.segments
+    done.bytes += sent.bytes
+    for (const { name, message } of sent.unsound) damaged.set(name, damaged.get(name) ?? message)
+    if (sent.segments > 0) destination = await analyze(to)
+    for (const { name } of destination.held) damaged.delete(name)
+    if (damaged.size === 0 && !destination.missing) break
+  }
+  const problems = describeWalProblems(archive, destination, damaged)
+  return { ...done, ...(problems.length > 0 && { problems }) }
+}
+
+function listMissingSegments(origin: WalArchiveAnalysis, destination: WalArchiveAnalysis): string[] {
+  const settled = new Set([...origin.go, ...destination.held.map(({ name }) => name)])
+  return origin.held.map(({ name }) => name).filter((name) => !settled.has(name))
+}
+
+/** Ignores the failure of another replica, which is only a fallback. */
+function ignoreReplicaError(error: unknown): undefined {
+  if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') throw error
+}
+
+/** Limit for each kind of problem, which bounds the workflow history and the audit record. */
+const MAX_PROBLEMS_LISTED = 20
+
+function describeWalProblems(archive: string, { missing }: WalArchiveAnalysis, unsound: ReadonlyMap<string, string>): string[] {
+  const lost = [...unsound].map(([name, message]) => `Cannot copy ${name} of ${archive}: ${message}`)
+  const gaps = missing?.gaps.map(
+    ({ from, to }) => `entries ${from} to ${to} of ${archive} are missing: later moments cannot be recovered from ${missing.after}`,
+  )
+  return [lost, gaps ?? []].flatMap((all) => [
+    ...all.slice(0, MAX_PROBLEMS_LISTED),
+    ...(all.length > MAX_PROBLEMS_LISTED ? [`and ${all.length - MAX_PROBLEMS_LISTED} more of ${archive}`] : []),
+  ])
+}

@@ -1,0 +1,90 @@
+/** Previews and copies tables from a restored instance back into the live database. */
+import { readFile, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { isPostgres } from '../../src/config/schema.ts'
+import type { CopyBackInput } from '../../src/contract/inputs.ts'
+import type { CopyBackResult, RestoredTable } from '../../src/contract/results.ts'
+import { copyTablesBack, previewTables } from '../../src/table-restore/copy-tables.ts'
+import { formatCopyBackCommand } from '../../src/core/shell.ts'
+import { HoldfastError } from '../../src/core/errors.ts'
+import { withProgress } from '../runtime/context.ts'
+import { instanceDir } from './instances.ts'
+import { type Services, getSourceConfig } from '../runtime/services.ts'
+
+/** Stored in the directory of an instance. Sources share scratch directories, so the instance name does not identify the source. */
+interface InstanceMetadata {
+  source: string
+  connection: string
+  /** Set if only these tables were restored with their rows. */
+  restoredTables?: string[]
+}
+const METADATA_FILE = 'holdfast-instance.json'
+
+const getTableSuffix = (instance: string): string => instance.replace(/^(?:pitr|restore)-/, '').replaceAll(/\W/g, '_')
+
+/** Creates the activity of the copy-back workflow. */
+export function createCopyBackActivities(services: Services) {
+  return {
+    async copyBack({ source, instance, tables, into, triggers }: CopyBackInput): Promise<CopyBackResult> {
+      return withProgress(async ({ signal, runId, requireCurrent, onProgress }) => {
+        const dir = instanceDir(services, source, instance)
+        const config = getSourceConfig(services.config, source)
+        const note = JSON.parse(await readFile(join(dir, METADATA_FILE), 'utf8').catch(() => '{}')) as InstanceMetadata
+        if (!isPostgres(config) || note.source !== source)
+          throw new HoldfastError(
+            'INPUT_INVALID',
+            `Cannot copy back from ${instance}: it is not a restored PostgreSQL database of ${source}`,
+            {
+              object: instance,
+              next: 'use the command that the restore printed',
+            },
+          )
+        onProgress({ phase: 'copy back' })
+        const copied = await copyTablesBack({
+          ...{ restored: note.connection, live: () => services.liveConnection(source), binDir: config.binDir },
+          ...{ tables, restoredTables: note.restoredTables, into, triggers, suffix: getTableSuffix(instance) },
+          ...{ signal, receipt: join(dir, `copy-back-${runId}.json`), beforeCommit: requireCurrent },
+        })
+        return { source, instance, ...copied }
+      })
+    },
+  }
+}
+/** The activity of the copy-back workflow. */
+export type CopyBackActivities = ReturnType<typeof createCopyBackActivities>
+
+interface RestoredInstance {
+  source: string
+  instance: string
+  connection: string
+  /** The tables to preview. An empty list means all tables; undefined means none. */
+  tables: readonly string[] | undefined
+  signal: AbortSignal
+}
+
+/**
+ * Registers a new instance for `copyBack`, and previews the effect of copying its tables back. Does nothing for sources other than
+ * PostgreSQL.
+ */
+export async function prepareCopyBack(
+  services: Services,
+  restored: RestoredInstance,
+): Promise<{ tables: RestoredTable[]; warnings: string[] }> {
+  const { source, instance, connection, signal } = restored
+  const config = getSourceConfig(services.config, source)
+  if (!isPostgres(config)) return { tables: [], warnings: [] }
+  const databases = { restored: connection, suffix: getTableSuffix(instance), signal }
+  const { tables, unknown } = restored.tables
+    ? await previewTables({ ...databases, live: () => services.liveConnection(source) }, restored.tables)
+    : { tables: [], unknown: [] }
+  const isPartial = restored.tables && config.driver === 'postgres-logical'
+  const note: InstanceMetadata = { source, connection, ...(isPartial && { restoredTables: tables.map(({ name }) => name) }) }
+  await writeFile(join(instanceDir(services, source, instance), METADATA_FILE), JSON.stringify(note))
+  return {
+    tables: tables.map((table) => ({ ...table, copyBack: formatCopyBackCommand(source, instance, [table.name]) })),
+    warnings: unknown.map(describeUnknownTable),
+  }
+}
+
+const describeUnknownTable = (name: string) =>
+  `there was no table ${name} at that time${/^[a-z0-9_.]*$/.test(name) ? '' : `; write a name with capitals or special characters in double quotes, like --table '"Orders"'`}`

@@ -1,0 +1,63 @@
+/** Names, creates and removes the directories of restored instances on a worker. */
+import { readdir } from 'node:fs/promises'
+import { basename, dirname, join } from 'node:path'
+import { HoldfastError } from '../../src/core/errors.ts'
+import type { SourceDriver } from '../../src/drivers/driver.ts'
+import type { AttemptContext } from '../runtime/context.ts'
+import { type Services, getSourceConfig } from '../runtime/services.ts'
+
+type InstanceDestroyer = Pick<SourceDriver, 'destroy'>
+
+/**
+ * Returns the directory of an instance below the source's scratch directory.
+ *
+ * @throws INPUT_INVALID if the name is not an instance name. This also prevents path traversal.
+ */
+export function instanceDir(services: Services, source: string, instance: string): string {
+  if (!/^(pitr|restore|proof)-[0-9a-zA-Z-]+$/.test(instance)) {
+    throw new HoldfastError('INPUT_INVALID', `"${instance}" is not the name of a restored instance`, {
+      object: instance,
+      next: 'use the name that the recovery printed, like pitr-20260115T120000000Z',
+    })
+  }
+  return join(services.scratchRoot(getSourceConfig(services.config, source)), instance)
+}
+
+/**
+ * Runs `fill` with an instance that belongs to this attempt alone, so that a stale attempt cannot delete the instance of a later attempt.
+ * Removes the instances of earlier attempts first. Removes its own instance if it fails or has become stale.
+ */
+export async function withAttemptInstance<T>(
+  context: AttemptContext,
+  driver: InstanceDestroyer,
+  { dir, instance }: { dir: string; instance: string },
+  fill: (own: { dir: string; instance: string }) => Promise<T>,
+): Promise<T> {
+  const attemptSuffix = (attempt: number) => (attempt > 1 ? `-${attempt}` : '')
+  for (let earlier = 1; earlier < context.attempt; earlier += 1) await driver.destroy({ dir: `${dir}${attemptSuffix(earlier)}` })
+  const own = { dir: `${dir}${attemptSuffix(context.attempt)}`, instance: `${instance}${attemptSuffix(context.attempt)}` }
+  try {
+    const filled = await fill(own)
+    await context.requireCurrent()
+    return filled
+  } catch (error) {
+    await driver.destroy({ dir: own.dir })
+    throw error
+  }
+}
+
+/** Lists the existing directories of an instance, one per attempt. */
+export async function listInstanceDirs(dir: string): Promise<string[]> {
+  const name = basename(dir)
+  const entries = await readdir(dirname(dir)).catch((error: NodeJS.ErrnoException) => {
+    if (error.code === 'ENOENT') return [] as string[]
+    throw error
+  })
+  const isRetryDir = (entry: string) => entry.startsWith(`${name}-`) && /^\d+$/.test(entry.slice(name.length + 1))
+  return entries.filter((entry) => entry === name || isRetryDir(entry)).map((entry) => join(dirname(dir), entry))
+}
+
+/** Stops and removes the instances of all attempts. */
+export async function destroyInstances(driver: InstanceDestroyer, dir: string): Promise<void> {
+  for (const folder of await listInstanceDirs(dir)) await driver.destroy({ dir: folder })
+}

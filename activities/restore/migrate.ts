@@ -1,0 +1,83 @@
+/** Activities that run and check a configured schema migration, and prepare its rollback. */
+import { HoldfastError } from '../../src/core/errors.ts'
+import type { Command } from '../../src/process/command.ts'
+import { markerEnv, stopMarked } from '../../src/process/find-processes.ts'
+import { run } from '../../src/process/run.ts'
+import { type AttemptContext, withProgress } from '../runtime/context.ts'
+import { refuseSelfRestore } from './restore.ts'
+import { type Services, getSourceConfig } from '../runtime/services.ts'
+
+export interface MigrationRequest {
+  source: string
+  /** The name of a migration in the source's configuration. */
+  run: string
+  schemaVersion: string | number
+}
+
+/** Creates the activities of the migration workflow. */
+export function createMigrateActivities(services: Services) {
+  const getMigration = ({ source, run: name }: MigrationRequest) => {
+    const { migrations } = getSourceConfig(services.config, source)
+    const found = migrations[name]
+    if (found) return found
+    const known = Object.keys(migrations).join(', ')
+    throw new HoldfastError('NOT_FOUND', `${source} has no migration "${name}"`, {
+      object: name,
+      next: known ? `choose one of ${known}` : `add it with its command to sources.${source}.migrations in holdfast.yaml`,
+    })
+  }
+  const requireInPlaceSupport = async (source: string) => {
+    const driver = await services.driver(source)
+    if (driver.live) return driver.live
+    throw new HoldfastError(
+      'INPUT_INVALID',
+      `Cannot migrate ${source}: its driver ${driver.kind} cannot restore in place, so a failed migration could not be undone`,
+      {
+        object: source,
+        next: 'migrate by hand: back up first, and restore to a new instance if the migration fails',
+      },
+    )
+  }
+  return {
+    /** Validates the request before anything changes. `checked` is true if the migration has a check command. */
+    async planMigration(migration: MigrationRequest): Promise<{ checked: boolean }> {
+      const { check } = getMigration(migration)
+      refuseSelfRestore(services.config, migration.source)
+      await requireInPlaceSupport(migration.source)
+      return { checked: check !== undefined }
+    },
+
+    /** Must not be retried, because a partial run may have had side effects. */
+    async runMigration(migration: MigrationRequest): Promise<{ said: string }> {
+      return withProgress((context) => runCommand(getMigration(migration).run, migration, context))
+    },
+
+    async checkMigration(migration: MigrationRequest): Promise<{ said: string }> {
+      const { check } = getMigration(migration)
+      return check ? withProgress((context) => runCommand(check, migration, context)) : { said: '' }
+    },
+
+    /** Stops any processes of the migration that are still running, for example after their worker died or timed out. */
+    async endMigration(): Promise<void> {
+      await withProgress((context) => stopMarked(getProcessMarker(context)))
+    },
+
+    async liveFingerprint({ source }: { source: string }): Promise<{ fingerprint: string }> {
+      return { fingerprint: await (await requireInPlaceSupport(source)).fingerprint() }
+    },
+  }
+}
+/** The activities of the migration workflow. */
+export type MigrateActivities = ReturnType<typeof createMigrateActivities>
+
+const getProcessMarker = ({ workflowId, runId }: AttemptContext): string => `${workflowId}/${runId}`
+
+async function runCommand(command: readonly string[], migration: MigrationRequest, context: AttemptContext): Promise<{ said: string }> {
+  const [program = '', ...args] = command.map((word) => word.replaceAll('{schemaVersion}', String(migration.schemaVersion)))
+  const marked: Command = { program, args, env: markerEnv(getProcessMarker(context)) }
+  const { stdout } = await run(marked, { signal: context.signal })
+  return { said: stdout.trim().split('\n').slice(-MAX_OUTPUT_LINES).join('\n').slice(-MAX_OUTPUT_CHARACTERS) }
+}
+/** Only the end of the command's output goes into the workflow history. */
+const MAX_OUTPUT_LINES = 5
+const MAX_OUTPUT_CHARACTERS = 1000

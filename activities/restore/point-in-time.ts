@@ -1,0 +1,265 @@
+/** Activities that select a base backup, recover it to a point in time, and find and discard restored instances. */
+import { mapConcurrently } from '../../src/repository/catalog/map-concurrently.ts'
+import type { CatalogProblem } from '../../src/repository/catalog/index-cache.ts'
+import { parsePointKey } from '../../src/repository/catalog/layout.ts'
+import type { PitrTarget } from '../../src/contract/inputs.ts'
+import type { RecoveryReport } from '../../src/contract/results.ts'
+import { FALLBACK_ERROR_CODES } from '../../src/core/replicas.ts'
+import { HoldfastError } from '../../src/core/errors.ts'
+import { newestFirst, listPointWarnings } from '../../src/core/select-point.ts'
+import type { Manifest } from '../../src/core/records.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
+import { withProgress } from '../runtime/context.ts'
+import { prepareCopyBack } from './copy-back.ts'
+import { type PointOrigin, type RepositoryListing, searchRepositories } from '../replicas/read-fallback.ts'
+import { destroyInstances, instanceDir, listInstanceDirs, withAttemptInstance } from './instances.ts'
+import { listSourceHosts } from '../backup/source-host.ts'
+import { markPointIfDamaged } from '../verify/record-result.ts'
+import { openSourceRepository, type RepositoryDriver, type Services } from '../runtime/services.ts'
+
+interface RecoverToPointInput {
+  source: string
+  target: PitrTarget
+  into: string
+  tables: string[]
+  base: SelectedBaseBackup
+  /** The replica repository of the base backup, if it is not read from the source's own repository. */
+  repository?: string
+  instance: string
+  workflowId: string
+  runId: string
+}
+
+/** Creates the activities for point-in-time recovery and for managing restored instances. */
+export function createPitrActivities(services: Services) {
+  const { config } = services
+  return {
+    /** Selects the base backup and its repository. Prefers the source's own repository. */
+    async planRecovery(query: BaseBackupQuery): Promise<SelectedBaseBackup & PointOrigin> {
+      return withProgress(({ host }) => findBaseBackup(services, query, host))
+    },
+
+    async recoverToPoint(input: RecoverToPointInput): Promise<RecoveryReport> {
+      return withProgress(async (context) => {
+        const started = Date.now()
+        const { source, target, base } = input
+        const { store, catalog } = await openSourceRepository(services, source, input.repository)
+        const { manifest } = await catalog.readManifest(source, base.id)
+        const driver = await services.repositoryDriver(source, context.host)
+        const dir = instanceDir(services, source, input.instance)
+        const artifacts = createArtifactSource({
+          store,
+          identityFile: config.encryption.identityFile,
+          headersOf: catalog.headers(),
+          signal: context.signal,
+        })
+        return withAttemptInstance(context, driver, { dir, instance: input.instance }, async (own) => {
+          const restored = await driver
+            .restore(context, manifest, artifacts, {
+              dir: own.dir,
+              to: { timeline: base.timeline, ...target },
+              promote: input.into === 'beside',
+            })
+            .catch(async (error: unknown) => {
+              throw await markPointIfDamaged(services, context, error, { manifest, repository: input.repository, kind: 'point-in-time' })
+            })
+          if (!restored.stoppedAt)
+            throw new HoldfastError(
+              'TARGET_NOT_REACHED',
+              'Cannot tell which moment was recovered: the database does not report where replay stopped',
+              { object: source },
+            )
+          const { connection, database } = restored.target
+          const preview = await prepareCopyBack(services, {
+            source,
+            instance: own.instance,
+            connection,
+            tables: input.tables,
+            signal: context.signal,
+          })
+          return {
+            source,
+            instance: own.instance,
+            ...(context.host !== undefined && { host: context.host }),
+            base: manifest.id,
+            target,
+            stoppedAt: restored.stoppedAt,
+            connection,
+            database,
+            walSwitched: base.walSwitched,
+            tables: preview.tables,
+            ...(restored.notes && { notes: restored.notes }),
+            warnings: [...base.warnings, ...(restored.warnings ?? []), ...preview.warnings],
+            seconds: (Date.now() - started) / 1000,
+          }
+        })
+      })
+    },
+
+    /**
+     * Lists the hosts that may have instances of a source. In a failover group these are both sites, because instances do not move with the
+     * primary.
+     */
+    async hostsOf({ source }: { source: string }): Promise<{ hosts: string[] }> {
+      return { hosts: listSourceHosts(config, source) }
+    },
+
+    /** Checks whether this host has the instance, from any attempt. */
+    async findInstance({ source, instance }: { source: string; instance: string }): Promise<{ found: boolean }> {
+      return { found: (await listInstanceDirs(instanceDir(services, source, instance))).length > 0 }
+    },
+
+    async discardInstance({ source, instance }: { source: string; instance: string }): Promise<void> {
+      await withProgress(async ({ host }) =>
+        destroyInstances(await services.repositoryDriver(source, host), instanceDir(services, source, instance)),
+      )
+    },
+  }
+}
+/** The activities for point-in-time recovery and for managing restored instances. */
+export type PitrActivities = ReturnType<typeof createPitrActivities>
+
+/** The base backup and the timeline from which a point-in-time recovery starts. */
+export interface SelectedBaseBackup {
+  id: string
+  timeline: number
+  /** False if the live server could not switch its WAL segment. Only WAL that was archived earlier is then available. */
+  walSwitched: boolean
+  warnings: string[]
+}
+
+export interface BaseBackupQuery {
+  source: string
+  target: PitrTarget
+  /** Uses only this repository, without a fallback. */
+  repository?: string | undefined
+}
+
+/** Errors after which a replica repository is tried. */
+const FALLBACK_CODES: readonly string[] = [...FALLBACK_ERROR_CODES, 'TARGET_OUT_OF_RANGE']
+
+/** Errors with which a driver reports that it cannot read the WAL. */
+const WAL_UNAVAILABLE_CODES: readonly string[] = ['STORE_UNREACHABLE', 'STORE_DENIED', 'SOURCE_UNREACHABLE', 'NOT_FOUND']
+
+/** Stops the replica fallback: the driver has already tried every repository that has the WAL. */
+class WalUnavailableError extends HoldfastError {}
+
+type RecoveryPlanner = NonNullable<RepositoryDriver['plan']>
+
+/**
+ * Has the driver select the base backup for a recovery target, in the first repository that can provide it.
+ *
+ * @throws INPUT_INVALID if the driver has no point-in-time recovery.
+ * @throws TARGET_OUT_OF_RANGE if no recovery point leads to the target.
+ */
+export async function findBaseBackup(
+  services: Services,
+  query: BaseBackupQuery,
+  host: string | undefined,
+): Promise<SelectedBaseBackup & PointOrigin> {
+  const { source, repository } = query
+  const driver = await services.repositoryDriver(source, host)
+  const { plan } = driver
+  if (!plan)
+    throw new HoldfastError('INPUT_INVALID', `Cannot recover ${source} to a point in time: its driver ${driver.kind} keeps no log`, {
+      object: source,
+      next: 'restore a recovery point instead: holdfast restore; the drivers postgres-physical, raft-cluster and postgres-events can do it',
+    })
+  // Replay can only confirm that it reached the target if the WAL after the target is archived too.
+  const walSwitched = await trySwitchWal(services, source)
+  return searchRepositories(services, {
+    source,
+    repository,
+    look: (place) => findBaseBackupIn(services, plan, query, place, walSwitched),
+    goesOn: (error) => !(error instanceof WalUnavailableError) && FALLBACK_CODES.includes(error.code),
+    // No warning is needed if an old recovery point exists only in a replica repository.
+    instead: (own, place, { code, message }) =>
+      code === 'TARGET_OUT_OF_RANGE' ? undefined : `Cannot read the recovery point from ${own} (${message}): the copy in ${place} is used`,
+  })
+}
+
+/** Has the live server archive its current WAL. Returns false if the server is unreachable or the driver cannot do this. */
+export async function trySwitchWal(services: Services, source: string): Promise<boolean> {
+  try {
+    return (await (await services.driver(source)).switchWal?.()) !== undefined
+  } catch {
+    return false
+  }
+}
+
+async function findBaseBackupIn(
+  services: Services,
+  plan: RecoveryPlanner,
+  query: BaseBackupQuery,
+  listing: RepositoryListing,
+  walSwitched: boolean,
+): Promise<SelectedBaseBackup> {
+  const { source } = query
+  const { repository, problems, wanted } = listing
+  const points = wanted === undefined ? listing.points : listing.points.filter(({ id }) => id === wanted)
+  const catalog = await services.catalog(repository)
+  const manifests = await mapConcurrently(points, async ({ id }) => (await catalog.readManifest(source, id)).manifest)
+  const choice = await runPlanner(plan, query, repository, manifests)
+  const manifest = manifests.find(({ id, reference }) => id === choice.pointId || reference?.label === choice.label)
+  const point = points.find(({ id }) => id === manifest?.id)
+  if (!point)
+    throw new HoldfastError(
+      'TARGET_OUT_OF_RANGE',
+      `Cannot recover to this moment: the backup ${choice.label}, which it needs, has no recovery point`,
+      {
+        object: choice.label,
+      },
+    )
+  return {
+    id: point.id,
+    timeline: choice.timeline,
+    walSwitched,
+    warnings: [...listPointWarnings(point, listing.points), ...warnIfUntrusted(problems, repository)],
+  }
+}
+
+/**
+ * Runs the driver's planner. Recovery points in a replica may have lost their WAL with the original repository; this reports it before the
+ * restore starts.
+ */
+async function runPlanner(
+  plan: RecoveryPlanner,
+  query: BaseBackupQuery,
+  repository: string,
+  manifests: Manifest[],
+): ReturnType<RecoveryPlanner> {
+  try {
+    return await plan(query.target, manifests)
+  } catch (error) {
+    const stored = manifests.filter(({ reference }) => reference === undefined)
+    if (error instanceof HoldfastError && WAL_UNAVAILABLE_CODES.includes(error.code) && stored.length > 0)
+      throw toWalUnavailableError(error, query, repository, stored)
+    throw error
+  }
+}
+
+function toWalUnavailableError(
+  error: HoldfastError,
+  { source, target }: BaseBackupQuery,
+  repository: string,
+  manifests: Manifest[],
+): WalUnavailableError {
+  const until = target.time === undefined ? Number.POSITIVE_INFINITY : Date.parse(target.time)
+  const sorted = manifests.toSorted(newestFirst)
+  const nearest = sorted.find(({ createdAt }) => Date.parse(createdAt) <= until) ?? (sorted[0] as Manifest)
+  return new WalUnavailableError(error.code, `Cannot read the log of ${source}, and no copy has it: ${error.message}`, {
+    ...(error.object !== undefined && { object: error.object }),
+    next: `restore the state at ${nearest.createdAt}: holdfast restore ${source} ${nearest.id} --repository ${repository}; or wait until the log can be read again`,
+    retryable: error.retryable,
+    cause: error,
+  })
+}
+
+/** Returns a warning if untrusted manifests were ignored, because one of them may have been a better base backup. */
+function warnIfUntrusted(problems: readonly CatalogProblem[], repository: string): string[] {
+  const manifests = problems.filter(({ key }) => parsePointKey(key)?.kind === 'manifest')
+  const [first] = manifests
+  return first
+    ? [`${manifests.length} recovery points in ${repository} were ignored, because they cannot be trusted: ${first.message}`]
+    : []
+}

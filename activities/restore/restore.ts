@@ -1,0 +1,232 @@
+/** Activities that restore a recovery point to a new instance, or in place by staging and committing it. */
+import { type Config, isPostgres, type SourceConfig } from '../../src/config/schema.ts'
+import type { RestoreReport } from '../../src/contract/results.ts'
+import { HoldfastError } from '../../src/core/errors.ts'
+import type { Manifest } from '../../src/core/records.ts'
+import { withOmissions } from '../../src/drivers/common/confirm.ts'
+import type { ArtifactSource, DriverRestoreOptions, SourceDriver, InPlaceCommitResult } from '../../src/drivers/driver.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
+import { type SourceDependents, listSourceDependents } from './applications.ts'
+import { getActivityHost, type AttemptContext, withProgress } from '../runtime/context.ts'
+import { prepareCopyBack } from './copy-back.ts'
+import { instanceDir, withAttemptInstance } from './instances.ts'
+import { markPointIfDamaged } from '../verify/record-result.ts'
+import { trySwitchWal } from './point-in-time.ts'
+import { getSourceConfig, openSourceRepository, type Services } from '../runtime/services.ts'
+
+interface RestorePointRef {
+  source: string
+  id: string
+  /** A replica repository. Defaults to the source's own repository. */
+  repository?: string | undefined
+}
+interface RestoreStepInput extends RestorePointRef {
+  instance: string
+  choice?: DriverRestoreOptions
+}
+
+interface RestorePreconditions {
+  fingerprint: string
+  around?: SourceDependents
+  /** Names of the checks to run after the commit. */
+  afterwards?: string[]
+}
+
+/** Creates the activities of the restore workflow. */
+export function createRestoreActivities(services: Services) {
+  const { config } = services
+  const openPoint = async ({ source, id, repository }: RestorePointRef) => {
+    const { store, catalog } = await openSourceRepository(services, source, repository)
+    const { manifest } = await catalog.readManifest(source, id)
+    const artifacts = (signal: AbortSignal) =>
+      createArtifactSource({ store, identityFile: config.encryption.identityFile, headersOf: catalog.headers(), signal })
+    return { manifest, artifacts }
+  }
+  const requireInPlaceSupport = async (source: string, host: string | undefined) => {
+    refuseSelfRestore(config, source)
+    const driver = await services.driver(source, host)
+    if (!driver.live) {
+      throw new HoldfastError('INPUT_INVALID', `Cannot restore ${source} in place: the driver ${driver.kind} does not support it`, {
+        object: source,
+        next: driver.notLive ?? `restore to a new instance, and copy back what you need: holdfast restore ${source}`,
+      })
+    }
+    return driver.live
+  }
+  return {
+    /**
+     * Validates the request before anything changes. For a restore in place, also checks the confirmation and returns the fingerprint of
+     * the live system.
+     */
+    async checkRestore({
+      target,
+      confirm,
+      choice = {},
+      ...place
+    }: RestorePointRef & { target: 'beside' | 'live'; confirm?: string; choice?: DriverRestoreOptions }): Promise<RestorePreconditions> {
+      const { source } = place
+      const { tables, ...driverOptions } = choice
+      if (tables) requireTableRestoreSupport(getSourceConfig(config, source), source, target)
+      // Runs before the manifest is read, so that an unsupported restore is refused even if the repository is unreachable.
+      const inPlace = target === 'live' ? await requireInPlaceSupport(source, getActivityHost()) : undefined
+      const { manifest, artifacts } = await openPoint(place)
+      if (Object.keys(driverOptions).length > 0) refuseUnsupportedOptions(await services.repositoryDriver(source), source, driverOptions)
+      if (!inPlace) return { fingerprint: '' }
+      // Without a WAL switch, a target from a few seconds ago would be refused as out of range.
+      if (choice.to !== undefined) await trySwitchWal(services, source)
+      await withProgress((context) => inPlace.check(manifest, confirm ?? '', choice, { context, source: artifacts(context.signal) })).catch(
+        (error: unknown) => {
+          throw withOmissions(error, manifest)
+        },
+      )
+      const around = inPlace.restoresProjections?.(choice)
+        ? withoutProjections(listSourceDependents(config, source))
+        : listSourceDependents(config, source)
+      const afterwards = inPlace.afterwards?.map(({ name }) => name)
+      return { fingerprint: await inPlace.fingerprint(choice), ...(around && { around }), ...(afterwards && { afterwards }) }
+    },
+
+    /** Runs one of the driver's checks after a restore in place. Throws if the check fails. */
+    async askAfterwards({ source, name }: { source: string; name: string }): Promise<void> {
+      await withProgress(async (context) =>
+        (await requireInPlaceSupport(source, context.host)).afterwards?.find((one) => one.name === name)?.run(context),
+      )
+    },
+
+    /** Restores to a new instance, or stages the data for a restore in place. */
+    async restoreAside({
+      source,
+      id,
+      repository,
+      instance,
+      target,
+      choice = {},
+    }: RestoreStepInput & { target: 'beside' | 'live' }): Promise<RestoreReport> {
+      return withProgress(async (context) => {
+        const { manifest, artifacts } = await openPoint({ source, id, repository })
+        const stored = artifacts(context.signal)
+        try {
+          if (target === 'beside') return await restoreToNewInstance(services, context, { source, id, instance, manifest, stored, choice })
+          const made = await (await requireInPlaceSupport(source, context.host)).restoreAside(context, manifest, stored, {
+            dir: instanceDir(services, source, instance),
+            choice,
+          })
+          await context.requireCurrent()
+          return { source, id, target, instance, ...made }
+        } catch (error) {
+          const kind = target === 'beside' && Object.keys(choice).length === 0 ? 'plain' : 'other'
+          throw await markPointIfDamaged(services, context, error, { manifest, repository, kind })
+        }
+      })
+    },
+
+    /** Commits a restore in place: replaces the live data with the staged data. */
+    async swapIn({
+      source,
+      id,
+      repository,
+      instance,
+      confirm,
+      oid,
+      choice = {},
+    }: RestoreStepInput & { confirm: string; oid?: string }): Promise<InPlaceCommitResult> {
+      return withProgress(async (context) => {
+        const { manifest, artifacts } = await openPoint({ source, id, repository })
+        const stored = artifacts(context.signal)
+        const dir = instanceDir(services, source, instance)
+        const commitOptions = { context, source: stored, dir, choice, stillWanted: () => context.requireCurrent() }
+        return (await requireInPlaceSupport(source, context.host)).swap(manifest, confirm, oid, commitOptions)
+      })
+    },
+
+    /** Rolls back a restore in place by removing the staged data. */
+    async removeAside({ source, id, repository, instance, choice = {} }: RestoreStepInput): Promise<void> {
+      await withProgress(async ({ host }) => {
+        const { manifest } = await openPoint({ source, id, repository })
+        await (await requireInPlaceSupport(source, host)).removeAside(manifest, { dir: instanceDir(services, source, instance), choice })
+      })
+    },
+  }
+}
+
+interface NewInstanceRestore extends RestoreStepInput {
+  manifest: Manifest
+  stored: ArtifactSource
+  choice: DriverRestoreOptions
+}
+
+/** Restores to a new instance, which runs until it is discarded. */
+async function restoreToNewInstance(services: Services, context: AttemptContext, request: NewInstanceRestore): Promise<RestoreReport> {
+  const { source, id, manifest, stored, choice } = request
+  const { host } = context
+  const driver = await services.repositoryDriver(source, host)
+  const place = { dir: instanceDir(services, source, request.instance), instance: request.instance }
+  return withAttemptInstance(context, driver, place, async ({ dir, instance }) => {
+    const {
+      target,
+      bytes,
+      notes,
+      warnings: driverWarnings = [],
+    } = await driver.restore(context, manifest, stored, { dir, promote: true, choice })
+    const { connection, database, connect } = target
+    const preview = await prepareCopyBack(services, { source, instance, connection, tables: choice.tables, signal: context.signal })
+    const warnings = [...driverWarnings, ...preview.warnings]
+    return {
+      ...{ source, id, target: 'beside', instance, ...(host !== undefined && { host }), connection },
+      ...{ ...(connect !== undefined && { connect }), database, bytes, ...(choice.tables && { tables: preview.tables }) },
+      ...{ ...(notes && { notes }), ...(warnings.length > 0 && { warnings }) },
+    }
+  })
+}
+
+const withoutProjections = (dependents: SourceDependents | undefined): SourceDependents | undefined =>
+  dependents && { ...dependents, projections: [] }
+
+function requireTableRestoreSupport(config: SourceConfig, source: string, target: 'beside' | 'live'): void {
+  if (!isPostgres(config))
+    throw new HoldfastError('INPUT_INVALID', `Cannot restore a table of ${source}: it is not a PostgreSQL source`, {
+      object: source,
+      next: 'choose what to restore with --part',
+    })
+  if (target === 'live')
+    throw new HoldfastError('INPUT_INVALID', `Cannot restore a table of ${source} in place: that replaces the whole database`, {
+      object: source,
+      next: 'restore it to a new instance (leave out --in-place), then copy it back',
+    })
+}
+
+/** Rejects options that the driver does not support. If they were ignored, the user would assume that they had been applied. */
+function refuseUnsupportedOptions(
+  { kind, capabilities }: Pick<SourceDriver, 'kind' | 'capabilities'>,
+  source: string,
+  choice: DriverRestoreOptions,
+): void {
+  const known: readonly string[] = capabilities.choices ?? []
+  const unknown = Object.keys(choice).find((key) => !known.includes(key))
+  if (unknown === undefined) return
+  throw new HoldfastError('INPUT_INVALID', `Cannot restore ${source} with "${unknown}": its driver ${kind} does not have this option`, {
+    object: unknown,
+    next: known.length > 0 ? `leave it out; the driver has ${known.join(', ')}` : 'leave it out: the whole recovery point is restored',
+  })
+}
+/** The activities of the restore workflow. */
+export type RestoreActivities = ReturnType<typeof createRestoreActivities>
+
+/**
+ * Refuses to restore in place the database of the Temporal server that runs Holdfast (`temporalPersistence`). That would roll back the
+ * running workflow and all other recent workflow state. This also applies to the rollback of a failed migration.
+ *
+ * @throws SOURCE_UNFIT for such a source.
+ */
+export function refuseSelfRestore(config: Config, name: string): void {
+  const source = getSourceConfig(config, name)
+  if (!('temporalPersistence' in source) || !source.temporalPersistence) return
+  throw new HoldfastError(
+    'SOURCE_UNFIT',
+    `Cannot restore ${name} in place: it is the database of the Temporal server that runs this restore (temporalPersistence)`,
+    {
+      object: name,
+      next: `stop that Temporal server, then restore without it: holdfast restore ${name} --offline`,
+    },
+  )
+}

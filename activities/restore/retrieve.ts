@@ -1,0 +1,115 @@
+/** Retrieves recovery points from archive storage classes such as Glacier, and determines which of them are readable. */
+import type { Catalog } from '../../src/repository/catalog/catalog.ts'
+import { mapConcurrently } from '../../src/repository/catalog/map-concurrently.ts'
+import { retrievalSchema } from '../../src/config/schema/storage.ts'
+import type { ReplicationSelection } from '../../src/core/replicas.ts'
+import { parseDurationSeconds } from '../../src/core/format.ts'
+import { HoldfastError } from '../../src/core/errors.ts'
+import type { PointSummary } from '../../src/core/records.ts'
+import { findArchiveClass } from '../../src/core/storage-classes.ts'
+import type { Store } from '../../src/repository/stores/store.ts'
+import { withProgress } from '../runtime/context.ts'
+import { openSourceRepository, resolveRepositoryName, type Services } from '../runtime/services.ts'
+
+/** The progress of retrieving one recovery point. */
+export interface RetrievalStatus {
+  /** Number of its objects in an archive storage class. */
+  archived: number
+  /** Number of those objects that are not readable yet. */
+  left: number
+  tier: string
+  /** Seconds to wait before polling again. */
+  lookSeconds: number
+}
+
+interface RetrievalTarget {
+  source: string
+  id: string
+  repository?: string
+}
+
+/** Creates the activity that requests and polls a retrieval. */
+export function createRetrievalActivities(services: Services) {
+  const { config } = services
+  const getRetrievalSettings = (repository: string) => {
+    const found = config.repositories[repository]
+    return retrievalSchema.unwrap().parse((found?.type === 's3' && found.retrieval) || {})
+  }
+  return {
+    /**
+     * Reports how much of a recovery point is readable. With `ask`, also requests the remaining objects. Idempotent.
+     *
+     * @throws INTEGRITY if an object is missing.
+     */
+    async thawPoint({ source, id, repository, ask }: RetrievalTarget & { ask: boolean }): Promise<RetrievalStatus> {
+      return withProgress(async (context) => {
+        const { tier, days, look: pollInterval } = getRetrievalSettings(resolveRepositoryName(config, source, repository))
+        const { store, catalog } = await openSourceRepository(services, source, repository)
+        const { manifest } = await catalog.readManifest(source, id)
+        const states = await mapConcurrently(manifest.artifacts, async ({ key }) => {
+          context.signal.throwIfAborted()
+          const info = await store.head(key)
+          if (!info) throw new HoldfastError('INTEGRITY', `${key} is missing from the repository`, { object: key })
+          if (ask && info.thaw === 'none') await store.classes?.thaw(key, { tier, days })
+          return info.thaw
+        })
+        const archived = states.filter((state) => state !== undefined)
+        const left = archived.filter((state) => state !== 'readable').length
+        return { archived: archived.length, left, tier, lookSeconds: parseDurationSeconds(pollInterval) }
+      })
+    },
+  }
+}
+
+/** A recovery point that must be retrieved before it can be replicated. */
+export interface PendingRetrieval {
+  id: string
+  /** The storage class. */
+  archived: string
+}
+
+interface ReplicationOrigin {
+  source: string
+  store: Store
+  catalog: Catalog
+  /** All recovery points of the source. */
+  here: readonly PointSummary[]
+  signal: AbortSignal
+}
+
+/**
+ * Selects the recovery points that can be replicated now, and lists the recovery points that must be retrieved first.
+ *
+ * @param choose - Selects the recovery points to replicate, given the ids of archived recovery points to treat as readable.
+ */
+export async function partitionByReadability(
+  origin: ReplicationOrigin,
+  choose: (thawed: ReadonlySet<string>) => ReplicationSelection,
+): Promise<{ choice: ReplicationSelection; frozen: PendingRetrieval[] }> {
+  const { here } = origin
+  const archives = new Map<string, string>()
+  for (const point of here) {
+    const archive = findArchiveClass(point, here)
+    if (archive !== undefined) archives.set(point.id, archive)
+  }
+  const wanted = choose(new Set(archives.keys())).points.filter(({ id }) => archives.has(id))
+  const readable = await mapConcurrently(wanted, async ({ id }) => ({ id, open: await isReadable(origin, id) }))
+  const retrieved = new Set<string>()
+  // Parents come before their children in this list. A recovery point is replicated only if its parents are available too.
+  for (const { id, open } of readable) {
+    const { parents = [] } = here.find((point) => point.id === id) ?? {}
+    if (open && parents.every((parent) => retrieved.has(parent) || !wanted.some((one) => one.id === parent))) retrieved.add(id)
+  }
+  const frozen = wanted.flatMap(({ id }) => (retrieved.has(id) ? [] : [{ id, archived: archives.get(id) ?? '' }]))
+  return { choice: choose(retrieved), frozen }
+}
+
+async function isReadable({ source, store, catalog, signal }: ReplicationOrigin, id: string): Promise<boolean> {
+  const { manifest } = await catalog.readManifest(source, id)
+  for (const { key } of manifest.artifacts) {
+    signal.throwIfAborted()
+    const { thaw = 'readable' } = (await store.head(key)) ?? {}
+    if (thaw !== 'readable') return false
+  }
+  return true
+}

@@ -1,0 +1,280 @@
+/** Activities that plan retention, delete recovery points and host snapshots, and manage holds. */
+import type { Catalog } from '../../src/repository/catalog/catalog.ts'
+import { hasManualHold } from '../../src/repository/catalog/list.ts'
+import { listReplicatedArchives, listArchiveRetention } from '../../src/config/lookup.ts'
+import { resolveRetentionRules } from '../../src/config/retention-rules.ts'
+import type { Config, SourceConfig } from '../../src/config/schema.ts'
+import type { RetentionReport, SnapshotExpiry } from '../../src/contract/results.ts'
+import { HoldfastError } from '../../src/core/errors.ts'
+import { findNewestPoint, findUnclearedFailures, isFutureDated } from '../../src/core/select-point.ts'
+import type { Hold, PointSummary } from '../../src/core/records.ts'
+import { planRetention } from '../../src/core/retention.ts'
+import {
+  acceptShrinkCommand,
+  describeShrink,
+  findSecondShrink,
+  findShrinkHold,
+  findUnacceptedShrink,
+  parseShrinkThreshold,
+} from '../../src/core/shrink.ts'
+import { planTransitions } from '../../src/core/storage-classes.ts'
+import { createArchivePruneActivities, createWalPruneActivities, getPitrWindow, readPointInventory } from './prune-wal.ts'
+import { withProgress } from '../runtime/context.ts'
+import { createStorageClassActivities, getTransitions } from './storage-class.ts'
+import { getSourceConfig, openSourceRepository, type RepositoryDriver, resolveRepositoryName, type Services } from '../runtime/services.ts'
+
+type HoldRequest = Pick<Hold, 'source' | 'id' | 'held' | 'actor' | 'reason' | 'at'> & { repository?: string; acceptShrink?: boolean }
+
+/** Creates the activities for retention, deletion and holds, including WAL pruning and storage class moves. */
+export function createRetentionActivities(services: Services) {
+  const { config } = services
+  const openCatalog = (source: string, replica?: string) => services.catalog(resolveRepositoryName(config, source, replica))
+  return {
+    ...createStorageClassActivities(services),
+    ...createArchivePruneActivities(services),
+    ...createWalPruneActivities(services),
+    ...createSnapshotPruneActivities(services),
+
+    async listSources(): Promise<string[]> {
+      return Object.keys(config.sources)
+    },
+
+    planRetention: ({ source, repository }: { source: string; repository?: string }) => buildRetentionPlan(services, source, repository),
+
+    /**
+     * Checks that a recovery point may be deleted, and returns its engine label if it has one.
+     *
+     * @throws NOT_FOUND if it does not exist.
+     * @throws POINT_PROTECTED if it is on hold, another recovery point depends on it, or it is the last verified one.
+     */
+    async mayDelete({ source, id, repository }: { source: string; id: string; repository?: string }): Promise<{ label?: string }> {
+      const points = await (await openCatalog(source, repository)).listPoints(source)
+      const point = points.find((one) => one.id === id)
+      if (!point)
+        throw new HoldfastError('NOT_FOUND', `${source} has no recovery point "${id}"`, { object: id, next: `holdfast list ${source}` })
+      const children = points.filter((one) => one.parents.includes(id)).map((one) => one.id)
+      if (children.length > 0)
+        throw new HoldfastError(
+          'POINT_PROTECTED',
+          `Cannot delete ${id}: ${children.join(', ')} need${children.length === 1 ? 's' : ''} it`,
+          {
+            object: id,
+            next: `delete ${children.join(', ')} first`,
+          },
+        )
+      refuseIfShrinkHold('delete', source, id, points)
+      if (point.held)
+        throw new HoldfastError('POINT_PROTECTED', `Cannot delete ${id}: it is on hold`, {
+          object: id,
+          next: `holdfast hold ${source} ${id} --release --reason "…"`,
+        })
+      const good = points.filter((one) => one.good)
+      if (point.good && good.length === 1)
+        throw new HoldfastError(
+          'POINT_PROTECTED',
+          `Cannot delete ${id}: it is the last recovery point of ${source} that is known to be good`,
+          {
+            object: id,
+            next: `take and verify another one first: holdfast backup ${source} --verify full`,
+          },
+        )
+      return point.label === undefined ? {} : { label: point.label }
+    },
+
+    /**
+     * Deletes the planned recovery points, except base backups that the recovery window needs. Idempotent. The result lists the recovery
+     * points that turned out to be locked, held or needed.
+     */
+    async deletePoints(planned: RetentionReport): Promise<RetentionReport> {
+      return withProgress(async (context) => {
+        const { source, repository } = planned
+        const catalog = await openCatalog(source, repository)
+        const driver = await services.repositoryDriver(source, context.host)
+        const report = await keepRequiredBaseBackups(services, planned, driver)
+        // A backup may have detected a shrink since the plan was made.
+        const shrinkHold = findShrinkHold(await catalog.listPoints(source))
+        const locked: string[] = []
+        const held: string[] = []
+        const needed: { id: string; by: string[] }[] = []
+        for (const [index, { id, label }] of report.delete.entries()) {
+          context.onProgress({ phase: `delete ${id}`, parts: index })
+          if (id === shrinkHold?.id) {
+            held.push(id)
+            continue
+          }
+          // Checked before the manifest is deleted. If the engine later refused the deletion, its backup would be left without a recovery
+          // point.
+          const by = label === undefined ? [] : ((await driver.dependentsOf?.(label)) ?? [])
+          if (by.length > 0) {
+            needed.push({ id, by })
+            continue
+          }
+          const result = await catalog.deletePoint(source, id).catch((error: unknown) => {
+            if (error instanceof HoldfastError && error.code === 'POINT_PROTECTED') return undefined
+            throw error
+          })
+          if (!result) held.push(id)
+          else if (result.locked.length > 0) locked.push(id)
+          // Uses the label from the plan, because the manifest no longer exists if this step is retried.
+          else if (label !== undefined) await driver.expirePoint?.(label)
+        }
+        return { ...report, locked, held, ...(needed.length > 0 && { needed }) }
+      })
+    },
+
+    /**
+     * Places or releases a hold, or accepts a shrink. The workflow supplies `at`, so a retry is idempotent and a late attempt sorts before
+     * newer records.
+     */
+    async holdPoint({ repository, acceptShrink: isAcceptance, ...hold }: HoldRequest): Promise<void> {
+      const { source, id } = hold
+      const catalog = await openCatalog(source, repository)
+      if (isAcceptance) return acceptShrink(catalog, hold, parseShrinkThreshold(getSourceConfig(config, source).shrinkThreshold))
+      await catalog.readManifest(source, id)
+      if (!hold.held) {
+        const holds = await catalog.holdsOf(source, id)
+        const isRetry = holds.some(({ at }) => at === hold.at)
+        if (!isRetry && !hasManualHold(holds)) refuseIfShrinkHold('release', source, id, await catalog.listPoints(source))
+      }
+      await catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...hold })
+    },
+  }
+}
+
+function refuseIfShrinkHold(action: string, source: string, id: string, points: readonly PointSummary[]): void {
+  const shrink = findUnacceptedShrink(points)
+  if (!shrink || findShrinkHold(points)?.id !== id) return
+  throw new HoldfastError('POINT_PROTECTED', `Cannot ${action} ${id}: it is held because ${source} shrank, and nobody has accepted that`, {
+    object: id,
+    next: acceptShrinkCommand(source, shrink),
+  })
+}
+
+/**
+ * Keeps the base backups that the point-in-time window needs. Only the driver can identify them, because that depends on timelines and gaps
+ * in the WAL archive.
+ */
+async function keepRequiredBaseBackups(
+  services: Services,
+  report: RetentionReport,
+  { findBases }: RepositoryDriver,
+): Promise<RetentionReport> {
+  const { source, pitrWindow: window } = report
+  if (window === undefined || !findBases) return report
+  const { points } = await readPointInventory(services, source)
+  const bases = await findBases({ window, points })
+  // Engines with their own repository identify backups by label instead of id.
+  const isBase = ({ id, label = id }: { id: string; label?: string }) => bases.includes(label)
+  const stay = report.delete.filter(isBase).map(({ id }) => ({ id, reasons: [`recovery to any moment of the last ${window} needs it`] }))
+  return { ...report, keep: [...report.keep, ...stay], delete: report.delete.filter((point) => !isBase(point)) }
+}
+
+async function buildRetentionPlan(services: Services, source: string, repository: string | undefined): Promise<RetentionReport> {
+  const { config } = services
+  const configured = getSourceConfig(config, source)
+  const place = resolveRepositoryName(config, source, repository)
+  await (await services.catalog(place)).checkRepositoryId()
+  const points = await (await services.catalog(place)).listPoints(source)
+  const failed = findUnclearedFailures(points).map(({ id }) => id)
+  const healthy = failed.length === 0
+  const now = new Date()
+  const keepDeclineReference = place === configured.repository && parseShrinkThreshold(configured.shrinkThreshold) !== undefined
+  const plan = planRetention(points, { ...resolveRetentionRules(configured, place), keepDeclineReference }, now, { healthy })
+  const kept = points.filter(({ id }) => plan.keep.some((one) => one.id === id))
+  const { move, stay } = planTransitions(kept, getTransitions(config, place), now, { healthy })
+  const label = new Map(points.map((point) => [point.id, point.label]))
+  return {
+    source,
+    keep: plan.keep,
+    delete: plan.delete.map(({ id, reason }) => ({ id, reason, ...(label.get(id) !== undefined && { label: label.get(id) }) })),
+    locked: [],
+    held: [],
+    ...(failed.length > 0 && { failed }),
+    ...(move.length > 0 && { move }),
+    ...(stay.length > 0 && { stay }),
+    ...(place === configured.repository ? getOwnRepositorySettings(config, configured) : getReplicaSettings(config, configured, place)),
+  }
+}
+
+/** Returns the retention settings for WAL and host snapshots, which apply when the source's own repository is pruned. */
+function getOwnRepositorySettings(
+  config: Config,
+  source: SourceConfig,
+): Pick<RetentionReport, 'pitrWindow' | 'keepLogs' | 'keepSnapshots'> {
+  const window = getPitrWindow(source)
+  const logs = listArchiveRetention(config, source)
+  const keep = 'keepSnapshots' in source ? source.keepSnapshots : undefined
+  return {
+    ...(window !== undefined && { pitrWindow: window }),
+    ...(logs.length > 0 && { keepLogs: logs }),
+    ...(keep !== undefined && { keepSnapshots: keep }),
+  }
+}
+
+/** Returns the retention settings for the WAL that is replicated to this repository. */
+function getReplicaSettings(config: Config, source: SourceConfig, repository: string): Pick<RetentionReport, 'repository' | 'keepLogs'> {
+  const copied = listReplicatedArchives(config, source, repository)
+  const logs = listArchiveRetention(config, source).filter(({ archive }) => copied.includes(archive))
+  return { repository, ...(logs.length > 0 && { keepLogs: logs }) }
+}
+
+/** The activities for retention, deletion and holds. */
+export type RetentionActivities = ReturnType<typeof createRetentionActivities>
+
+/**
+ * Accepts the shrink (a sudden drop in the size of a source) that put the recovery point `id` on hold. Idempotent for the same `at`.
+ *
+ * The record is stored with the newest recovery point, which retention keeps until the next manifest repeats the acceptance.
+ *
+ * @param threshold - The source's `shrinkThreshold` as a fraction, or undefined if it is off.
+ * @throws NOT_FOUND if no unaccepted shrink holds that recovery point.
+ * @throws CONFIRM_MISMATCH if the source has shrunk again, and `id` is not the recovery point before that second loss.
+ */
+async function acceptShrink(
+  catalog: Catalog,
+  request: Pick<Hold, 'source' | 'id' | 'actor' | 'reason' | 'at'>,
+  threshold: number | undefined,
+): Promise<void> {
+  const { source, id, at } = request
+  const all = await catalog.listPoints(source)
+  // An acceptance that is dated in the future would cover every loss until then.
+  const points = all.filter((point) => !isFutureDated(point, Date.parse(at)))
+  const shrink = findUnacceptedShrink(all)
+  const newest = findNewestPoint(points)
+  const second = threshold === undefined ? undefined : findSecondShrink(points, threshold)
+  if (newest && [shrink?.heldId, findShrinkHold(all)?.id, second?.heldId].includes(id)) {
+    if (second && second.heldId !== id)
+      throw new HoldfastError(
+        'CONFIRM_MISMATCH',
+        `Cannot accept the shrink of ${source}: there was a second loss. ${describeShrink(second)}`,
+        {
+          object: id,
+          next: `if it was an accident: holdfast restore ${source} ${second.heldId}. To accept both: ${acceptShrinkCommand(source, second)}`,
+        },
+      )
+    await catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...request, id: newest.id, held: false, acceptsShrink: id })
+    return
+  }
+  for (const point of points.filter(({ shrinkAcceptedUpTo, createdAt }) => shrinkAcceptedUpTo === createdAt))
+    if ((await catalog.holdsOf(source, point.id)).some((hold) => hold.acceptsShrink === id && hold.at === at)) return
+  throw new HoldfastError('NOT_FOUND', `Cannot accept a shrink of ${source}: no unaccepted shrink holds ${id}`, {
+    object: id,
+    next: shrink ? acceptShrinkCommand(source, shrink) : 'holdfast status',
+  })
+}
+
+/** Creates the activity that prunes the snapshots that an engine keeps on the source's hosts. */
+function createSnapshotPruneActivities(services: Services) {
+  return {
+    /** Deletes snapshots older than the duration `keep`, but only if a verified recovery point contains them. */
+    async expireSnapshots({ source, keep, dryRun }: { source: string; keep: string; dryRun: boolean }): Promise<SnapshotExpiry> {
+      return withProgress(async (context) => {
+        const { catalog } = await openSourceRepository(services, source)
+        const points = (await catalog.listPoints(source)).filter(({ good }) => good)
+        const good = await Promise.all(points.map(async ({ id }) => (await catalog.readManifest(source, id)).manifest))
+        const driver = await services.driver(source)
+        return (await driver.expireSnapshots?.(context, { keep, good, dryRun })) ?? { removed: 0, unproved: 0 }
+      })
+    },
+  }
+}

@@ -1,0 +1,113 @@
+/** Moves the data of old recovery points to another storage class. Manifests and other metadata are not moved. */
+import type { Catalog } from '../../src/repository/catalog/catalog.ts'
+import { mapConcurrently } from '../../src/repository/catalog/map-concurrently.ts'
+import { dataPrefix } from '../../src/repository/catalog/layout.ts'
+import { listOwnEncryptedArtifacts } from '../../src/repository/catalog/annotations.ts'
+import type { Config } from '../../src/config/schema.ts'
+import type { TransitionSummary } from '../../src/contract/results.ts'
+import { HoldfastError } from '../../src/core/errors.ts'
+import type { Artifact, Manifest } from '../../src/core/records.ts'
+import { isArchiveClass, type Transition, type TransitionPlan } from '../../src/core/storage-classes.ts'
+import { readAgeHeader } from '../../src/repository/stream/age-header.ts'
+import { requireStoredObject } from '../../src/repository/stream/download.ts'
+import type { ObjectInfo, Store, StoreReader } from '../../src/repository/stores/store.ts'
+import { withProgress } from '../runtime/context.ts'
+import { openSourceRepository, type Services } from '../runtime/services.ts'
+
+interface MovePointsInput {
+  source: string
+  repository?: string
+  move: TransitionPlan['move']
+}
+
+/** Returns the storage class transitions of a repository. Only S3 repositories have any. */
+export function getTransitions({ repositories }: Config, repository: string): readonly Transition[] {
+  const found = repositories[repository]
+  return found?.type === 's3' ? (found.transitions ?? []) : []
+}
+
+/** Creates the activity that moves recovery points between storage classes. */
+export function createStorageClassActivities(services: Services) {
+  return {
+    /** Moves exactly the listed recovery points. Idempotent: objects that are already in the target class are skipped. */
+    async movePoints({ source, repository, move }: MovePointsInput): Promise<TransitionSummary> {
+      return withProgress(async (context) => {
+        const { workflowId, runId } = context
+        const { store, catalog } = await openSourceRepository(services, source, repository)
+        const moved: TransitionSummary = { objects: 0, bytes: 0, locked: 0 }
+        for (const { id, storageClass } of move) {
+          await context.requireCurrent()
+          const manifest = await catalog.findManifest(source, id)
+          if (manifest && isArchiveClass(storageClass))
+            await saveEncryptionHeaders({ store, catalog, run: { workflowId, runId } }, manifest)
+          const { artifacts = [] } = manifest ?? {}
+          const artifactsByKey = new Map(artifacts.map((artifact) => [artifact.key, artifact]))
+          await mapConcurrently(await listMovableObjects(storageClass, store, dataPrefix(source, id)), async ({ key, size }) => {
+            context.signal.throwIfAborted()
+            const problem = await findObjectProblem(store, key, artifactsByKey.get(key))
+            if (problem !== undefined) {
+              moved.unlike = { objects: (moved.unlike?.objects ?? 0) + 1, first: moved.unlike?.first ?? problem }
+              return
+            }
+            const outcome = await store.classes?.moveTo(key, storageClass, context.signal)
+            if (outcome === 'locked') moved.locked += 1
+            if (outcome !== 'moved') return
+            moved.objects += 1
+            moved.bytes += size
+            context.onProgress({ phase: `${id} to ${storageClass}`, bytes: moved.bytes, parts: moved.objects })
+          })
+        }
+        return moved
+      })
+    },
+  }
+}
+
+/**
+ * Returns the reason why an object must not be moved. A move copies the object, so a damaged copy would pass as valid and could displace an
+ * intact older version.
+ */
+async function findObjectProblem(store: Store, key: string, artifact: Artifact | undefined): Promise<string | undefined> {
+  if (!artifact) return `the manifest of its recovery point does not list ${key}`
+  try {
+    await requireStoredObject(store, artifact)
+    return undefined
+  } catch (error) {
+    if (!(error instanceof HoldfastError) || error.code !== 'INTEGRITY') throw error
+    return error.message
+  }
+}
+
+/**
+ * Lists the objects to move. Objects in a different archive class cannot be moved. Objects already in the target class are included,
+ * because an earlier move may have left an old version.
+ */
+async function listMovableObjects(storageClass: string, store: Store, prefix: string): Promise<ObjectInfo[]> {
+  const found: ObjectInfo[] = []
+  for await (const info of store.list(prefix))
+    if (!isArchiveClass(info.storageClass) || info.storageClass === storageClass) found.push(info)
+  return found
+}
+
+interface HeaderBackupContext {
+  store: StoreReader
+  catalog: Pick<Catalog, 'keysOf' | 'addKeys'>
+  run: { workflowId: string; runId: string }
+}
+
+/**
+ * Saves the encryption headers of a recovery point in a readable storage class before it is archived, so that a key rotation needs no
+ * retrieval. Does nothing if a key note exists already. Unreadable headers do not prevent the move.
+ */
+async function saveEncryptionHeaders({ store, catalog, run }: HeaderBackupContext, manifest: Manifest): Promise<void> {
+  const { source, id, encryption } = manifest
+  const own = listOwnEncryptedArtifacts(manifest)
+  if (own.length === 0 || (await catalog.keysOf(source, id)).length > 0) return
+  try {
+    const headers = await mapConcurrently(own, async ({ key }) => ({ key, header: (await readAgeHeader(store, key)).toString() }))
+    const note = { format: 'holdfast/v1', type: 'keys', source, id, at: new Date().toISOString(), headers } as const
+    await catalog.addKeys({ ...note, recipients: encryption.recipients, ...run })
+  } catch (error) {
+    if (!(error instanceof HoldfastError) || !['INTEGRITY', 'NOT_FOUND', 'POINT_ARCHIVED'].includes(error.code)) throw error
+  }
+}

@@ -1,0 +1,78 @@
+/**
+ * Limits how many activities that transfer whole recovery points run at once on a worker.
+ *
+ * All other activities start immediately, so failovers, rollbacks and probes never wait for a backup. A schedule-to-start timeout therefore
+ * means that no worker is running.
+ */
+import { Context } from '@temporalio/activity'
+import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
+import { NORMAL_PRIORITY, type SemaphoreTaskOptions, type Semaphore } from '../../src/repository/stream/semaphore.ts'
+import type { ImportActivities } from '../backup/import.ts'
+import type { BackupActivities } from '../backup/backup.ts'
+import type { ReplicationActivities } from '../replicas/replicate.ts'
+import { reportProgress } from './context.ts'
+import type { KeyActivities } from '../keys/check-and-rotate.ts'
+import type { VerifyActivities } from '../verify/verify.ts'
+import type { PitrActivities } from '../restore/point-in-time.ts'
+import type { RestoreActivities } from '../restore/restore.ts'
+import type { RetentionActivities } from '../retention/retention.ts'
+
+type DataActivities = ImportActivities &
+  BackupActivities &
+  ReplicationActivities &
+  KeyActivities &
+  VerifyActivities &
+  PitrActivities &
+  RestoreActivities &
+  RetentionActivities
+
+const LONG_ACTIVITIES = [
+  'adoptBackup',
+  'copyLogs',
+  'copyPoint',
+  'dump',
+  'findBackups',
+  'movePoints',
+  'proveRestore',
+  'recoverToPoint',
+  'restoreAside',
+  'rotateKeys',
+  'snapshot',
+  'upload',
+] as const satisfies readonly (keyof DataActivities)[]
+
+const isLongActivity = (step: string): boolean => (LONG_ACTIVITIES as readonly string[]).includes(step)
+
+/** Makes long activities wait for a free slot, and reports the wait as progress. */
+export class ConcurrencyLimitInterceptor implements ActivityInboundCallsInterceptor {
+  readonly #turns: Semaphore
+
+  constructor(semaphore: Semaphore) {
+    this.#turns = semaphore
+  }
+
+  async execute(input: ActivityExecuteInput, next: Next<ActivityInboundCallsInterceptor, 'execute'>): Promise<unknown> {
+    const activity = Context.current()
+    if (!isLongActivity(activity.info.activityType)) return next(input)
+    const begin = () => {
+      reportProgress(activity, { phase: 'starting' })
+      return next(input)
+    }
+    return this.#turns.run(begin, {
+      ...getSlotRequest(activity),
+      onWait: (behind) => reportProgress(activity, { phase: 'waiting for a free slot', behind }),
+    })
+  }
+}
+
+/** Returns the name and priority with which an activity waits for a slot. The workflow sets the priority; lower values go first. */
+export function getSlotRequest({ info, cancellationSignal }: Pick<Context, 'info' | 'cancellationSignal'>): SemaphoreTaskOptions {
+  const { workflowExecution, activityType } = info
+  const priority = info.priority?.priorityKey ?? NORMAL_PRIORITY
+  return {
+    signal: cancellationSignal,
+    name: workflowExecution?.workflowId ?? activityType,
+    // A snapshot uses space on the source until it is uploaded, so uploads go before backups that have not started.
+    priority: activityType === 'upload' ? priority - 0.5 : priority,
+  }
+}

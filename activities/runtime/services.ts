@@ -1,0 +1,57 @@
+/** Defines the dependencies that a worker injects into activities. The interface is small so that tests can implement it. */
+import type { Client } from '@temporalio/client'
+import type { Catalog } from '../../src/repository/catalog/catalog.ts'
+import { getSourceConfig, selectRepositories } from '../../src/config/lookup.ts'
+import type { Config, SourceConfig } from '../../src/config/schema.ts'
+import type { SourceDriver } from '../../src/drivers/driver.ts'
+import type { BandwidthLimiter } from '../../src/repository/stream/upload.ts'
+import type { Semaphore } from '../../src/repository/stream/semaphore.ts'
+import type { Store } from '../../src/repository/stores/store.ts'
+
+/** The operations of a driver that work without the live source. */
+export type RepositoryDriver = Omit<SourceDriver, 'preflight' | 'capture' | 'live' | 'switchWal'>
+
+/** The bandwidth and concurrency limits that all transfers of a worker to one repository share. */
+export interface RepositoryLimits {
+  bandwidth?: BandwidthLimiter
+  turns?: Semaphore
+}
+
+/** The dependencies of activities. */
+export interface Services {
+  config: Config
+  client: Client
+  store(repository: string): Promise<Store>
+  catalog(repository: string): Promise<Catalog>
+  /** Opens the driver of a source. In a failover group, it uses the site on `host`, or else the current primary. */
+  driver(source: string, host?: string): Promise<SourceDriver>
+  /**
+   * Opens the driver for work that needs only the repository, as configured on `host`. Also works while a failover group has no primary.
+   */
+  repositoryDriver(source: string, host?: string): Promise<RepositoryDriver>
+  /** Returns the connection string of a PostgreSQL source, including the password. In a failover group, it points to the primary. */
+  liveConnection(source: string): Promise<string>
+  limits(repository: string): RepositoryLimits
+  /** Returns this worker's directory for scratch instances. */
+  scratchRoot(source: SourceConfig): string
+}
+
+export { getSourceConfig }
+
+/** Opens the store and catalog of a source's own repository, or of the named replica repository. */
+export async function openSourceRepository(
+  services: Services,
+  source: string,
+  replica?: string,
+): Promise<{ store: Store; catalog: Catalog }> {
+  const repository = resolveRepositoryName(services.config, source, replica)
+  return { store: await services.store(repository), catalog: await services.catalog(repository) }
+}
+
+/**
+ * Returns the name of the source's own repository, or of the named replica repository.
+ *
+ * @throws NOT_FOUND if the source is not replicated to that repository.
+ */
+export const resolveRepositoryName = (config: Config, name: string, replica?: string): string =>
+  selectRepositories(getSourceConfig(config, name), name, replica)[0]

@@ -1,0 +1,53 @@
+/**
+ * Detects stale attempts: activity attempts that keep running after Temporal has timed them out.
+ *
+ * A worker that resumes after a long pause learns of the timeout only with its next heartbeat, seconds later. Activities therefore ask
+ * Temporal right before any action that must not happen twice.
+ */
+import { Context } from '@temporalio/activity'
+import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
+import { HoldfastError } from '../../src/core/errors.ts'
+import { currentWatchdog } from '../../src/process/watchdog.ts'
+
+/**
+ * Confirms that Temporal still waits for this attempt.
+ *
+ * @throws CANCELLED if the attempt is stale.
+ */
+export async function requireCurrentAttempt(activity: Context = Context.current()): Promise<void> {
+  // A stalled attempt must not record a result: the watchdog has killed its programs.
+  currentWatchdog()?.signal.throwIfAborted()
+  const { workflowExecution, activityId, activityType, attempt, namespace } = activity.info
+  const run = await activity.client.workflowService.describeWorkflowExecution({ namespace, execution: workflowExecution })
+  // A terminated run still lists the activities that were pending when it ended.
+  const isOpen = !run.workflowExecutionInfo?.closeTime
+  if (isOpen && run.pendingActivities?.some((pending) => pending.activityId === activityId && pending.attempt === attempt)) return
+  throw new HoldfastError('CANCELLED', `attempt ${attempt} of ${activityType} is stale: Temporal no longer waits for it`, {
+    object: workflowExecution?.workflowId,
+  })
+}
+
+/** Returns true if the activity has finally failed, timed out or been cancelled, so that no further attempt follows. */
+export async function isActivityAbandoned(activity: Context = Context.current()): Promise<boolean> {
+  const { workflowExecution, activityId } = activity.info
+  if (!workflowExecution) return false
+  const { workflowId, runId } = workflowExecution
+  const { events } = await activity.client.workflow.getHandle(workflowId, runId).fetchHistory()
+  const step = events?.find((event) => event.activityTaskScheduledEventAttributes?.activityId === activityId)
+  const ends = events?.flatMap(
+    (event) =>
+      event.activityTaskFailedEventAttributes ??
+      event.activityTaskTimedOutEventAttributes ??
+      event.activityTaskCanceledEventAttributes ??
+      [],
+  )
+  return ends?.some(({ scheduledEventId }) => String(scheduledEventId) === String(step?.eventId)) ?? false
+}
+
+/** Refuses to start a stale attempt, such as a task that a worker received just before a long pause. */
+export class StaleAttemptInterceptor implements ActivityInboundCallsInterceptor {
+  async execute(input: ActivityExecuteInput, next: Next<ActivityInboundCallsInterceptor, 'execute'>): Promise<unknown> {
+    await requireCurrentAttempt()
+    return next(input)
+  }
+}

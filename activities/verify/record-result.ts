@@ -1,0 +1,101 @@
+/** Records the result of a verification, and marks a recovery point as failed if a restore found it damaged. */
+import { hostname } from 'node:os'
+import type { Catalog } from '../../src/repository/catalog/catalog.ts'
+import { writeIfPossible } from '../../src/repository/catalog/signed-records.ts'
+import { HoldfastError, messageOf } from '../../src/core/errors.ts'
+import type { Manifest, VerificationRecord } from '../../src/core/records.ts'
+import type { AttemptContext } from '../runtime/context.ts'
+import { openSourceRepository, type Services } from '../runtime/services.ts'
+
+interface FailedRestore {
+  manifest: Manifest
+  /** The replica repository that was read, if it was not the repository of the source. */
+  repository?: string | undefined
+  /** `plain`: the whole recovery point to a new instance, as a verification restores it. `point-in-time`: as a base backup. */
+  kind: 'plain' | 'point-in-time' | 'other'
+}
+
+/**
+ * Marks a recovery point as failed if it certainly caused the error of a restore. The next restore then skips it, and the next replication
+ * run replaces a damaged replica. Errors that a live server, a recovery target or the worker may have caused are not recorded. This is the
+ * only function through which a restore records damage.
+ *
+ * @returns The error to throw. If the mark could not be written, the message includes that.
+ */
+export async function markPointIfDamaged(
+  services: Services,
+  context: AttemptContext,
+  error: unknown,
+  restore: FailedRestore,
+): Promise<unknown> {
+  if (!(error instanceof HoldfastError)) return error
+  const { manifest, kind } = restore
+  const isDamaged = isDamageOf(manifest, error)
+  if (!isDamaged && !(kind === 'plain' && error.details['isDataAtFault'] === true)) return error
+  const { source, id } = manifest
+  const { code, object, details } = error
+  const list = `holdfast list ${source}`
+  // Point-in-time recovery selects its base backup by time, even if that backup is marked as failed.
+  const retry =
+    kind === 'point-in-time'
+      ? `Restore another recovery point from: ${list}`
+      : `Restore again without naming a recovery point, or choose one from: ${list}`
+  const { message, next } = await recordFailure(services, context, restore, isDamaged ? 'read' : 'restore', error.message).then(
+    () => ({ message: error.message, next: `${id} is now marked as failed. ${retry}` }),
+    (cause) => ({
+      message: `${error.message} (${id} could not be marked as failed: ${messageOf(cause)})`,
+      next: `name another recovery point from: ${list}`,
+    }),
+  )
+  return new HoldfastError(code, message, { ...(object !== undefined && { object }), details, next, retryable: false, cause: error })
+}
+
+/** Writes a record that counts as a failed verification until a verification of at least this `depth` passes. */
+async function recordFailure(
+  services: Services,
+  { workflowId, runId }: AttemptContext,
+  { manifest: { source, id }, repository }: FailedRestore,
+  depth: 'read' | 'restore',
+  problem: string,
+): Promise<void> {
+  const { catalog } = await openSourceRepository(services, source, repository)
+  const { digest } = await catalog.readManifest(source, id)
+  const at = new Date().toISOString()
+  const writeError = await recordVerification(catalog, {
+    format: 'holdfast/v1',
+    type: 'proof',
+    source,
+    id,
+    depth,
+    ok: false,
+    startedAt: at,
+    completedAt: at,
+    seconds: 0,
+    where: hostname(),
+    manifestDigest: digest,
+    assertions: [{ name: 'restore', ok: false, expected: 'a whole recovery point', actual: problem }],
+    workflowId,
+    runId,
+  })
+  if (writeError) throw writeError
+}
+
+/**
+ * Returns true if the error reports damage to a stored object of this recovery point. The code INTEGRITY alone may also refer to a key or a
+ * live server.
+ */
+const isDamageOf = ({ artifacts, reference }: Manifest, { object, details }: HoldfastError): boolean =>
+  details['isDamaged'] === true && (object === reference?.stanza || artifacts.some(({ key }) => key === object))
+
+/**
+ * Appends a verification record. Idempotent: a retried attempt does not add a second record for the same run.
+ *
+ * @returns The error if the record could not be written, otherwise undefined.
+ * @throws SIGNATURE_INVALID or INTEGRITY if an existing record of the recovery point was altered.
+ */
+export async function recordVerification(catalog: Catalog, verification: VerificationRecord): Promise<HoldfastError | undefined> {
+  const before = await catalog.proofsOf(verification.source, verification.id)
+  if (before.some((one) => one.runId === verification.runId && one.depth === verification.depth && one.ok === verification.ok))
+    return undefined
+  return (await writeIfPossible(() => catalog.appendProof(verification))).error
+}

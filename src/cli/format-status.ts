@@ -1,0 +1,114 @@
+/** Formats the state of sources, replicas and repositories for the terminal. */
+import { formatBytes, formatConfigSize, formatDuration } from '../core/format.ts'
+import type { RepositoryUsage } from '../core/quota.ts'
+import { formatHealthHeadline, formatReasonTitle } from '../status/health.ts'
+import { describeMissedObjective, type SourceStatus } from '../status/source-status.ts'
+import type { Overview, SourceOverview } from '../status/overview.ts'
+import type { SourceStats } from '../status/source-stats.ts'
+import { formatColumns } from './output.ts'
+
+/** Formats a table with the health and the newest recovery point of each source. */
+export function formatSourceTable(sources: readonly SourceOverview[]): string[] {
+  const rows = sources.map((s) => [
+    s.source,
+    s.health === 'recoverable' ? s.health : s.health.toUpperCase(),
+    ...(s.isUnknown
+      ? ['?', '?', '?', '?', '?']
+      : [
+          String(s.points),
+          s.newest ?? '-',
+          s.ageHours === undefined ? '-' : `${s.ageHours.toFixed(1)} h`,
+          s.newestGood ?? 'NONE',
+          s.fresh === undefined ? '-' : s.fresh ? 'yes' : 'STALE',
+        ]),
+  ])
+  return formatColumns([['source', 'health', 'points', 'newest', 'age', 'newest verified', 'fresh'], ...rows])
+}
+
+/** Each reason of the verdict with its next command, and then the verdict in one sentence. */
+export function formatVerdict(overview: Overview): string[] {
+  const lines = overview.reasons.flatMap((reason) => [
+    `${reason.health.toUpperCase()} ${formatReasonTitle(reason)}${reason.detail === undefined ? '' : `: ${reason.detail}`}`,
+    `  next: ${reason.command}`,
+  ])
+  return [...lines, formatHealthHeadline(overview)]
+}
+
+/** Formats the potential data loss and restore time next to the objectives. Returns no lines for a source without objectives. */
+export function formatObjectives(status: SourceStatus): string[] {
+  const { source, lossSeconds, restoreSeconds, rpoSeconds, rtoSeconds } = status
+  const value = (seconds: number | undefined) => (seconds === undefined ? 'unknown' : formatDuration(seconds))
+  const figures = [
+    rpoSeconds !== undefined && `would lose at most ${value(lossSeconds)} (objective: ${formatDuration(rpoSeconds)})`,
+    rtoSeconds !== undefined && `a restore takes ${value(restoreSeconds)} (objective: ${formatDuration(rtoSeconds)})`,
+  ].filter((text) => text !== false)
+  return figures.length === 0
+    ? []
+    : [`${describeMissedObjective(status) === undefined ? '' : 'OBJECTIVE MISSED '}${source}: ${figures.join(', ')}`]
+}
+
+/** Formats the usage and limits of a repository, with a prefix if a limit is exceeded. */
+export function formatRepositoryUsage({ repository, usedBytes, warnBytes, capBytes, state }: RepositoryUsage): string {
+  const prefix = { ok: '', warn: 'FILLING ', full: 'FULL ' }[state]
+  const limits = [
+    warnBytes !== undefined && `warning above ${formatConfigSize(warnBytes)}`,
+    capBytes !== undefined && `backups stop at ${formatConfigSize(capBytes)}`,
+  ]
+  return `${prefix}repository ${repository}: ${[`${formatConfigSize(usedBytes)} of recovery points`, ...limits.filter((text) => text !== false)].join(', ')}`
+}
+
+/** Formats the point-in-time recovery windows of a source and the gaps in its WAL. */
+export function formatRecoveryWindows({ source, window, windowProblem }: SourceStatus): string[] {
+  if (windowProblem) return [`window of ${source}: UNKNOWN: ${windowProblem}`]
+  if (!window) return []
+  const { windows, gaps } = window
+  if (windows.length === 0) return [`window of ${source}: NONE: there is no backup with its WAL`]
+  return [
+    ...windows
+      .filter(({ alone }) => alone)
+      .map(({ from }) => `only the moment ${from.time} (${from.lsn}) of ${source}, from ${from.label}: the WAL after it has expired`),
+    ...windows
+      .filter(({ alone }) => !alone)
+      .map(
+        ({ timeline, from, to }) =>
+          `window of ${source}: ${from.time} (${from.lsn}) to ${to.time} (${to.lsn}), timeline ${timeline}, from ${from.label}`,
+      ),
+    ...gaps
+      .filter(({ expired }) => !expired)
+      .map(
+        ({ timeline, missing, counts = 'WAL segments', afterWal, beforeWal }) =>
+          `  GAP on timeline ${timeline}: ${missing} ${counts} between ${afterWal} and ${beforeWal} are missing: nothing in between can be recovered`,
+      ),
+  ]
+}
+
+/** Formats one line per replica repository of a source. */
+export function formatReplicas({ source, copies = [] }: Pick<SourceOverview, 'source' | 'copies'>): string[] {
+  return copies.map(({ repository, points, newest, ageHours = 0 }) =>
+    newest
+      ? `copies of ${source} in ${repository}: ${points}, the newest ${newest}, ${ageHours.toFixed(1)} h old`
+      : `copies of ${source} in ${repository}: NONE`,
+  )
+}
+
+/** Formats the output of `holdfast stats`. */
+export function formatSourceStats(source: string, stats: SourceStats): string[] {
+  const kinds = Object.entries(stats.by_type).map(([kind, count]) => `${count} ${kind}`)
+  return [
+    ...formatColumns([
+      ['source', 'points', 'size', 'stored', 'oldest', 'newest', 'verified', 'unverified'],
+      [
+        source,
+        String(stats.total_backups),
+        formatBytes(stats.total_size_bytes),
+        formatBytes(stats.total_stored_bytes),
+        stats.oldest_backup ?? '-',
+        stats.newest_backup ?? '-',
+        String(stats.verified_count),
+        String(stats.unverified_count),
+      ],
+    ]),
+    ...(kinds.length > 0 ? [`by kind: ${kinds.join(', ')}`] : []),
+    ...stats.alerts.map((alert) => `ALERT ${alert}`),
+  ]
+}

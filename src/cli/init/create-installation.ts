@@ -1,0 +1,291 @@
+/** Writes the files of a new installation: the configuration, the encryption identity and the signing key. */
+import { mkdir, rm, stat, writeFile } from 'node:fs/promises'
+import { basename, dirname, join, resolve } from 'node:path'
+import { generateSigningKey } from '../../repository/catalog/signing.ts'
+import { DEFAULT_CONFIG_FILE } from '../../config/load.ts'
+import { repositorySchema } from '../../config/schema/storage.ts'
+import { formatBytes } from '../../core/format.ts'
+import { HoldfastError } from '../../core/errors.ts'
+import { quoteShellArg } from '../../core/shell.ts'
+import { formatConnection } from '../../postgres/client.ts'
+import { checkAgeKeys } from '../../repository/stream/check-keys.ts'
+import { run } from '../../process/run.ts'
+import { initRepository } from '../../repository/stores/open.ts'
+import type { DiscoveredDatabase, DiscoveredServer } from './find-server.ts'
+
+export interface InitResult {
+  config: string
+  /** The folder of the repository. If it already had an ID, that ID is kept. */
+  repository: string
+  repositoryId: string
+  identityFile: string
+  signingKeyFile: string
+  /** Set if the connection has a password. */
+  passwordFile?: string
+  recipient: string
+  publicKey: string
+  /** The databases that are backed up, with the names of their sources. */
+  sources: { source: string; database: string }[]
+  keepSafe: string[]
+  next: string[]
+}
+
+export interface InitPathOptions {
+  config: string
+  /** The directory for the keys. Defaults to `keys` next to the configuration file. */
+  keys?: string | undefined
+}
+
+interface InitPaths {
+  config: string
+  keys: string
+  identityFile: string
+  signingKeyFile: string
+  passwordFile: string
+}
+
+/**
+ * Resolves the paths of the files that `init` writes.
+ *
+ * @throws INPUT_INVALID if any of the files exists.
+ */
+export async function planInitPaths(options: InitPathOptions): Promise<InitPaths> {
+  const config = resolve(options.config)
+  const keys = resolve(options.keys ?? join(dirname(config), 'keys'))
+  const [identityFile, signingKeyFile, passwordFile] = ['identity.txt', 'signing.pem', 'postgres-password'].map((name) => join(keys, name))
+  const files = { config, keys, identityFile, signingKeyFile, passwordFile } as InitPaths
+  for (const file of [config, files.identityFile, files.signingKeyFile, files.passwordFile]) await requireAbsent(file)
+  return files
+}
+
+/** Creates the keys, a folder repository and the configuration. If `server` is given, adds a source for each of its selected databases. */
+export async function createInstallation(files: InitPaths, server?: DiscoveredServer): Promise<InitResult> {
+  const { config, keys, identityFile, signingKeyFile, passwordFile } = files
+  const identity = (await run({ program: 'age-keygen', args: [] })).stdout
+  const recipient = /public key: (age1\w+)/.exec(identity)?.[1]
+  if (!recipient) throw new HoldfastError('PROCESS_FAILED', 'age-keygen printed no public key', { object: 'age-keygen' })
+  const { privateKeyPem, publicKey } = generateSigningKey()
+  const databases = nameSources(server?.databases ?? [])
+  const keyId = `key-${new Date().getUTCFullYear()}`
+
+  await mkdir(dirname(config), { recursive: true })
+  const repository = join(dirname(config), 'repository')
+  await mkdir(repository, { recursive: true, mode: 0o700 })
+  await mkdir(keys, { recursive: true, mode: 0o700 })
+  await writeNewFile(identityFile, identity, 0o600)
+  await checkAgeKeys([recipient], identityFile).catch(async (error: unknown) => {
+    await rm(identityFile)
+    throw error
+  })
+  await writeNewFile(signingKeyFile, privateKeyPem, 0o600)
+  const password = server?.words['password']
+  if (password !== undefined) await writeNewFile(passwordFile, escapePassword(password), 0o600)
+  const repositoryId = await initRepository(repositorySchema.parse({ type: 'folder', path: repository }))
+  const template = renderConfigTemplate({
+    ...{ folder: dirname(config), file: basename(config), recipient, identityFile, signingKeyFile, publicKey, keyId },
+    repositoryId,
+    sources: server ? renderSourcesYaml(server, databases, passwordFile) : EXAMPLE_SOURCE,
+  })
+  await writeNewFile(config, template, 0o644)
+  return {
+    ...{ config, repository, repositoryId, identityFile, signingKeyFile, recipient, publicKey },
+    ...(password !== undefined && { passwordFile }),
+    sources: databases.map(({ source, name }) => ({ source, database: name })),
+    keepSafe: [
+      'Keep copies of these somewhere else, but not with the backups:',
+      `  ${identityFile}: without it nobody can read the backups`,
+      `  the public key ${keyId}=${publicKey}: it tells your backups from forged ones`,
+      `Keep ${signingKeyFile} secret: with it, backups can be forged. If it is lost, make a new one`,
+    ],
+    next: nextSteps(config, databases[0]?.source),
+  }
+}
+
+function nextSteps(config: string, source: string | undefined): string[] {
+  const configFlag = resolve(DEFAULT_CONFIG_FILE) === config ? '' : ` --config ${quoteShellArg(config)}`
+  // If Holdfast runs from a clone, `holdfast` may not be on PATH.
+  const holdfast = process.env['HOLDFAST_COMMAND'] ?? 'holdfast'
+  if (source === undefined) return [`Next: fill in ${config}, then run ${holdfast} doctor${configFlag}`]
+  return [
+    'Next:',
+    `  ${holdfast} dev${configFlag}   # leave it running, and open a second terminal`,
+    `  ${holdfast} backup ${source} --verify full${configFlag}`,
+  ]
+}
+
+async function requireAbsent(file: string): Promise<void> {
+  const exists = await stat(file).then(
+    () => true,
+    () => false,
+  )
+  if (exists) throw fileExistsError(file)
+}
+
+/**
+ * Writes a file that must not exist yet.
+ *
+ * @throws INPUT_INVALID if the file exists or cannot be written.
+ */
+export async function writeNewFile(file: string, text: string, mode: number): Promise<void> {
+  await writeFile(file, text, { mode, flag: 'wx' }).catch((error: NodeJS.ErrnoException) => {
+    if (error.code === 'EEXIST') throw fileExistsError(file)
+    throw new HoldfastError('INPUT_INVALID', `Cannot write ${file}: ${error.message}`, { object: file, cause: error })
+  })
+}
+
+function fileExistsError(file: string): HoldfastError {
+  return new HoldfastError('INPUT_INVALID', `Cannot write ${file}: it already exists`, {
+    object: file,
+    next: 'choose other names: holdfast init --config <file> --keys <folder>',
+  })
+}
+
+/** The template uses this name for the source that backs up the configuration. */
+const RESERVED_SOURCE_NAMES = ['holdfast-config']
+
+export interface NamedDatabase extends DiscoveredDatabase {
+  /** The name of the database's source. */
+  source: string
+}
+
+/** Assigns a valid, unique source name to each database that is backed up. */
+export function nameSources(databases: readonly DiscoveredDatabase[]): NamedDatabase[] {
+  const taken = new Set(RESERVED_SOURCE_NAMES)
+  return databases
+    .filter(({ leftOut }) => leftOut === undefined)
+    .map((database) => {
+      const plain = toSourceName(database.name)
+      let source = plain
+      for (let count = 2; taken.has(source); count++) source = `${plain.slice(0, 58)}-${count}`
+      taken.add(source)
+      return { ...database, source }
+    })
+}
+
+function toSourceName(name: string): string {
+  const plain = name
+    .normalize('NFKD')
+    .replaceAll(/\p{M}/gu, '')
+    .toLowerCase()
+    .replaceAll(/[^a-z0-9_-]+/g, '-')
+    .replace(/^[-_]+|-+$/g, '')
+  return plain.slice(0, 63) || 'database'
+}
+
+/** Escapes a password for use inside single quotes in a connection string. */
+const escapePassword = (password: string): string => password.replace(/[\\']/g, '\\$&')
+
+/** Renders the entries under `sources:`. The password is a reference to `passwordFile`. */
+function renderSourcesYaml({ words, superuser }: DiscoveredServer, databases: readonly NamedDatabase[], passwordFile: string): string {
+  const { password, ...publicParameters } = words
+  return databases
+    .map(({ name, source, bytes: size }) => {
+      const connection =
+        formatConnection(publicParameters, { dbname: name }) + (password === undefined ? '' : ` password='\${file:${passwordFile}}'`)
+      return renderSourceEntry(source, JSON.stringify(connection), {
+        about: size === undefined ? '' : `, ${formatBytes(size)} when this was written`,
+        superuser,
+      })
+    })
+    .join('\n')
+}
+
+/** The placeholder source that is written if no server was found. */
+const EXAMPLE_SOURCE = renderSourceEntry(
+  'orders',
+  '$' + '{env:ORDERS_DSN}   # host=db.example.com dbname=orders user=backup password=… sslmode=verify-full',
+)
+
+function renderSourceEntry(source: string, connection: string, { about = '', superuser = true } = {}): string {
+  return `  ${/^(?!null$)[a-z]/.test(source) ? source : `"${source}"`}:
+    driver: postgres-logical     # pg_dump of one database${about}
+    connection: ${connection}
+${superuser ? '' : '    rolePasswords: false         # only a superuser may read them\n'}    repository: hot
+    schedules:
+      logical:   { calendar: "daily 03:30" }
+      retention: { calendar: "daily 05:00" }
+    retention: { keepLast: 7, weekly: 4, monthly: 12 }
+    verify:
+      restore: weekly            # restores the newest backup to a private instance and compares it
+#      checks:                   # your own checks of the restored database
+#        - { name: there are tables, sql: "select count(*) > 0 from pg_tables where schemaname = 'public'" }
+    freshness: 25h               # holdfast status says STALE beyond this
+`
+}
+
+export interface TemplateParts {
+  /** The directory of the configuration file. `file` is its base name. */
+  folder: string
+  file: string
+  repositoryId: string
+  recipient: string
+  identityFile: string
+  signingKeyFile: string
+  publicKey: string
+  keyId: string
+  /** The YAML entries under `sources:`. */
+  sources: string
+}
+
+/** Renders the holdfast.yaml that `init` writes: a valid configuration with commented examples of further options. */
+function renderConfigTemplate(parts: TemplateParts): string {
+  const quoted = (text: string) => JSON.stringify(text)
+  return `# Holdfast. docs/config.md explains every key, and holdfast doctor checks this file.
+# Write secrets as references: \${env:NAME} or \${file:/path}.
+
+temporal:
+  address: 127.0.0.1:7233        # holdfast dev starts a server here
+  namespace: default
+
+repositories:
+  hot:                           # where recovery points live
+    type: folder
+    path: ${quoted(join(parts.folder, 'repository'))}
+    id: ${parts.repositoryId}   # writes are refused if the folder has another ID, or none
+#  hot:                          # the same on S3 or a compatible server; then run: holdfast repository init hot
+#    type: s3
+#    bucket: backups
+#    region: eu-central-1
+#    endpoint: https://s3.example.com     # leave it out for AWS
+#    accessKeyId: \${env:AWS_ACCESS_KEY_ID}
+#    secretAccessKey: \${env:AWS_SECRET_ACCESS_KEY}
+
+encryption:
+  recipients: [${parts.recipient}]
+  identityFile: ${quoted(parts.identityFile)}   # verification and restores need it
+#  breakGlass: age1…             # a second identity for a safe; it can read everything too
+
+signing:
+  keyId: ${parts.keyId}
+  privateKeyFile: ${quoted(parts.signingKeyFile)}
+  publicKeys:
+    ${parts.keyId}: ${quoted(parts.publicKey)}
+
+sources:
+${parts.sources}
+  holdfast-config:               # this file itself
+    driver: files                # any folder; files that look like secrets are left out
+    root: ${quoted(parts.folder)}
+    include: [${quoted(`/${parts.file}`)}]
+    repository: hot
+    schedules:
+      scheduled: { calendar: "daily 04:00" }
+      retention: { calendar: "daily 05:00" }
+    verify: { restore: weekly }
+
+#  orders-physical:              # the whole cluster by pgBackRest, including any moment in between. Without pgBackRest: driver postgres-basebackup
+#    driver: postgres-physical
+#    connection: \${env:ORDERS_DSN}
+#    host: db1                   # on that host: holdfast worker --roles host:db1
+#    stanza: orders
+#    pgbackrestConfig: /etc/pgbackrest.conf
+#    repository: hot
+#    schedules:
+#      full:        { calendar: "Sun 02:00", retention: 90d, yearly: 7 }
+#      incremental: { calendar: "Mon-Sat 02:00", retention: 30d }
+#      walSwitch:   { calendar: "hourly" }
+#    pitrWindow: 7d              # how far back any moment can be restored: docs/retention.md
+
+#failoverGroups:                 # a primary and its standby: see docs/pair.md
+`
+}

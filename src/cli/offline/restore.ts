@@ -1,0 +1,189 @@
+/** Implements `restore --offline`, which needs only a repository and keys: no Temporal, configuration or worker. */
+import { mkdir, rm } from 'node:fs/promises'
+import { resolve } from 'node:path'
+import { omissionWarnings } from '../../core/omissions.ts'
+import { type Catalog, createCatalog } from '../../repository/catalog/catalog.ts'
+import { createVerifier } from '../../repository/catalog/signing.ts'
+import { readKeyFile } from '../../config/keys.ts'
+import type { RepositoryConfig } from '../../config/schema.ts'
+import { chooseForRestore } from '../../core/shrink.ts'
+import { HoldfastError } from '../../core/errors.ts'
+import type { Manifest } from '../../core/records.ts'
+import type { Progress } from '../../drivers/driver.ts'
+import { createArtifactSource } from '../../repository/stream/artifact-source.ts'
+import { openStore } from '../../repository/stores/open.ts'
+import { restoreFiles } from './files.ts'
+import { restoreCluster } from './physical.ts'
+
+export interface OfflineRequest {
+  source: string
+  /** A recovery point ID, or `latest`. */
+  point: string
+  repository: string
+  identityFile: string
+  /** The target directory, which must not exist. */
+  into: string
+  /** Trusted signing keys, each as `id=base64`. */
+  publicKeys: string[]
+  /** pgBackRest options, each as `name=value`, that override those stored with a physical recovery point. */
+  engineSettings: string[]
+  signal: AbortSignal
+  onProgress(progress: Progress): void
+}
+
+export interface OfflineResult {
+  id: string
+  files: string[]
+  warnings: string[]
+  /** The commands to run next, in order. */
+  next: string[]
+}
+
+/**
+ * Restores a recovery point into a new directory. Removes the directory if the restore fails.
+ *
+ * @throws INPUT_INVALID if an argument is malformed or the directory cannot be created.
+ * @throws NOT_FOUND if the recovery point does not exist.
+ * @throws SIGNATURE_INVALID if the given keys signed no recovery point of the source.
+ * @throws INTEGRITY if an artifact is missing or damaged.
+ */
+export async function restoreOffline(request: OfflineRequest): Promise<OfflineResult> {
+  const { source, repository, identityFile, signal } = request
+  const into = resolve(request.into)
+  const settings = parseNameValuePairs(request.engineSettings, '--engine-setting', 'repo1-path=/mnt/backups')
+  const verifier = createVerifier(parsePublicKeys(request.publicKeys))
+  await readKeyFile('identity', identityFile)
+  const store = await openStore(repository, parseRepository(repository))
+  try {
+    const catalog = createCatalog({ store, verifier })
+    const { manifest, warnings } = await selectManifest(catalog, request)
+    const artifacts = createArtifactSource({ store, identityFile, headersOf: catalog.headers(), signal })
+    await mkdir(into, { mode: 0o700 }).catch((cause: NodeJS.ErrnoException) => {
+      const why = cause.code === 'EEXIST' ? 'it already exists' : cause.message
+      throw new HoldfastError('INPUT_INVALID', `Cannot create ${into}: ${why}`, {
+        object: into,
+        next: 'name a new folder with --into',
+        cause,
+      })
+    })
+    try {
+      const restored = manifest.reference
+        ? await restoreCluster(manifest, artifacts, { ...request, into, settings })
+        : await restoreFiles(manifest, artifacts, { ...request, into })
+      const recorded = [...manifest.warnings, ...omissionWarnings(manifest.omissions)]
+      return { id: manifest.id, warnings: [...warnings, ...recorded.map((warning) => `from the backup: ${warning}`)], ...restored }
+    } catch (error) {
+      await rm(into, { recursive: true, force: true, maxRetries: 5 })
+      throw error instanceof HoldfastError && error.code === 'NOT_FOUND'
+        ? new HoldfastError('INTEGRITY', `Cannot restore ${source} ${manifest.id}: ${error.message}`, {
+            object: error.object,
+            cause: error,
+          })
+        : error
+    }
+  } finally {
+    store.close()
+  }
+}
+
+/**
+ * Parses `folder:/path`, `ssh://user@host:port/path` or `s3://bucket/prefix`. For S3, reads AWS_ENDPOINT_URL, AWS_REGION and AWS_CA_BUNDLE
+ * from the environment.
+ */
+export function parseRepository(url: string): RepositoryConfig {
+  if (url.startsWith('folder:')) return { type: 'folder', path: resolve(url.slice('folder:'.length)) }
+  const [, user, host, port, path] = /^ssh:\/\/(?:([^@/]+)@)?([^@/:]+)(?::(\d+))?(\/.+)$/.exec(url) ?? []
+  if (host && path) return { type: 'ssh', host, path, ...(user && { user }), ...(port && { port: Number(port) }) }
+  const found = /^s3:\/\/([^/]+)\/?(.*)$/.exec(url)
+  if (!found?.[1])
+    throw new HoldfastError('INPUT_INVALID', `"${url}" is not the address of a repository`, {
+      object: url,
+      next: 'use folder:/path, s3://bucket/prefix or ssh://user@host/path',
+    })
+  const { AWS_ENDPOINT_URL: endpoint, AWS_REGION: region, AWS_CA_BUNDLE: caFile } = process.env
+  return {
+    type: 's3',
+    bucket: found[1],
+    prefix: found[2] ?? '',
+    region: region ?? 'us-east-1',
+    uploads: 4,
+    checksums: true,
+    conditionalWrites: 'auto',
+    ...(endpoint && { endpoint }),
+    ...(caFile && { caFile }),
+  }
+}
+
+/**
+ * Parses `id=base64` arguments. Without an ID, base64 padding would be mistaken for the separator. The error omits the value, which could
+ * be a private key.
+ */
+function parsePublicKeys(words: string[]): Record<string, string> {
+  for (const word of words) {
+    if (/^[^=]+=[^=]/.test(word)) continue
+    throw new HoldfastError('INPUT_INVALID', 'a --public-key has no id: write id=base64', {
+      object: '--public-key',
+      next: 'copy the id and the key from signing.publicKeys of the worker that signs, like --public-key key-2026=mQ9x…=',
+    })
+  }
+  return parseNameValuePairs(words, '--public-key', 'key-2026=mQ9x…=')
+}
+
+function parseNameValuePairs(words: string[], option: string, example: string): Record<string, string> {
+  return Object.fromEntries(
+    words.map((word) => {
+      const at = word.indexOf('=')
+      if (at < 1)
+        throw new HoldfastError('INPUT_INVALID', `"${word}" is not name=value`, {
+          object: word,
+          next: `write it like ${option} ${example}`,
+        })
+      return [word.slice(0, at), word.slice(at + 1)]
+    }),
+  )
+}
+
+const CHECK_ADDRESS_HINT = 'check the address: the repository must have a folder holdfast/v1/'
+/** The number of IDs to suggest if the requested recovery point does not exist. */
+const MAX_SUGGESTED_IDS = 5
+
+/**
+ * Reads the manifest of the requested recovery point. For `latest`, applies the default restore selection to the trusted recovery points.
+ */
+async function selectManifest(catalog: Catalog, request: OfflineRequest): Promise<{ manifest: Manifest; warnings: string[] }> {
+  const { source, point, repository } = request
+  if (point !== 'latest') return { manifest: await readManifestById(catalog, request), warnings: [] }
+  const { points, problems } = await catalog.survey(source)
+  const found = chooseForRestore(points, Date.now())
+  if (found) return { manifest: (await catalog.readManifest(source, found.id)).manifest, warnings: found.warnings }
+  const problem = problems[0]
+  if (problem) {
+    throw new HoldfastError(
+      'SIGNATURE_INVALID',
+      `${repository} has no recovery point of ${source} that these keys signed: ${problem.message}`,
+      {
+        object: problem.key,
+        next: 'give every public key with --public-key id=base64, as in signing.publicKeys',
+      },
+    )
+  }
+  throw new HoldfastError('NOT_FOUND', `${repository} has no recovery point of ${source}`, {
+    object: source,
+    next: CHECK_ADDRESS_HINT,
+  })
+}
+
+/** If the ID is unknown, the error suggests existing IDs, because `holdfast list` does not work without a configuration. */
+async function readManifestById(catalog: Catalog, { source, point, repository }: OfflineRequest): Promise<Manifest> {
+  try {
+    return (await catalog.readManifest(source, point)).manifest
+  } catch (error) {
+    if (!(error instanceof HoldfastError) || error.code !== 'NOT_FOUND') throw error
+    const ids = (await catalog.listPoints(source)).slice(-MAX_SUGGESTED_IDS).map(({ id }) => id)
+    throw new HoldfastError('NOT_FOUND', `${repository} has no recovery point ${point} of ${source}`, {
+      object: point,
+      next: ids.length > 0 ? `choose one of these, the newest first: ${ids.reverse().join(', ')}` : CHECK_ADDRESS_HINT,
+      cause: error,
+    })
+  }
+}

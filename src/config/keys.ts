@@ -1,0 +1,47 @@
+/** Resolves the encryption and signing keys that the configuration names. */
+import { readFile } from 'node:fs/promises'
+import { createSigner, derivePublicKey, type Signer } from '../repository/catalog/signing.ts'
+import { HoldfastError } from '../core/errors.ts'
+import type { Config } from './schema.ts'
+
+const KEY_FILE_HINTS = {
+  identity: 'correct the path (encryption.identityFile, --identity); the file must have the age identity of one of the recipients',
+  'signing key': 'correct signing.privateKeyFile; the file must have the private key of signing.keyId',
+}
+
+/**
+ * Returns the content of a key file.
+ *
+ * @throws KEY_MISSING if the file cannot be read.
+ */
+export async function readKeyFile(what: keyof typeof KEY_FILE_HINTS, file: string): Promise<string> {
+  try {
+    return await readFile(file, 'utf8')
+  } catch (cause) {
+    const { code } = cause as NodeJS.ErrnoException
+    const why = code === 'ENOENT' ? 'there is no such file' : code
+    throw new HoldfastError('KEY_MISSING', `Cannot read the ${what} ${file}: ${why}`, { object: file, next: KEY_FILE_HINTS[what], cause })
+  }
+}
+
+/** Returns the age recipients that new data is encrypted for, including the break-glass key. */
+export function listRecipients({ recipients, breakGlass }: Pick<Config['encryption'], 'recipients' | 'breakGlass'>): string[] {
+  return [...new Set(breakGlass === undefined ? recipients : [...recipients, breakGlass])]
+}
+
+/**
+ * Returns the signer of this machine, or undefined if no `privateKeyFile` is configured.
+ *
+ * @throws KEY_MISSING if the private key cannot be read.
+ * @throws CONFIG_INVALID if the private key does not match the public key of `keyId`, because its signatures could not be verified.
+ */
+export async function openSigner({ keyId, privateKeyFile: file, publicKeys }: Config['signing']): Promise<Signer | undefined> {
+  if (!file) return undefined
+  const privateKeyPem = await readKeyFile('signing key', file)
+  const own = Buffer.from(derivePublicKey(privateKeyPem, { keyId, file }), 'base64')
+  if (own.equals(Buffer.from(publicKeys[keyId] ?? '', 'base64'))) return createSigner({ keyId, privateKeyPem, file })
+  throw new HoldfastError('CONFIG_INVALID', `${file} is not the private key of "${keyId}" in signing.publicKeys`, {
+    object: keyId,
+    next: 'correct signing.keyId or signing.privateKeyFile; for a new key see docs/signing.md',
+  })
+}

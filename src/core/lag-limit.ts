@@ -1,0 +1,18 @@
+/** Decides whether a standby's replication lag exceeds the limit (`maxLag`) for a failover. */
+import { formatDuration } from './format.ts'
+
+export interface LagWithLimit {
+  lag: { known: boolean; bytes?: number; seconds?: number; text: string }
+  /** Only one of `maxLagBytes` and `maxLagSeconds` is set. */
+  maxLagBytes?: number
+  maxLagSeconds?: number
+}
+
+/** Returns a message if the lag is unknown or above the limit, so an operator must accept the loss. Otherwise returns undefined. */
+export function checkLagLimit({ lag, maxLagBytes = Number.POSITIVE_INFINITY, maxLagSeconds }: LagWithLimit): string | undefined {
+  const { known, bytes = 0, seconds = Number.POSITIVE_INFINITY, text } = lag
+  // A standby that has replayed all WAL is not behind, regardless of the age of the last transaction.
+  const isLate = maxLagSeconds !== undefined && bytes > 0 && seconds > maxLagSeconds
+  if (known && bytes <= maxLagBytes && !isLate) return undefined
+  return `${text}; the limit is ${maxLagSeconds === undefined ? `${maxLagBytes} bytes` : formatDuration(maxLagSeconds)}`
+}

@@ -1,0 +1,93 @@
+/** Size limits of a repository: a warning threshold, and a cap above which backups are refused. Nothing is deleted to free space. */
+import { parseSizeBytes, formatConfigSize } from './format.ts'
+import { HoldfastError } from './errors.ts'
+import type { PointKind } from './ids.ts'
+import { findUnclearedFailures, newestFirst } from './select-point.ts'
+import type { PointSummary } from './records.ts'
+
+/** The `limit` setting of a repository, with sizes like `80GB`. */
+export interface RepositoryLimit {
+  warn?: string | undefined
+  cap?: string | undefined
+}
+
+/** The space that the recovery points of a repository use, and its limits. */
+export interface RepositoryUsage {
+  repository: string
+  usedBytes: number
+  warnBytes?: number
+  capBytes?: number
+  /** `full` means that the cap is reached and backups are refused. */
+  state: 'ok' | 'warn' | 'full'
+}
+
+/** Sums the stored bytes of the recovery points in a repository, and compares the total with its limits. */
+export function computeRepositoryUsage(
+  repository: string,
+  { warn, cap }: RepositoryLimit,
+  points: readonly PointSummary[],
+): RepositoryUsage {
+  const usedBytes = points.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
+  const [warnBytes, capBytes] = [warn, cap].map((size) => (size === undefined ? undefined : parseSizeBytes(size)))
+  const state =
+    usedBytes >= (capBytes ?? Number.POSITIVE_INFINITY) ? 'full' : usedBytes > (warnBytes ?? Number.POSITIVE_INFINITY) ? 'warn' : 'ok'
+  return { repository, usedBytes, state, ...(warnBytes !== undefined && { warnBytes }), ...(capBytes !== undefined && { capBytes }) }
+}
+
+/** Safety backups and the first backup after a failback ignore the cap, because recovery from an incident must not wait for space. */
+const NEVER_REFUSED: readonly PointKind[] = ['pre_restore', 'post_failover']
+
+/** A backup that is about to start. */
+export interface PlannedBackup {
+  source: string
+  kind: PointKind
+  /** The current size of the source. It is used only for the first backup, when the stored size cannot be estimated from earlier ones. */
+  estimateBytes: number
+}
+
+/**
+ * Checks the estimated size of a backup against the limits of its repository.
+ *
+ * @returns A warning if the backup would exceed the warning threshold.
+ * @throws REPOSITORY_FULL if it would exceed the cap, unless its kind is exempt.
+ */
+export function checkRepositoryQuota(
+  usage: RepositoryUsage,
+  points: readonly PointSummary[],
+  { source, kind, estimateBytes }: PlannedBackup,
+): string | undefined {
+  const { repository, usedBytes, warnBytes, capBytes } = usage
+  const likely =
+    estimateStoredBytes(
+      points.filter((point) => point.source === source),
+      kind,
+    ) ?? estimateBytes
+  const holds = `the repository ${repository} holds ${formatConfigSize(usedBytes)} of recovery points`
+  const projectedBytes = usedBytes + likely
+  if (capBytes !== undefined && projectedBytes > capBytes && !NEVER_REFUSED.includes(kind))
+    throw new HoldfastError(
+      'REPOSITORY_FULL',
+      `${holds}, and this backup would bring it to about ${formatConfigSize(projectedBytes)}: its limit is ${formatConfigSize(capBytes)}`,
+      {
+        object: repository,
+        next: `see what pruning would free: holdfast prune --dry-run. Or release holds, keep less, or raise repositories.${repository}.limit.cap if the store has space${describeBlockedPruning(points)}`,
+      },
+    )
+  if (warnBytes === undefined || projectedBytes <= warnBytes) return undefined
+  const end = capBytes === undefined ? '' : `. Backups stop at ${formatConfigSize(capBytes)}`
+  return `${holds}, and about ${formatConfigSize(projectedBytes)} with this backup: more than ${formatConfigSize(warnBytes)}${end}`
+}
+
+/** Returns the stored size of the last backup of this kind or, as an upper bound, of the source's largest backup. */
+function estimateStoredBytes(own: readonly PointSummary[], kind: PointKind): number | undefined {
+  const last = own.filter((point) => point.kind === kind).sort(newestFirst)[0]
+  return last?.storedBytes ?? (own.length > 0 ? Math.max(...own.map(({ storedBytes }) => storedBytes)) : undefined)
+}
+
+function describeBlockedPruning(points: readonly PointSummary[]): string {
+  const sources = [...new Set(points.map(({ source }) => source))]
+  const unhealthy = sources.filter((source) => findUnclearedFailures(points.filter((point) => point.source === source)).length > 0)
+  return unhealthy.length === 0
+    ? ''
+    : `. Nothing of ${unhealthy.join(', ')} is deleted until a newer recovery point passes verification: holdfast verify ${unhealthy[0]}`
+}

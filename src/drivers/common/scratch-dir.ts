@@ -1,0 +1,135 @@
+/**
+ * Creates, flushes and removes the scratch directories of drivers, and provides short paths to them for Unix sockets.
+ *
+ * A marker file identifies the scratch directory of a restore, so that user data is never removed by mistake.
+ */
+import { createHash } from 'node:crypto'
+import { chmod, chown, lstat, mkdir, readdir, readlink, rm, symlink, utimes, writeFile } from 'node:fs/promises'
+import { join, resolve } from 'node:path'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { resolveRunAsUser } from '../../process/launch.ts'
+import { run } from '../../process/run.ts'
+import { ifMissing } from '../../repository/stores/missing-files.ts'
+
+const MARKER_FILE = '.holdfast-scratch'
+
+/**
+ * Creates a marked scratch directory with mode 0700, and removes the contents from an earlier attempt. If the worker is root, `osUser`
+ * becomes the owner.
+ *
+ * @throws SOURCE_UNFIT if the path exists and is neither an empty nor a marked directory.
+ */
+export async function createMarkedDir(dir: string, osUser?: string): Promise<void> {
+  await removeMarkedDir(dir)
+  await mkdir(dir, { recursive: true, mode: 0o700 })
+  // The directory may have existed with wider permissions.
+  await chmod(dir, 0o700)
+  await writeFile(join(dir, MARKER_FILE), 'Holdfast created this folder for a restore, and deletes it with everything in it.\n')
+  const user = resolveRunAsUser(osUser)
+  if (user) await chown(dir, user.uid, user.gid)
+}
+
+/**
+ * Removes a scratch directory and its short-path link. Does nothing if it is missing.
+ *
+ * @throws SOURCE_UNFIT if the path exists and is neither an empty nor a marked directory.
+ */
+export async function removeMarkedDir(dir: string): Promise<void> {
+  await requireMarkedDir(dir)
+  await unlinkShortPath(dir)
+  // Node's recursive `rm` keeps a list of all entries in memory.
+  await run({ program: 'rm', args: ['-rf', '--', dir] })
+}
+
+/**
+ * Checks that a path is safe to use and remove as a scratch directory.
+ *
+ * @throws SOURCE_UNFIT if the path exists and is neither an empty nor a marked directory.
+ */
+export async function requireMarkedDir(dir: string): Promise<void> {
+  const found = await lstat(dir).catch(ifMissing(undefined))
+  if (!found) return
+  const entries = found.isDirectory() ? await readdir(dir) : undefined
+  if (!entries || (entries.length > 0 && !entries.includes(MARKER_FILE)))
+    throw new HoldfastError('SOURCE_UNFIT', `Cannot use ${dir}: it has files that do not belong to a restore`, {
+      object: dir,
+      next: 'choose another scratchDir, or delete the folder if nobody needs it',
+    })
+}
+
+const HOUR_MS = 3600 * 1000
+const DAY_MS = 24 * HOUR_MS
+
+/**
+ * Removes work directories that a killed worker left in `root`. A directory is removed if this user owns it, its name starts with `prefix`,
+ * and it was not modified for a day.
+ */
+export async function removeAbandonedDirs(root: string, prefix: string): Promise<void> {
+  for (const name of await readdir(root).catch(() => [] as string[])) {
+    if (!name.startsWith(prefix)) continue
+    const folder = join(root, name)
+    const found = await lstat(folder).catch(() => undefined)
+    if (!found?.isDirectory() || found.uid !== process.getuid?.() || Date.now() - found.mtimeMs < DAY_MS) continue
+    // Best effort: a leftover directory does not affect other runs.
+    await rm(folder, { recursive: true, force: true }).catch(() => {})
+  }
+}
+
+/**
+ * Touches the directory periodically, so that `removeAbandonedDirs` keeps it during a long dump. Returns a function that stops the timer.
+ */
+export function keepDirAlive(folder: string, everyMs = HOUR_MS): () => void {
+  const timer = setInterval(() => void utimes(folder, new Date(), new Date()).catch(() => {}), everyMs)
+  timer.unref()
+  return () => clearInterval(timer)
+}
+
+const MAX_SOCKET_DIR_BYTES = 107 - '/socket/.s.PGSQL.5432'.length
+
+/**
+ * Returns `dir` if a Unix socket path (at most 107 bytes) fits below it, otherwise the path of a symlink to it in /tmp.
+ * The result does not depend on TMPDIR, so all processes agree on it. The socket stays in `dir`, whose mode controls access.
+ */
+export function shortPath(dir: string): string {
+  if (Buffer.byteLength(dir) <= MAX_SOCKET_DIR_BYTES) return dir
+  return `/tmp/holdfast-${createHash('sha256').update(resolve(dir)).digest('hex').slice(0, 24)}`
+}
+
+/**
+ * Creates the symlink for `shortPath`, if one is needed. Call it before each server start, because a reboot empties /tmp.
+ *
+ * @throws CONFIG_INVALID if the link cannot be created.
+ */
+export async function linkShortPath(dir: string): Promise<void> {
+  const link = shortPath(dir)
+  if (link === dir) return
+  await symlink(resolve(dir), link).catch(async (cause: unknown) => {
+    if (await isOwnLink(link, dir)) return
+    throw new HoldfastError(
+      'CONFIG_INVALID',
+      `Cannot start a server in ${dir}: the path is too long for a socket, and linking it failed: ${messageOf(cause)}`,
+      {
+        object: link,
+        cause,
+        next: `delete ${link} if it exists, and let the worker write to /tmp`,
+      },
+    )
+  })
+}
+
+/** Removes the symlink for `shortPath`. Does nothing if it is missing. */
+export async function unlinkShortPath(dir: string): Promise<void> {
+  const link = shortPath(dir)
+  if (link !== dir && (await isOwnLink(link, dir))) await rm(link, { force: true })
+}
+
+/** True if this user owns the link and it points to `dir`. Another user could redirect their link to their own server. */
+async function isOwnLink(link: string, dir: string): Promise<boolean> {
+  const found = await lstat(link).catch(() => undefined)
+  return found?.isSymbolicLink() === true && found.uid === process.getuid?.() && (await readlink(link)) === resolve(dir)
+}
+
+/** Flushes the file system that contains `path` with syncfs(2), which is cheaper than one fsync per file of a restored tree. */
+export async function syncFileSystem(path: string): Promise<void> {
+  await run({ program: 'sync', args: ['--file-system', '--', path] })
+}

@@ -1,0 +1,170 @@
+/** Loads a snapshot into a server under an isolated stream configuration and recreates missing consumers. */
+import { createReadStream } from 'node:fs'
+import { HoldfastError } from '../../core/errors.ts'
+import { until } from '../../process/wait.ts'
+import {
+  API_ERRORS,
+  type ConsumerInfo,
+  findStream,
+  isApiError,
+  isClustered,
+  isPermanentConsumer,
+  type JetStream,
+  listConsumers,
+  omitFields,
+  parseApiResponse,
+  type StreamConfig,
+  type StreamInfo,
+  type StreamState,
+} from './client.ts'
+import type { ConsumersRecord } from './artifacts.ts'
+
+export interface LoadStreamOptions {
+  /** Its metadata must carry this attempt's marker, which identifies a partial stream as safe to delete. */
+  config: StreamConfig
+  state: StreamState
+  /** Path of the complete snapshot. It is downloaded first, because the server aborts a restore after a pause of five seconds. */
+  file: string
+  signal: AbortSignal
+  /** Called with the total number of bytes that the server has acknowledged. */
+  onBytes(bytes: number): void
+}
+
+const CHUNK = 512 * 1024
+const IN_FLIGHT = 8
+const CHUNK_TIMEOUT_MS = 60_000
+
+/**
+ * Restores a stream from a snapshot file. A failed restore leaves a partial stream that accepts messages, so that stream is deleted if it
+ * carries this attempt's marker.
+ * @throws INTEGRITY if the server reports the snapshot as damaged.
+ */
+export async function loadStream(js: JetStream, load: LoadStreamOptions): Promise<StreamInfo> {
+  const { config, state } = load
+  const apiSubject = `STREAM.RESTORE.${config.name}`
+  const { deliver_subject: subject } = await js.ask<{ deliver_subject: string }>(apiSubject, { config, state })
+  try {
+    await sendFile(js, subject, load)
+    const made = await js.nc.request(subject, '', { timeout: CHUNK_TIMEOUT_MS * 10 })
+    return parseApiResponse<StreamInfo>(made.string(), apiSubject)
+  } catch (error) {
+    if (!isApiError(error, API_ERRORS.exists)) await removePartial(js, config)
+    throw restoreError(config.name, error)
+  }
+}
+
+async function sendFile(js: JetStream, subject: string, { config, file, signal, onBytes }: LoadStreamOptions): Promise<void> {
+  const chunkBytes = Math.min(CHUNK, (js.nc.info?.max_payload ?? CHUNK) - 4096)
+  const sent: Promise<void>[] = []
+  let taken = 0
+  const send = async (chunk: Buffer) => {
+    const reply = await js.nc.request(subject, chunk, { timeout: CHUNK_TIMEOUT_MS })
+    // An empty reply is the acknowledgement. Any other reply carries an error.
+    if (reply.data.length > 0) parseApiResponse(reply.string(), `STREAM.RESTORE.${config.name}`)
+    taken += chunk.length
+    onBytes(taken)
+  }
+  try {
+    for await (const chunk of createReadStream(file, { highWaterMark: chunkBytes })) {
+      signal.throwIfAborted()
+      const sending = send(chunk as Buffer)
+      // Avoid an unhandled rejection: the promise is awaited below, possibly after it has failed.
+      sending.catch(() => {})
+      sent.push(sending)
+      if (sent.length >= IN_FLIGHT) await sent.shift()
+    }
+    await Promise.all(sent)
+  } catch (error) {
+    await Promise.allSettled(sent)
+    throw error
+  }
+}
+
+/** Deletes this attempt's partial stream. If the connection is closed, the next attempt finds the stream by its marker. */
+async function removePartial(js: JetStream, { name, metadata }: StreamConfig): Promise<void> {
+  if (js.nc.isClosed()) return
+  const found = await findStream(js, name).catch(() => undefined)
+  if (found && found.config.metadata?.[RESTORE_MARKER_KEY] === metadata?.[RESTORE_MARKER_KEY]) await js.ask(`STREAM.DELETE.${name}`)
+}
+
+const DAMAGED =
+  /corrupt input|crc mismatch|invalid archive|truncated|unexpected EOF|: EOF|unexpected content|invalid tar header|out of order/i
+
+function restoreError(stream: string, error: unknown): unknown {
+  if (!(error instanceof HoldfastError) || error.details['errCode'] === undefined || !DAMAGED.test(error.message)) return error
+  return new HoldfastError('INTEGRITY', `the snapshot of ${stream} is damaged: ${error.message}`, { object: stream, cause: error })
+}
+
+type RecordedConsumers = Pick<ConsumersRecord, 'consumers' | 'apart'>
+
+/** How long to wait for restored consumers. A cluster lists them some time after it reports the restore as complete. */
+const CONSUMERS_VISIBLE_MS = 5_000
+
+/** Recreates permanent consumers that the snapshot lacked and returns their names. Unacknowledged messages are delivered again. */
+export async function recreateMissingConsumers(
+  js: JetStream,
+  config: StreamConfig,
+  { consumers, apart }: RecordedConsumers,
+): Promise<string[]> {
+  let missing: ConsumerInfo[] = []
+  const complete = async () => {
+    const present = new Set((await listConsumers(js, config.name)).map(({ name }) => name))
+    missing = consumers.filter((consumer) => isPermanentConsumer(consumer) && !present.has(consumer.name))
+    return missing.length === 0 || apart === true || !isClustered(js)
+  }
+  await until(complete, { timeoutMs: CONSUMERS_VISIBLE_MS, everyMs: 200, what: `the consumers of ${config.name}` }).catch(
+    (error: unknown) => {
+      if (missing.length === 0) throw error
+    },
+  )
+  for (const consumer of missing) {
+    await js.ask(`CONSUMER.DURABLE.CREATE.${config.name}.${consumer.name}`, {
+      stream_name: config.name,
+      config: {
+        ...omitFields(consumer.config, ['opt_start_seq', 'opt_start_time']),
+        ...getStartPosition(config, consumer),
+        num_replicas: Math.min(Number(consumer.config['num_replicas'] ?? 0), config.num_replicas),
+      },
+    })
+  }
+  return missing.map(({ name }) => name)
+}
+
+/**
+ * Returns the start position for a recreated consumer. A work queue holds only unacknowledged messages and accepts only `deliver_policy:
+ * all`.
+ */
+function getStartPosition({ retention }: StreamConfig, { ack_floor: { stream_seq } }: ConsumerInfo): object {
+  if (retention === 'workqueue') return { deliver_policy: 'all' }
+  return { deliver_policy: 'by_start_sequence', opt_start_seq: stream_seq + 1 }
+}
+
+/** Stream metadata key that holds the restore marker. */
+export const RESTORE_MARKER_KEY = 'holdfast-restore'
+
+/**
+ * Returns a configuration that keeps a restored stream unchanged until it is verified: no public subjects, sources or expiry. A stream
+ * update can undo all of this. A mirror keeps its `mirror` setting, because an update cannot add it.
+ */
+export function isolateStreamConfig(config: StreamConfig, mark: string): StreamConfig {
+  const off = ['allow_msg_ttl', 'allow_msg_schedules'].filter((field) => config[field] === true)
+  return {
+    ...omitFields(config, ['sources', 'republish', 'subject_delete_marker_ttl']),
+    ...Object.fromEntries(off.map((field) => [field, false])),
+    max_age: 0,
+    ...(!config.mirror && { subjects: [`_holdfast.${config.name}`] }),
+    metadata: { ...config.metadata, [RESTORE_MARKER_KEY]: mark },
+  }
+}
+
+/** Returns the isolated configuration for a standalone scratch server: file storage, one replica, no mirror and no reserved space. */
+export function toScratchStreamConfig(config: StreamConfig, mark: string): StreamConfig {
+  const alone = omitFields(config, ['mirror', 'mirror_direct', 'placement'])
+  return { ...isolateStreamConfig(alone, mark), storage: 'file', num_replicas: 1, max_bytes: -1 }
+}
+
+/** Returns the names of the fields that differ between two configurations, ignoring `metadata`. */
+export function listChangedFields(config: StreamConfig, copy: StreamConfig): string[] {
+  const fields = new Set([...Object.keys(config), ...Object.keys(copy)])
+  return [...fields].filter((field) => field !== 'metadata' && JSON.stringify(config[field]) !== JSON.stringify(copy[field]))
+}

@@ -1,0 +1,49 @@
+/** Selects the streams that belong to a source and orders them for backup and restore. */
+import type { StreamConfig, StreamInfo } from './client.ts'
+import type { NatsSourceConfig } from './config.ts'
+
+/** Name prefix of the journal streams that a restore in place creates. They are never backed up. */
+export const JOURNAL_STREAM_PREFIX = 'HOLDFAST_RESTORE_'
+
+export function selectStreams<T extends Pick<StreamInfo, 'config'>>(
+  { streams: { include, exclude } }: NatsSourceConfig,
+  all: readonly T[],
+): T[] {
+  const matches = (patterns: readonly string[], name: string) => patterns.some((pattern) => globToRegExp(pattern).test(name))
+  return all.filter(({ config: { name } }) => !name.startsWith(JOURNAL_STREAM_PREFIX) && matches(include, name) && !matches(exclude, name))
+}
+
+export const filterByPattern = (pattern: string, names: readonly string[]): string[] =>
+  names.filter((name) => globToRegExp(pattern).test(name))
+
+const globToRegExp = (pattern: string): RegExp =>
+  new RegExp(`^${pattern.replace(/[.+?^${}()|[\]\\]/g, '\\$&').replaceAll('*', '.*')}$`, 's')
+
+/** Returns the names of the streams in the same account that this stream mirrors or sources. */
+export function listOrigins({ mirror, sources }: StreamConfig): string[] {
+  return [...(mirror ? [mirror] : []), ...(sources ?? [])].filter(({ external }) => !external).map(({ name }) => name)
+}
+
+/**
+ * Sorts streams so that each origin precedes its followers. Backups use the reverse order, so that a mirror is never ahead of its origin.
+ */
+export function sortOriginsFirst(configs: readonly StreamConfig[]): StreamConfig[] {
+  const left = new Map(configs.map((config) => [config.name, config]))
+  const ordered: StreamConfig[] = []
+  const visit = (config: StreamConfig) => {
+    if (!left.delete(config.name)) return
+    for (const origin of listOrigins(config)) {
+      const found = left.get(origin)
+      if (found) visit(found)
+    }
+    ordered.push(config)
+  }
+  for (const config of [...configs].sort((a, b) => (a.name < b.name ? -1 : 1))) visit(config)
+  return ordered
+}
+
+/** Describes a stream as a plain stream, key-value bucket or object bucket, based on the `KV_` and `OBJ_` name prefixes. */
+export function describeStreamKind(name: string): string {
+  const [, kind, bucket] = /^(KV|OBJ)_(.+)$/s.exec(name) ?? []
+  return kind === undefined ? 'stream' : `${kind === 'KV' ? 'key-value' : 'object'} bucket ${bucket}`
+}

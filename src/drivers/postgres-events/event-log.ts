@@ -1,0 +1,210 @@
+/** Determines how far the event log is complete and how far each projector has read it, and records both in the manifest. */
+import { setTimeout as delay } from 'node:timers/promises'
+import { HoldfastError } from '../../core/errors.ts'
+import type { Inventory, Manifest } from '../../core/records.ts'
+import { type Client, withClient } from '../../postgres/client.ts'
+import type { EventsConfig } from './config.ts'
+import { columnAsText, quoteQualifiedName } from './sql.ts'
+
+/** An inclusive range of missing event numbers. */
+export interface EventGap {
+  from: bigint
+  to: bigint
+}
+
+export interface EventLogState {
+  events: number
+  max: bigint
+  /** Every event up to this number is in the snapshot or will never be committed. */
+  settled: bigint
+  settledEvents: number
+  /** Gaps below `max` that transactions may fill after the snapshot. */
+  inFlight: EventGap[]
+}
+
+export async function readEventLog(client: Client, events: EventsConfig, boundary: SettledSequence): Promise<EventLogState> {
+  const { count, max } = await readLogSize(client, events)
+  // Gaps up to the settled number are permanent, so only later gaps count as in flight.
+  const from = boundary.unsure === undefined ? boundary.upTo + 1n : boundary.start
+  const inFlight = await listGaps(client, events, from)
+  const settled = inFlight[0] ? inFlight[0].from - 1n : max
+  return { events: count, max, settled, settledEvents: await countEventsUpTo(client, events, settled), inFlight }
+}
+
+export async function readLogSize(client: Client, { table, sequence }: EventsConfig): Promise<{ count: number; max: bigint }> {
+  const { rows } = await client.query<{ count: string; max: string }>(
+    `select count(*)::text as count, coalesce(max(${quoteQualifiedName(sequence)}), 0)::text as max from ${quoteQualifiedName(table)}`,
+  )
+  return { count: Number(rows[0]?.count), max: BigInt(rows[0]?.max ?? 0) }
+}
+
+export async function countEventsUpTo(client: Client, { table, sequence }: EventsConfig, to: bigint): Promise<number> {
+  const { rows } = await client.query<{ count: string }>(
+    `select count(*)::text as count from ${quoteQualifiedName(table)} where ${quoteQualifiedName(sequence)} <= $1`,
+    [String(to)],
+  )
+  return Number(rows[0]?.count)
+}
+
+/** Lists the gaps between `from` and the highest event number. */
+async function listGaps(client: Client, { table, sequence }: EventsConfig, from: bigint): Promise<EventGap[]> {
+  const column = quoteQualifiedName(sequence)
+  const { rows } = await client.query<{ from: string; to: string }>(
+    `select (before + 1)::text as from, (number - 1)::text as to from (
+       select ${column} as number, coalesce(lag(${column}) over (order by ${column}), $1::bigint - 1) as before
+       from ${quoteQualifiedName(table)} where ${column} >= $1) as numbered
+     where number > before + 1 order by number`,
+    [String(from)],
+  )
+  return rows.map((row) => ({ from: BigInt(row.from), to: BigInt(row.to) }))
+}
+
+const LOG_INVENTORY_KEY = 'event log'
+const MAX_LISTED_GAPS = 50
+
+/** Returns the manifest entry for the log. It lists only the first gaps, since the lowest gap determines the settled number. */
+export function describeLog({ events, max, settled, settledEvents, inFlight }: EventLogState): Inventory {
+  const shown = inFlight.slice(0, MAX_LISTED_GAPS).map(({ from, to }) => (from === to ? `${from}` : `${from}-${to}`))
+  return {
+    [LOG_INVENTORY_KEY]: {
+      events,
+      maxSequence: String(max),
+      settledTo: String(settled),
+      settledEvents,
+      inFlight: Number(inFlight.reduce((sum, { from, to }) => sum + to - from + 1n, 0n)),
+      ...(shown.length > 0 && { inFlightNumbers: `${shown.join(', ')}${inFlight.length > MAX_LISTED_GAPS ? ', …' : ''}` }),
+    },
+  }
+}
+
+export interface RecordedLog {
+  events: number
+  max: bigint
+  settled: bigint
+  settledEvents: number
+  inFlightNumbers: string
+}
+
+/**
+ * Reads the event log entry of a manifest.
+ *
+ * @throws INTEGRITY if the entry is missing.
+ */
+export function readRecordedLog(manifest: Manifest): RecordedLog {
+  const log = manifest.inventory?.[LOG_INVENTORY_KEY]
+  const object = `${manifest.source}/${manifest.id}`
+  if (!log) throw new HoldfastError('INTEGRITY', `the manifest of ${object} does not describe its event log`, { object })
+  return {
+    events: Number(log['events']),
+    max: BigInt(log['maxSequence'] ?? 0),
+    settled: BigInt(log['settledTo'] ?? 0),
+    settledEvents: Number(log['settledEvents']),
+    inFlightNumbers: String(log['inFlightNumbers'] ?? ''),
+  }
+}
+
+/**
+ * The event number up to which no transaction can still add an event.
+ *
+ * Sequences are not transactional, so a lower number can commit after a higher one. The highest number in the log is therefore not a safe
+ * boundary.
+ */
+export interface SettledSequence {
+  /** Every number up to this value is committed or permanently unused. Zero if `unsure` is set. */
+  upTo: bigint
+  /** Start value of the sequence. */
+  start: bigint
+  /** The reason why no boundary could be determined. If set, any gap in the log may still be filled. */
+  unsure?: string
+}
+
+export interface EventSequence {
+  oid: string
+  cache: string
+  increment: string
+  start: string
+}
+
+/** Finds the sequence that numbers the events. The column either owns it or names it in its default. */
+export async function findEventSequence(client: Client, { table, sequence }: EventsConfig): Promise<EventSequence | undefined> {
+  const { rows } = await client.query<EventSequence>(
+    `select s.seqrelid::text as oid, s.seqcache::text as cache, s.seqincrement::text as increment, s.seqstart::text as start
+     from pg_sequence s where s.seqrelid = coalesce(
+       pg_get_serial_sequence($1, $2)::regclass,
+       (select d.refobjid from pg_attrdef f join pg_attribute a on (a.attrelid, a.attnum) = (f.adrelid, f.adnum)
+          join pg_depend d on d.classid = 'pg_attrdef'::regclass and d.objid = f.oid and d.refclassid = 'pg_class'::regclass
+          join pg_class c on c.oid = d.refobjid and c.relkind = 'S'
+        where f.adrelid = $1::regclass and a.attname = $2))`,
+    [quoteQualifiedName(table), sequence],
+  )
+  return rows[0]
+}
+
+/**
+ * Determines the settled event number. Call it before taking the snapshot.
+ *
+ * A transaction that calls `nextval` holds a lock on the sequence until it ends. This reads the last value, then waits for the transactions
+ * that hold the lock. After that, each number up to that value is committed or permanently unused.
+ */
+export async function waitForSettledSequence(
+  connection: string,
+  events: EventsConfig,
+  { waitMs, signal }: { waitMs: number; signal: AbortSignal },
+): Promise<SettledSequence> {
+  return withClient(connection, {}, async (client) => {
+    const sequence = await findEventSequence(client, events)
+    const start = BigInt(sequence?.start ?? 1)
+    const unsettled = (unsure: string): SettledSequence => ({ upTo: 0n, start, unsure })
+    if (!sequence) return unsettled(`${events.table}.${events.sequence} has no sequence`)
+    if (sequence.cache !== '1' || sequence.increment !== '1')
+      return unsettled('its sequence has a cache or an increment other than 1, so sessions can use numbers later')
+    const { rows } = await client.query<{ replica: boolean; last: string }>(
+      `select pg_is_in_recovery() as replica, pg_sequence_last_value($1::oid)::text as last`,
+      [sequence.oid],
+    )
+    if (rows[0]?.replica) return unsettled('a replica does not know the open transactions of its primary')
+    // Read the locks after the last value: a transaction that took an earlier number and holds no lock now has ended.
+    const first = await listEventWriters(client, sequence.oid, events)
+    const until = Date.now() + waitMs
+    let left = first
+    while (left.length > 0 && Date.now() < until) {
+      signal.throwIfAborted()
+      await delay(50)
+      const now = new Set((await listEventWriters(client, sequence.oid, events)).map(({ id }) => id))
+      left = left.filter(({ id }) => now.has(id))
+    }
+    const upTo = BigInt(rows[0]?.last ?? 0)
+    return left.length === 0 ? { upTo, start } : unsettled(`${left.map(({ who }) => who).join(', ')} may have an uncommitted event`)
+  })
+}
+
+/** Lists the transactions that use the sequence or write to the log. The latter may insert an explicit number. */
+async function listEventWriters(client: Client, sequence: string, { table }: EventsConfig): Promise<{ id: string; who: string }[]> {
+  const { rows } = await client.query<{ id: string; who: string }>(
+    `select distinct l.virtualtransaction as id,
+       case when l.pid is null then 'a prepared transaction' else format('the session %s', l.pid) end || coalesce(' since ' || to_char(a.xact_start at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'), '') as who
+     from pg_locks l left join pg_stat_activity a on a.pid = l.pid
+     where l.database = (select oid from pg_database where datname = current_database()) and l.granted and l.mode = 'RowExclusiveLock'
+       and (l.relation = $1::oid or l.relation in (select $2::regclass::oid union select relid from pg_partition_tree($2::regclass)))`,
+    [sequence, quoteQualifiedName(table)],
+  )
+  return rows
+}
+
+/** Returns the lowest and highest watermark of each projector, which may have one watermark per world. */
+export async function readWatermarks(client: Client, { watermarks }: EventsConfig): Promise<Inventory> {
+  const { table, projector, sequence } = watermarks
+  const { rows } = await client.query<{ projector: string; rows: string; least: string; most: string }>(
+    `select ${columnAsText(projector)} as projector, count(*)::text as rows, format('%s', min(${quoteQualifiedName(sequence)})) as least, format('%s', max(${quoteQualifiedName(sequence)})) as most
+     from ${quoteQualifiedName(table)} group by 1 order by 1`,
+  )
+  return Object.fromEntries(rows.map((row) => [watermarkKey(row.projector), { rows: Number(row.rows), least: row.least, most: row.most }]))
+}
+
+const watermarkKey = (projector: string) => `watermark ${projector}`
+
+/** Returns a projector's highest watermark at backup time, or undefined if it had none. */
+export function readRecordedWatermark(manifest: Manifest, projector: string): bigint | undefined {
+  const most = manifest.inventory?.[watermarkKey(projector)]?.['most']
+  return most === undefined ? undefined : BigInt(most)
+}

@@ -1,0 +1,34 @@
+/** Builds SQL fragments for the configured tables and columns: quoted names, and statements that disable triggers. */
+import type { Client } from '../../postgres/client.ts'
+import { quoteIdentifier } from '../../postgres/sql.ts'
+
+/** Quotes each part of a dotted name such as `event_core.event_log`. */
+export function quoteQualifiedName(name: string): string {
+  return name.split('.').map(quoteIdentifier).join('.')
+}
+
+/** Converts a column to text with its type's output function. `::text` could run the function of a user-defined cast. */
+export const columnAsText = (column: string): string => `format('%s', ${quoteQualifiedName(column)})`
+
+/** Returns the qualified table names that are in `schema`. */
+export function filterTablesBySchema(schema: string, tables: readonly string[]): string[] {
+  return tables.filter((table) => table.startsWith(`${schema}.`) || table.startsWith(`${quoteIdentifier(schema)}.`))
+}
+
+/**
+ * Returns statements that disable the user-defined triggers of `tables` and re-enable them in their original mode. Such triggers may reject
+ * deletes from the log or overwrite timestamps. Foreign keys are still enforced.
+ */
+export async function buildTriggerToggles(client: Client, tables: readonly string[]): Promise<{ off: string; on: string }> {
+  const { rows } = await client.query<{ table: string; trigger: string; state: string }>(
+    `select format('%I.%I', n.nspname, c.relname) as table, quote_ident(t.tgname) as trigger, t.tgenabled as state
+     from pg_trigger t join pg_class c on c.oid = t.tgrelid join pg_namespace n on n.oid = c.relnamespace
+     where not t.tgisinternal and t.tgenabled <> 'D' and t.tgparentid = 0 and c.oid = any($1::regclass[]::oid[]) order by 1, 2`,
+    [tables],
+  )
+  const enableClause = ({ state }: { state: string }) => (state === 'A' ? 'enable always' : state === 'R' ? 'enable replica' : 'enable')
+  return {
+    off: rows.map(({ table, trigger }) => `alter table ${table} disable trigger ${trigger}`).join('; '),
+    on: rows.map((row) => `alter table ${row.table} ${enableClause(row)} trigger ${row.trigger}`).join('; '),
+  }
+}

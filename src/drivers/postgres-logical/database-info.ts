@@ -1,0 +1,123 @@
+/** Reads the database properties that a dump and a restore need, and converts them to and from the manifest. */
+import { HoldfastError } from '../../core/errors.ts'
+import type { Manifest } from '../../core/records.ts'
+import type { Client } from '../../postgres/client.ts'
+import type { TableSelection } from '../../postgres/relations.ts'
+import { quoteIdentifier } from '../../postgres/sql.ts'
+
+export interface DatabaseInfo {
+  name: string
+  owner: string
+  encoding: string
+  collate: string
+  ctype: string
+  /** Locale provider: `c` for libc, `i` for ICU, `b` for builtin. */
+  provider: string
+  /** Locale of the ICU or builtin provider. */
+  icuLocale: string | null
+  icuRules?: string | null
+  /** The search path that is set on the database, if any. */
+  searchPath?: string | null
+  /** Version of the collation library. A different version may sort text differently and so invalidate indexes. */
+  collationVersion: string | null
+  bytes: number
+  /** The superuser that initdb created, which owns the system objects. */
+  bootstrapRole: string
+  superuser: boolean
+  replica: boolean
+  version: string
+  versionNumber: number
+  systemId: string | null
+  timeline: number | null
+  roles: string[]
+  extensions: Record<string, string>
+}
+
+/** Reads the properties of the current database in one query. Needs only the CONNECT privilege. */
+export async function readDatabaseInfo(client: Client): Promise<DatabaseInfo> {
+  const { rows } = await client.query<DatabaseInfo>(
+    `select d.datname as name, pg_get_userbyid(d.datdba) as owner, pg_encoding_to_char(d.encoding) as encoding, d.datcollate as collate, d.datctype as ctype,
+       coalesce(to_jsonb(d) ->> 'datlocprovider', 'c') as provider, coalesce(to_jsonb(d) ->> 'daticulocale', to_jsonb(d) ->> 'datlocale') as "icuLocale", to_jsonb(d) ->> 'daticurules' as "icuRules",
+       to_jsonb(d) ->> 'datcollversion' as "collationVersion", pg_database_size(d.oid)::float8 as bytes,
+       (select substr(setting, length('search_path=') + 1) from pg_db_role_setting, unnest(setconfig) setting
+         where setdatabase = d.oid and setrole = 0 and starts_with(setting, 'search_path=')) as "searchPath",
+       pg_get_userbyid(10) as "bootstrapRole", current_setting('is_superuser') = 'on' as superuser, pg_is_in_recovery() as replica,
+       current_setting('server_version') as version, current_setting('server_version_num')::int as "versionNumber",
+       case when has_function_privilege('pg_control_system()', 'execute') then (select system_identifier::text from pg_control_system()) end as "systemId",
+       case when has_function_privilege('pg_control_checkpoint()', 'execute') then (select timeline_id from pg_control_checkpoint()) end as timeline,
+       array(select rolname::text from pg_roles where rolname !~ '^pg_' order by 1) as roles,
+       (select coalesce(jsonb_object_agg(extname, extversion), '{}') from pg_extension) as extensions
+     from pg_database d where d.datname = current_database()`,
+  )
+  return rows[0] as DatabaseInfo
+}
+
+/** The database properties that the manifest records for a restore. */
+export type RecordedDatabase = Pick<
+  DatabaseInfo,
+  | 'name'
+  | 'owner'
+  | 'encoding'
+  | 'collate'
+  | 'ctype'
+  | 'provider'
+  | 'icuLocale'
+  | 'icuRules'
+  | 'searchPath'
+  | 'bytes'
+  | 'bootstrapRole'
+  | 'roles'
+>
+
+/** The fields that this driver adds to the manifest's `consistency`. */
+export interface RecordedSource {
+  database: RecordedDatabase
+  selection: TableSelection
+}
+
+export function toRecordedDatabase(facts: DatabaseInfo): RecordedDatabase {
+  const { name, owner, encoding, collate, ctype, provider, icuLocale, icuRules, searchPath, bytes, bootstrapRole, roles } = facts
+  return {
+    name,
+    owner,
+    encoding,
+    collate,
+    ctype,
+    provider,
+    icuLocale,
+    ...(icuRules && { icuRules }),
+    ...(searchPath && { searchPath }),
+    bytes,
+    bootstrapRole,
+    roles,
+  }
+}
+
+/**
+ * Returns the database properties and table selection of a recovery point.
+ *
+ * @throws INTEGRITY if the manifest lacks them.
+ */
+export function readRecordedSource(manifest: Manifest): RecordedSource {
+  const { database, selection } = manifest.consistency as Partial<RecordedSource>
+  const object = `${manifest.source}/${manifest.id}`
+  if (!database?.name || !selection)
+    throw new HoldfastError('INTEGRITY', `the manifest of ${object} does not describe its database`, { object })
+  return { database, selection }
+}
+
+/** Returns a CREATE DATABASE statement with the source's encoding and locale, for a server with the given `server_version_num`. */
+export function createDatabaseSql(name: string, database: RecordedDatabase, versionNumber: number): string {
+  const { encoding, collate, ctype, provider, icuLocale, icuRules } = database
+  const libc = `create database ${quoteIdentifier(name)} template template0 encoding ${quoteLiteral(encoding)} lc_collate ${quoteLiteral(collate)} lc_ctype ${quoteLiteral(ctype)}`
+  if (versionNumber < 150_000) return libc
+  // Always name the provider, or the database would inherit it from template0.
+  if (provider === 'c') return `${libc} locale_provider libc`
+  if (provider === 'b') return `${libc} locale_provider builtin builtin_locale ${quoteLiteral(icuLocale ?? 'C')}`
+  return `${libc} locale_provider icu icu_locale ${quoteLiteral(icuLocale ?? '')}${icuRules ? ` icu_rules ${quoteLiteral(icuRules)}` : ''}`
+}
+
+/** Returns `value` as an SQL string literal that is valid regardless of `standard_conforming_strings`. */
+export function quoteLiteral(value: string): string {
+  return value.includes('\\') ? ` E'${value.replaceAll('\\', '\\\\').replaceAll("'", "''")}'` : `'${value.replaceAll("'", "''")}'`
+}

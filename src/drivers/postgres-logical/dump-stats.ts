@@ -1,0 +1,98 @@
+/** Runs measure-program.ts on pg_dump's output, so that a backup gets its content statistics without reading the source twice. */
+import { access, link, readFile, writeFile } from 'node:fs/promises'
+import { extname } from 'node:path'
+import { fileURLToPath } from 'node:url'
+import type { DatabaseContent } from '../../core/records.ts'
+import { startChain } from '../../process/chain.ts'
+import type { Command } from '../../process/command.ts'
+import { nodeCommand } from '../../process/compile-cache.ts'
+import { until } from '../../process/wait.ts'
+import type { DumpStats } from './dump/archive-reader.ts'
+import { DEFAULT_SPLIT_SIZES, type SplitSizes } from './dump/split-archive.ts'
+
+/** Identifies the digest method in the manifest. Digests from different methods cannot be compared. */
+const DIGEST_METHOD = 'copy-1'
+
+const PROGRAM = fileURLToPath(new URL(`./measure-program${extname(fileURLToPath(import.meta.url))}`, import.meta.url))
+const measureCommand = (...args: string[]): Command => nodeCommand(PROGRAM, args)
+
+/** Returns a pipeline stage that passes an archive through and writes its statistics to `file`. */
+export const measureStage = (file: string): Command => measureCommand('pass', file)
+
+/** Like `measureStage`, but splits the archive into pieces in `folder` and prints one JSON line per piece. */
+export const splitStage = (file: string, folder: string, sizes: SplitSizes = DEFAULT_SPLIT_SIZES): Command =>
+  measureCommand('cut', file, folder, String(sizes.own), String(sizes.object))
+
+/** Returns a command that measures a directory-format dump. */
+export const measureDirectoryCommand = (folder: string, file: string): Command => measureCommand('folder', file, folder)
+
+/** Waits until pg_dump has written its TOC, by which time it holds all table locks. Returns the OIDs of the dumped tables. */
+export async function waitForToc(file: string, signal: AbortSignal): Promise<number[]> {
+  const begun = `${file}.begun`
+  const exists = () =>
+    access(begun).then(
+      () => true,
+      () => false,
+    )
+  await until(exists, { timeoutMs: TOC_TIMEOUT_MS, everyMs: 20, what: 'pg_dump to list what it dumps', signal })
+  return JSON.parse(await readFile(begun, 'utf8')) as number[]
+}
+
+/** Tells the measuring process to continue or abort. Only the first answer takes effect. */
+export async function sendAnswer(file: string, wanted: boolean): Promise<void> {
+  await writeFile(`${file}.partial-answer`, wanted ? 'wanted' : 'not wanted')
+  await link(`${file}.partial-answer`, `${file}.answer`).catch((error: NodeJS.ErrnoException) => {
+    if (error.code !== 'EEXIST') throw error
+  })
+}
+
+/** Generous, because reading the definitions can take very long, and pg_dump has its own lock timeout. */
+const TOC_TIMEOUT_MS = 24 * 3_600_000
+
+export const readDumpStats = async (file: string): Promise<DumpStats> => JSON.parse(await readFile(file, 'utf8')) as DumpStats
+
+/**
+ * Runs a dump, discards its output and returns its content statistics. Uses the older form of the schema hash if that matches `expected`.
+ */
+export async function measureDump(dump: Command, expected: DatabaseContent, signal: AbortSignal): Promise<DatabaseContent> {
+  const found = await runForJson<DumpStats>([dump, measureCommand('only')], signal)
+  return mergeDumpStats([found.formerSchema === expected.schema ? { ...found, schema: found.formerSchema } : found])
+}
+
+/** Returns the row count and digest of a command's COPY output. */
+export const measureRows = (copy: Command, signal: AbortSignal) =>
+  runForJson<Pick<DatabaseContent['tables'][string], 'rows' | 'digest'>>([copy, measureCommand('rows')], signal)
+
+async function runForJson<T>(programs: Command[], signal: AbortSignal): Promise<T> {
+  const chain = startChain(programs, { signal })
+  try {
+    const printed: Buffer[] = []
+    for await (const chunk of chain.stdout as AsyncIterable<Buffer>) printed.push(chunk)
+    await chain.done
+    return JSON.parse(Buffer.concat(printed).toString('utf8')) as T
+  } finally {
+    await chain.stop()
+  }
+}
+
+/** Merges the statistics of all archives from one snapshot, since definitions and rows may be in different archives. */
+export function mergeDumpStats(archives: readonly DumpStats[]): DatabaseContent {
+  const increments = Object.assign({}, ...archives.map((archive) => archive.increments)) as DumpStats['increments']
+  const sequences = Object.assign({}, ...archives.map((archive) => archive.sequences)) as DumpStats['sequences']
+  const heirs = new Set(archives.flatMap((archive) => archive.heirs))
+  const tables = Object.assign({}, ...archives.map((archive) => archive.tables)) as DumpStats['tables']
+  return {
+    measure: DIGEST_METHOD,
+    tables: Object.fromEntries(
+      Object.entries(tables).map(([name, { columns, ...table }]) => [name, heirs.has(name) ? { ...table, columns } : table]),
+    ),
+    sequences: Object.fromEntries(
+      Object.entries(sequences).map(([name, { last, called }]) => {
+        const increment = increments[name] ?? '1'
+        return [name, { value: String(BigInt(last) + (called ? BigInt(increment) : 0n)), increment }]
+      }),
+    ),
+    largeObjects: archives.find(({ largeObjects }) => largeObjects.count > 0)?.largeObjects ?? { count: 0, digest: '' },
+    schema: archives.find(({ schema }) => schema !== '')?.schema ?? '',
+  }
+}

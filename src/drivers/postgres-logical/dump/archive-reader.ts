@@ -1,0 +1,352 @@
+/** Measures a pg_dump archive in one pass: row counts and digests per table, large objects, sequences and a hash of the definitions. */
+import { createHash } from 'node:crypto'
+import { closeSync, openSync, readFileSync, readSync } from 'node:fs'
+import { join } from 'node:path'
+import { Blake3Hasher } from '@napi-rs/blake-hash'
+import { RowDigest } from '../../../postgres/row-digest.ts'
+import { normaliseArrayCasts } from '../../../postgres/schema-hash.ts'
+import { blankAttverOptions } from '../../../postgres/attribute-options.ts'
+import { createTocParser, NUMBER_BYTES, parseCopyTarget, type TocEntry } from './toc.ts'
+
+export interface DumpStats extends SchemaStats {
+  /** Keyed by SQL name. `columns` is the SQL column list in the order of the dumped rows. */
+  tables: Record<string, { rows: number; digest: string; columns: string }>
+  largeObjects: { count: number; digest: string }
+  /** Size of the archive. */
+  bytes: number
+}
+
+export class TruncatedArchiveError extends Error {}
+
+/** The element that the parser expects next. */
+type ParserState = 'block' | 'entry' | 'rows' | 'object' | 'content'
+
+const BLOCK_TABLE_DATA = 1
+const BLOCK_LARGE_OBJECTS = 3
+
+export interface ArchiveReader {
+  /** Parses a chunk and returns the patched bytes to pass on. TOC bytes may be held back until their entry is complete. */
+  push(chunk: Buffer): Buffer
+  /** Returns the statistics. Throws `TruncatedArchiveError` if the archive is incomplete. */
+  end(): DumpStats
+}
+
+/** Receives the raw bytes of the archive, section by section. Buffers are reused, so a visitor must copy the bytes that it keeps. */
+export interface ArchiveVisitor {
+  contents(bytes: Buffer): void
+  /** Starts the data block of an entry. The block's kind and id are not repeated in `data`. */
+  begin(kind: number, id: number): void
+  data(bytes: Buffer): void
+  end(): void
+}
+
+/**
+ * Creates a streaming reader for the custom format. `onContents` is called with the TOC before any data, when pg_dump holds all its locks.
+ */
+export function createArchiveReader(
+  onContents: (entries: readonly TocEntry[]) => void = () => {},
+  visitor?: ArchiveVisitor,
+): ArchiveReader {
+  const head = createTocParser(blankAttverOptions)
+  const objects = createLargeObjectDigest()
+  const tables = new Map<number, RowDigest>()
+  let inHead = true
+  let bytes = 0
+  let state: ParserState = 'block'
+  let kind = 0
+  let table = new RowDigest()
+  /** Bytes remaining in the current data chunk. */
+  let left = 0
+  /** Buffers an integer that is split across two pushes. */
+  const number = new Uint8Array(NUMBER_BYTES)
+  const numberView = new DataView(number.buffer)
+  let digits = 0
+
+  const begin = (id: number): void => {
+    state = kind === BLOCK_TABLE_DATA ? 'rows' : 'object'
+    if (kind === BLOCK_TABLE_DATA) {
+      table = tables.get(id) ?? new RowDigest()
+      tables.set(id, table)
+    }
+  }
+
+  const readNumber = (value: number): void => {
+    if (state === 'entry') begin(value)
+    else if (state === 'object') {
+      if (value === 0) state = 'block'
+      else {
+        objects.begin(value)
+        state = 'content'
+      }
+    } else if (value > 0) left = value
+    else if (state === 'content') {
+      objects.end()
+      state = 'object'
+    } else state = 'block'
+  }
+
+  const readData = (chunk: Buffer): void => {
+    const view = new DataView(chunk.buffer, chunk.byteOffset, chunk.length)
+    // Offset in this chunk where the current entry's data starts or continues. Negative between entries.
+    let from = state === 'block' || state === 'entry' ? -1 : 0
+    const handleNumber = (value: number, at: number): void => {
+      const before = state
+      readNumber(value)
+      if (before === 'entry') {
+        from = at
+        visitor?.begin(kind, value)
+      } else if (state === 'block') {
+        visitor?.data(chunk.subarray(from, at))
+        visitor?.end()
+        from = -1
+      }
+    }
+    for (let at = 0; at < chunk.length; ) {
+      if (left > 0) {
+        const to = Math.min(at + left, chunk.length)
+        if (state === 'rows') table.update(view, at, to)
+        else objects.update(chunk.subarray(at, to))
+        left -= to - at
+        at = to
+      } else if (state === 'block') {
+        kind = view.getUint8(at)
+        if (kind !== BLOCK_TABLE_DATA && kind !== BLOCK_LARGE_OBJECTS)
+          throw new Error(`the archive has a block of the unknown kind ${kind}`)
+        state = 'entry'
+        at += 1
+      } else if (digits === 0 && at + NUMBER_BYTES <= chunk.length) {
+        at += NUMBER_BYTES
+        handleNumber(readArchiveNumber(view, at - NUMBER_BYTES), at)
+      } else {
+        number[digits] = view.getUint8(at)
+        digits += 1
+        at += 1
+        if (digits < NUMBER_BYTES) continue
+        digits = 0
+        handleNumber(readArchiveNumber(numberView, 0), at)
+      }
+    }
+    if (from >= 0 && from < chunk.length) visitor?.data(chunk.subarray(from))
+  }
+
+  return {
+    push(chunk) {
+      bytes += chunk.length
+      if (!inHead) {
+        readData(chunk)
+        return chunk
+      }
+      const taken = head.take(chunk)
+      visitor?.contents(taken.head)
+      if (!taken.rest) return taken.head
+      if (head.compressed()) throw new Error('the archive was compressed by pg_dump itself')
+      inHead = false
+      onContents(head.entries)
+      readData(taken.rest)
+      return Buffer.concat([taken.head, taken.rest])
+    },
+    end() {
+      if (inHead || state !== 'block' || digits > 0) throw new TruncatedArchiveError('the archive is cut off')
+      return { ...measureSchema(head.entries), tables: groupDigestsByTable(head.entries, tables), largeObjects: objects.all(), bytes }
+    },
+  }
+}
+
+/** An OID of 2^31 or more is stored as a negative number. */
+function readArchiveNumber(view: DataView, at: number): number {
+  const value = view.getUint32(at + 1, true)
+  return view.getUint8(at) === 0 ? value : 2 ** 32 - value
+}
+
+/**
+ * Returns the statistics by table name, including empty tables. Partitions that are hashed on an enum are loaded through their parent,
+ * because enum values hash differently in each database. They are counted as one table.
+ */
+function groupDigestsByTable(entries: readonly TocEntry[], digests: ReadonlyMap<number, RowDigest>): DumpStats['tables'] {
+  const found = new Map<string, { columns: string; digest: RowDigest }>()
+  for (const { id, kind, copy } of entries) {
+    if (kind !== 'TABLE DATA') continue
+    const { name, columns } = parseCopyTarget(copy)
+    const table = found.get(name) ?? { columns, digest: new RowDigest() }
+    table.digest.add(digests.get(id) ?? new RowDigest())
+    found.set(name, table)
+  }
+  const sorted = [...found].sort(([a], [b]) => (a < b ? -1 : 1))
+  return Object.fromEntries(sorted.map(([name, { columns, digest }]) => [name, { rows: digest.rows, digest: digest.digest(), columns }]))
+}
+
+/**
+ * Creates an order-independent digest of large objects: the sum of the first 64 bits of each object's BLAKE3, computed over its OID and
+ * content.
+ */
+function createLargeObjectDigest() {
+  let count = 0
+  let sum = 0n
+  let hasher = new Blake3Hasher()
+  return {
+    begin(oid: number): void {
+      hasher = new Blake3Hasher()
+      hasher.update(Buffer.from(`${oid}:`))
+    },
+    update: (bytes: Buffer): void => void hasher.update(bytes),
+    end(): void {
+      count += 1
+      sum = BigInt.asUintN(64, sum + BigInt(`0x${hasher.digest('hex').slice(0, 16)}`))
+    },
+    all: (): DumpStats['largeObjects'] => ({ count, digest: count === 0 ? '' : sum.toString(16).padStart(16, '0') }),
+  }
+}
+
+const READ_CHUNK_BYTES = 1024 * 1024
+
+/** Measures a dump in the directory format, which has a table of contents and one file per table. */
+export function measureDirectoryDump(folder: string, onContents: (entries: readonly TocEntry[]) => void): DumpStats {
+  const head = createTocParser(() => {})
+  if (!head.take(readFileSync(join(folder, 'toc.dat'))).rest) throw new Error(`the table of contents in ${folder} is cut off`)
+  const contents = head.entries
+  onContents(contents)
+  const buffer = Buffer.from(new ArrayBuffer(READ_CHUNK_BYTES))
+  const tables = new Map<number, RowDigest>()
+  const objects = createLargeObjectDigest()
+  let bytes = 0
+  const readFile = (name: string, use: (chunk: Buffer) => void): void => {
+    const file = openSync(join(folder, name), 'r')
+    try {
+      for (let length = readSync(file, buffer); length > 0; length = readSync(file, buffer)) {
+        bytes += length
+        use(buffer.subarray(0, length))
+      }
+    } finally {
+      closeSync(file)
+    }
+  }
+  for (const { id, kind, file } of contents) {
+    if (kind === 'TABLE DATA') {
+      const digest = new RowDigest()
+      tables.set(id, digest)
+      readFile(file, (chunk) => digest.update(new DataView(chunk.buffer, chunk.byteOffset, chunk.length), 0, chunk.length))
+    }
+    if (kind !== 'BLOBS') continue
+    for (const line of readFileSync(join(folder, file), 'utf8').split('\n')) {
+      const [oid, name] = line.split(' ')
+      if (name === undefined) continue
+      objects.begin(Number(oid))
+      readFile(name, objects.update)
+      objects.end()
+    }
+  }
+  return { ...measureSchema(contents), tables: groupDigestsByTable(contents, tables), largeObjects: objects.all(), bytes }
+}
+
+export interface SchemaStats {
+  /** SHA-256 of the definitions, stable across a dump and restore. Empty for a data-only archive. */
+  schema: string
+  /** The hash as older recovery points recorded it, with CHECK constraints left where pg_dump prints them. */
+  formerSchema: string
+  /** Sequence state by SQL name. */
+  sequences: Record<string, { last: string; called: boolean }>
+  /** Sequence increments by SQL name. They come from the definitions, not from the data. */
+  increments: Record<string, string>
+  /** SQL names of the tables that use INHERITS. A restore may move the inherited columns to the front. */
+  heirs: string[]
+}
+
+function measureSchema(entries: readonly TocEntry[]): SchemaStats {
+  const defined = entries.filter(isDefinition)
+  return {
+    schema: hashDefinitions(defined.flatMap(splitCheckConstraints)),
+    formerSchema: hashDefinitions(defined),
+    sequences: parseSequenceValues(entries),
+    increments: parseSequenceIncrements(entries),
+    heirs: entries.flatMap(({ kind, sql }) => (kind === 'TABLE' && INHERITING_TABLE.exec(sql)?.[1]) || []),
+  }
+}
+
+type Definition = Pick<TocEntry, 'kind' | 'schema' | 'name' | 'owner' | 'sql'>
+
+function hashDefinitions(definitions: readonly Definition[]): string {
+  const statements = definitions.map(({ kind, schema, name, owner, sql }) =>
+    hashStrings([kind, schema, name, owner, normaliseDefinition(sql, kind === 'TABLE' && INHERITING_TABLE.test(sql))]),
+  )
+  return statements.length === 0 ? '' : hashStrings(statements.sort())
+}
+
+const CHECK_INSIDE = /,\n {4}(CONSTRAINT (?:"(?:[^"]|"")+"|\S+) CHECK [\s\S]*?)(?=,\n {4}CONSTRAINT |\n\))/g
+const CHECK_ADDED = /^ALTER TABLE (.+)\n {4}ADD (CONSTRAINT [\s\S]*) NOT VALID;\n$/
+
+/**
+ * Splits CHECK constraints into separate definitions. A constraint that existing rows violate is restored as NOT VALID, and pg_dump then
+ * prints it after its table instead of inside it.
+ */
+function splitCheckConstraints(definition: Definition): Definition[] {
+  const { kind, sql } = definition
+  const check = ([table = '', text = '']: (string | undefined)[]) => ({ ...definition, kind: 'CHECK', name: table, sql: text })
+  const added = kind === 'CHECK CONSTRAINT' && CHECK_ADDED.exec(sql)
+  if (added) return [check(added.slice(1))]
+  const table = kind === 'TABLE' && /^CREATE (?:UNLOGGED )?TABLE (.+) \($/m.exec(sql)?.[1]
+  if (!table) return [definition]
+  const inside = [...sql.matchAll(CHECK_INSIDE)].map(([, text]) => check([table, text]))
+  return [{ ...definition, sql: sql.replace(CHECK_INSIDE, '') }, ...inside]
+}
+
+const hashStrings = (parts: readonly string[]): string => createHash('sha256').update(JSON.stringify(parts)).digest('hex')
+
+const NON_DEFINITION_KINDS = new Set([
+  'ENCODING',
+  'STDSTRINGS',
+  'SEARCHPATH',
+  'TABLE DATA',
+  'SEQUENCE SET',
+  'MATERIALIZED VIEW DATA',
+  'STATISTICS DATA',
+  'BLOB',
+  'BLOBS',
+  'BLOB METADATA',
+])
+
+/** Excludes the database itself, which may be restored under another name, and large objects, which count as data. */
+function isDefinition({ kind, name }: TocEntry): boolean {
+  return (
+    !NON_DEFINITION_KINDS.has(kind) &&
+    !/^DATABASE( PROPERTIES)?$/.test(kind) &&
+    !(METADATA_KINDS.has(kind) && /^(DATABASE|LARGE OBJECTS?) /.test(name))
+  )
+}
+const METADATA_KINDS = new Set(['ACL', 'COMMENT', 'SECURITY LABEL'])
+
+const INHERITING_TABLE = /^CREATE (?:UNLOGGED )?TABLE (.+) \($[\s\S]*^INHERITS \(/m
+
+function normaliseDefinition(sql: string, anyOrder: boolean): string {
+  // A foreign key that existing rows violate is restored as NOT VALID.
+  const lines = sql.split('\n').map((line) => normaliseArrayCasts(line.trimEnd()).replace(/( FOREIGN KEY .*) NOT VALID;$/, '$1;'))
+  if (anyOrder)
+    return lines
+      .map((line) => line.replace(/,$/, ''))
+      .sort()
+      .join('\n')
+  return lines.filter((line) => line !== '').join('\n')
+}
+
+function parseSequenceValues(entries: readonly TocEntry[]): SchemaStats['sequences'] {
+  const found = entries.flatMap(({ kind, sql }): [string, SchemaStats['sequences'][string]][] => {
+    if (kind !== 'SEQUENCE SET') return []
+    const [, name, last = '', called] = SETVAL.exec(sql) ?? []
+    if (name === undefined) throw new Error(`the archive sets a sequence in an unknown way: ${sql}`)
+    return [[name.replaceAll("''", "'"), { last, called: called === 'true' }]]
+  })
+  return Object.fromEntries(found.sort(([a], [b]) => (a < b ? -1 : 1)))
+}
+
+const SETVAL = /setval\('((?:[^']|'')+)', (-?\d+), (true|false)\)/
+
+function parseSequenceIncrements(entries: readonly TocEntry[]): SchemaStats['increments'] {
+  return Object.fromEntries(
+    entries.flatMap(({ kind, sql }) => {
+      const [, name, increment] = (kind === 'SEQUENCE' && SEQUENCE_DEFINITION.exec(sql)) || []
+      return name !== undefined && increment !== undefined ? [[name, increment]] : []
+    }),
+  )
+}
+
+/** Matches a standalone sequence or the sequence of an identity column. */
+const SEQUENCE_DEFINITION = /^(?:CREATE (?:UNLOGGED )?SEQUENCE|\s+SEQUENCE NAME) (.+)$[\s\S]*?^\s+INCREMENT BY (-?\d+)$/m

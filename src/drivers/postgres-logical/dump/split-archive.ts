@@ -1,0 +1,345 @@
+/**
+ * Splits a pg_dump archive into repository objects and reassembles it.
+ *
+ * Large tables get their own objects, and small tables share objects. A single table can then be read alone, and unchanged objects are
+ * reused from an earlier recovery point.
+ */
+import { closeSync, openSync, readdirSync, writeSync } from 'node:fs'
+import { mkdir, open, rm } from 'node:fs/promises'
+import { join } from 'node:path'
+import { buffer } from 'node:stream/consumers'
+import { Blake3Hasher } from '@napi-rs/blake-hash'
+import { mapConcurrently } from '../../../repository/catalog/map-concurrently.ts'
+import { parsePointKey } from '../../../repository/catalog/layout.ts'
+import { parsePointId } from '../../../core/ids.ts'
+import type { Artifact, DumpBlock, Manifest } from '../../../core/records.ts'
+import { startChain } from '../../../process/chain.ts'
+import type { Command } from '../../../process/command.ts'
+import { mapOrdered } from '../../common/map-ordered.ts'
+import type { ArtifactSink, ArtifactSource } from '../../driver.ts'
+import { type TocEntry, type TocParser, type DataOffsetLookup, createTocParser } from './toc.ts'
+import type { ArchiveVisitor } from './archive-reader.ts'
+
+/** Size thresholds in bytes. */
+export interface SplitSizes {
+  /** Minimum size of a table that gets its own objects. */
+  own: number
+  /** Maximum size of one object of such a table. */
+  object: number
+}
+export const DEFAULT_SPLIT_SIZES: SplitSizes = { own: 4 * 1024 ** 2, object: 64 * 1024 ** 2 }
+
+/** A piece of the archive in a temporary file, which is deleted after it is stored. */
+export interface ArchivePiece {
+  file: string
+  /** `archive` is an entire small archive, `contents` is the TOC, and `data` is table or large object data. */
+  holds: 'archive' | 'contents' | 'data'
+  bytes: number
+  blake3: string
+  blocks: DumpBlock[]
+}
+
+/** Maximum number of files that wait for upload. At this limit the splitter blocks, and so does pg_dump. */
+const MAX_PENDING_FILES = 4
+
+export interface ArchiveSplitter extends ArchiveVisitor {
+  /** Writes the remaining pieces. Call it at the end of the archive. */
+  finish(): void
+}
+
+export function createSplitter(folder: string, sizes: SplitSizes, onPiece: (piece: ArchivePiece) => void): ArchiveSplitter {
+  let count = 0
+  let contents: Buffer[] = []
+  /** Small tables, buffered until they fill an object. */
+  let small: { block: Required<DumpBlock>; chunks: Buffer[] }[] = []
+  let smallBytes = 0
+  let block = { kind: 0, id: 0 }
+  /** Data of the current table that is not written to a file yet. */
+  let pending: Buffer[] = []
+  let pendingBytes = 0
+  let open: OpenPiece | undefined
+  let hasObjects = false
+
+  const write = (holds: ArchivePiece['holds'], chunks: readonly Buffer[], blocks: DumpBlock[] = []): void => {
+    const piece = openPiece(folder, count++)
+    for (const chunk of chunks) piece.write(chunk)
+    onPiece(piece.close(holds, blocks))
+  }
+  const flushSmall = (): void => {
+    const chunks = small.flatMap((one) => one.chunks)
+    if (small.length > 0)
+      write(
+        'data',
+        chunks,
+        small.map((one) => one.block),
+      )
+    small = []
+    smallBytes = 0
+  }
+  /** Only the first object of a table records its block kind and id. Later objects are continuations. */
+  const closeLarge = (): void => {
+    if (!open) return
+    onPiece(open.close('data', [{ ...(hasObjects ? {} : block), bytes: open.bytes }]))
+    hasObjects = true
+    open = undefined
+  }
+  const writeLarge = (bytes: Buffer): void => {
+    // Split at fixed offsets, so that unchanged rows produce identical objects.
+    for (let at = 0; at < bytes.length; ) {
+      open ??= openPiece(folder, count++)
+      const to = Math.min(bytes.length, at + sizes.object - open.bytes)
+      open.write(bytes.subarray(at, to))
+      at = to
+      if (open.bytes === sizes.object) closeLarge()
+    }
+  }
+
+  return {
+    contents: (bytes) => void contents.push(Buffer.from(bytes)),
+    begin(kind, id) {
+      block = { kind, id }
+      hasObjects = false
+    },
+    data(bytes) {
+      if (!open && !hasObjects && pendingBytes + bytes.length < sizes.own) {
+        pending.push(Buffer.from(bytes))
+        pendingBytes += bytes.length
+        return
+      }
+      for (const chunk of pending) writeLarge(chunk)
+      pending = []
+      pendingBytes = 0
+      writeLarge(bytes)
+    },
+    end() {
+      closeLarge()
+      if (hasObjects) return
+      small.push({ block: { ...block, bytes: pendingBytes }, chunks: pending })
+      smallBytes += pendingBytes
+      pending = []
+      pendingBytes = 0
+      // Choosing boundaries by entry id keeps most of them stable when earlier tables grow.
+      if (smallBytes >= 4 * sizes.own || (smallBytes >= sizes.own && block.id % 4 === 0)) flushSmall()
+    },
+    finish() {
+      if (count === 0) {
+        // No piece was written, so the archive is small. Store it as one object in pg_dump's layout.
+        write('archive', [...contents, ...small.flatMap(({ block: one, chunks }) => [encodeBlockHeader(one), ...chunks])])
+        return
+      }
+      flushSmall()
+      write('contents', contents)
+      contents = []
+    },
+  }
+}
+
+/** Encodes the header of a data block: one byte for the kind, then the entry id as a sign byte and four bytes. */
+function encodeBlockHeader({ kind, id }: { kind: number; id: number }): Buffer {
+  const head = Buffer.alloc(BLOCK_HEADER_BYTES)
+  head[0] = kind
+  head.writeUInt32LE(id, 2)
+  return head
+}
+const BLOCK_HEADER_BYTES = 6
+
+type OpenPiece = ReturnType<typeof openPiece>
+
+function openPiece(folder: string, number: number) {
+  const clock = new Int32Array(new SharedArrayBuffer(4))
+  while (readdirSync(folder).length >= MAX_PENDING_FILES) Atomics.wait(clock, 0, 0, 5)
+  const file = join(folder, String(number))
+  const opened = openSync(file, 'wx', 0o600)
+  const hasher = new Blake3Hasher()
+  const piece = {
+    bytes: 0,
+    write(chunk: Buffer): void {
+      hasher.update(chunk)
+      for (let at = 0; at < chunk.length; ) at += writeSync(opened, chunk, at)
+      piece.bytes += chunk.length
+    },
+    close(holds: ArchivePiece['holds'], blocks: DumpBlock[]): ArchivePiece {
+      closeSync(opened)
+      return { file, holds, bytes: piece.bytes, blake3: hasher.digest('hex'), blocks }
+    },
+  }
+  return piece
+}
+
+/** Artifact roles of a split archive. A small archive is a single artifact with the role `database`. */
+const TOC_ROLE = 'archive'
+const DATA_ROLE = 'archive-data'
+
+/** Number of objects to upload or download concurrently. */
+const TRANSFER_CONCURRENCY = 3
+
+/** Reusable objects of the base recovery point, keyed by the BLAKE3 of their content. */
+export type ReusablePieces = ReadonlyMap<string, Artifact>
+
+/** Objects older than this are stored again even if unchanged. Reuse prevents pruning of the recovery point that owns the object. */
+const MAX_REUSE_AGE_MS = 7 * 86_400_000
+
+export function findReusablePieces(base: Manifest | undefined, now: Date): ReusablePieces {
+  const young = (base?.artifacts ?? []).filter(({ role, key }) => {
+    const owner = parsePointId(parsePointKey(key)?.id ?? '')
+    return role === DATA_ROLE && owner !== undefined && now.getTime() - owner.at.getTime() < MAX_REUSE_AGE_MS
+  })
+  return new Map(young.flatMap((artifact) => (artifact.contentBlake3 === undefined ? [] : [[artifact.contentBlake3, artifact]])))
+}
+
+export interface StorePiecesOptions {
+  /** The pipeline, whose last stage splits the archive. */
+  stages: Command[]
+  /** The folder that the last stage writes its pieces to. */
+  folder: string
+  sink: ArtifactSink
+  stored: ReusablePieces
+  signal: AbortSignal
+  onSaid(text: string): void
+}
+
+export async function storePieces({ stages, folder, sink, stored, signal, onSaid }: StorePiecesOptions): Promise<Artifact[]> {
+  await mkdir(folder)
+  const chain = startChain(stages, { signal })
+  const store = async ({ file, holds, bytes, blake3, blocks }: ArchivePiece): Promise<Artifact> => {
+    const [part, role] = {
+      archive: ['database', 'database'] as const,
+      contents: ['database/contents', TOC_ROLE] as const,
+      data: [`database/${file.slice(folder.length + 1)}`, DATA_ROLE] as const,
+    }[holds]
+    const artifact = stored.get(blake3) ?? (await sink.storeFile({ part, role, required: true, file }))
+    await rm(file)
+    return { ...artifact, part, plainBytes: bytes, contentBlake3: blake3, ...(blocks.length > 0 && { blocks }) }
+  }
+  try {
+    const artifacts: Artifact[] = []
+    const order = { width: TRANSFER_CONCURRENCY, weight: () => 1, most: TRANSFER_CONCURRENCY }
+    for await (const artifact of mapOrdered(parsePieceLines(chain.stdout), order, store)) artifacts.push(artifact)
+    await chain.done
+    onSaid(chain.ended()[0]?.stderr ?? '')
+    return artifacts
+  } finally {
+    await chain.stop()
+  }
+}
+
+async function* parsePieceLines(stdout: AsyncIterable<Buffer>): AsyncGenerator<ArchivePiece> {
+  let line = ''
+  for await (const chunk of stdout) {
+    const lines = (line + chunk.toString('utf8')).split('\n')
+    line = lines.pop() ?? ''
+    for (const one of lines) yield JSON.parse(one) as ArchivePiece
+  }
+}
+
+export interface SplitArchive {
+  contents: Artifact
+  data: Artifact[]
+  /** The other artifacts of the recovery point, such as the globals. */
+  others: Artifact[]
+}
+
+/** Groups a manifest's artifacts into the TOC, the data objects and the rest. Returns undefined if the archive was not split. */
+export function findSplitArchive({ artifacts }: Pick<Manifest, 'artifacts'>): SplitArchive | undefined {
+  const contents = artifacts.find(({ role }) => role === TOC_ROLE)
+  const others = artifacts.filter(({ role }) => role !== TOC_ROLE && role !== DATA_ROLE)
+  return contents && { contents, data: artifacts.filter(({ role }) => role === DATA_ROLE), others }
+}
+
+interface AssembleOptions {
+  source: ArtifactSource
+  file: string
+  /** Returns the ids of the entries whose data is needed. Defaults to all entries. */
+  choose?: (entries: readonly TocEntry[]) => ReadonlySet<number>
+  /** Unused bytes to leave after the TOC. If not zero, pg_restore cannot read the file from a pipe. */
+  gap?: number
+}
+
+/**
+ * Downloads a split archive into a new file that pg_restore can read, and writes each entry's data offset into the TOC.
+ *
+ * @returns The length of the header and TOC in bytes.
+ */
+export async function assembleArchive(
+  { contents, data }: Pick<SplitArchive, 'contents' | 'data'>,
+  { source, file, choose, gap = 0 }: AssembleOptions,
+): Promise<number> {
+  const head = await readArtifact(source, contents)
+  const { entries } = parseToc(head)
+  const chosen = choose?.(entries)
+  const offsets = new Map<number, number>()
+  const reading: { artifact: Artifact; slices: Slice[] }[] = []
+  let end = head.length + gap
+  let isWanted = false
+  for (const artifact of data) {
+    const slices: Slice[] = []
+    let from = 0
+    for (const { id, kind = 0, bytes } of artifact.blocks ?? []) {
+      if (id !== undefined) isWanted = chosen?.has(id) ?? true
+      if (isWanted) {
+        if (id !== undefined) offsets.set(id, end)
+        const before = id === undefined ? undefined : encodeBlockHeader({ kind, id })
+        slices.push({ from, bytes, at: end, before })
+        end += bytes + (before ? BLOCK_HEADER_BYTES : 0)
+      }
+      from += bytes
+    }
+    if (slices.length > 0) reading.push({ artifact, slices })
+  }
+  parseToc(head, (id) => offsets.get(id))
+  const written = await open(file, 'wx', 0o600)
+  try {
+    await written.write(head, 0, head.length, 0)
+    const read = async ({ artifact, slices }: (typeof reading)[number]): Promise<void> => {
+      const [first] = slices
+      for (const { before, at } of slices) if (before) await written.write(before, 0, before.length, at)
+      if (first && first.bytes === artifact.plainBytes) return source.feed(artifact, writeAtCommand(file, sliceDataOffset(first)))
+      const bytes = await readArtifact(source, artifact)
+      for (const slice of slices) await written.write(bytes, slice.from, slice.bytes, sliceDataOffset(slice))
+    }
+    await mapConcurrently(reading, read, TRANSFER_CONCURRENCY)
+    return head.length
+  } finally {
+    await written.close()
+  }
+}
+
+export const readTocEntries = async ({ contents }: SplitArchive, source: ArtifactSource): Promise<TocEntry[]> =>
+  parseToc(await readArtifact(source, contents)).entries
+
+/** Maps each entry id to the number of bytes that the entry has in each of its objects. */
+export function sizesByEntry(data: readonly Artifact[]): Map<number, number[]> {
+  const found = new Map<number, number[]>()
+  let current = 0
+  for (const { id, bytes } of data.flatMap(({ blocks = [] }) => blocks)) {
+    current = id ?? current
+    if (id !== undefined) found.set(id, [])
+    found.get(current)?.push(bytes)
+  }
+  return found
+}
+
+function parseToc(bytes: Buffer, findDataOffset?: DataOffsetLookup): TocParser {
+  const head = createTocParser(() => {}, findDataOffset)
+  head.take(bytes)
+  return head
+}
+
+interface Slice {
+  /** Offset in the object. */
+  from: number
+  bytes: number
+  /** Offset in the assembled file. */
+  at: number
+  before: Buffer | undefined
+}
+const sliceDataOffset = ({ at, before }: Slice): number => at + (before?.length ?? 0)
+
+const writeAtCommand = (file: string, at: number): Command => ({
+  program: 'dd',
+  args: [`of=${file}`, `seek=${at}`, 'oflag=seek_bytes', 'conv=notrunc', 'iflag=fullblock', 'bs=1M', 'status=none'],
+})
+
+const readArtifact = async (source: ArtifactSource, artifact: Artifact): Promise<Buffer> => buffer(await source.read(artifact))
+
+export const pieceFolder = (folder: string): string => join(folder, 'pieces')

@@ -1,0 +1,248 @@
+/** Parses SQL scripts from pg_dump or pg_restore, to summarize their contents and to find statement boundaries. */
+import { createReadStream } from 'node:fs'
+import type { TocEntry } from './toc.ts'
+
+export interface ScriptSummary {
+  bytes: number
+  /** Whether the script has pg_dump's header comment (`begins`) and its final comment (`complete`). */
+  begins: boolean
+  complete: boolean
+  /** True for pg_dumpall output. */
+  cluster: boolean
+  /** Versions of the server and of pg_dump, such as `15.4`. */
+  server?: string
+  dumper?: string
+  encoding?: string
+  createDatabase?: string
+  owner?: string
+  /** Roles that the script refers to in ownership, privileges, policies or user mappings. */
+  roles: string[]
+  tables: number
+  /** Names of the created tables, as `schema.table`. */
+  made: ReadonlySet<string>
+  /** Number of COPY and INSERT statements. */
+  filled: number
+  /** Schemas that contain tables of the script, but that the script does not create. */
+  missingSchemas: string[]
+  /** The first statement that drops an object and would fail in an empty database. */
+  drops?: string
+  /** The first psql meta-command other than `\restrict` and `\unrestrict`, for example `\connect`. */
+  command?: string
+}
+
+/** Long enough for the statements of interest. Lines are truncated because a row can be a gigabyte long. */
+const MAX_LINE_PREFIX_BYTES = 16 * 1024
+const NEWLINE = 10
+const END_OF_ROWS = Buffer.from('\\.')
+
+/** Yields the first `maxBytes()` bytes of each line, and the line's full length including its newline. */
+async function* readLinePrefixes(
+  stream: AsyncIterable<Buffer>,
+  maxBytes = () => MAX_LINE_PREFIX_BYTES,
+): AsyncGenerator<{ line: Buffer; bytes: number }> {
+  let kept: Buffer[] = []
+  let bytes = 0
+  const take = (piece: Buffer) => {
+    if (bytes < maxBytes()) kept.push(piece.subarray(0, maxBytes() - bytes))
+    bytes += piece.length
+  }
+  for await (const chunk of stream) {
+    let from = 0
+    for (let at = chunk.indexOf(NEWLINE); at >= 0; at = chunk.indexOf(NEWLINE, from)) {
+      take(chunk.subarray(from, at))
+      yield { line: kept.length === 1 ? (kept[0] as Buffer) : Buffer.concat(kept), bytes: bytes + 1 }
+      kept = []
+      bytes = 0
+      from = at + 1
+    }
+    // Copy the remainder, so that a small slice does not keep the whole chunk in memory.
+    if (from < chunk.length) take(Buffer.from(chunk.subarray(from)))
+  }
+  if (bytes > 0) yield { line: Buffer.concat(kept), bytes }
+}
+
+export async function summarizeScript(stream: AsyncIterable<Buffer>): Promise<ScriptSummary> {
+  const script: ScriptSummary = {
+    bytes: 0,
+    begins: false,
+    complete: false,
+    cluster: false,
+    roles: [],
+    tables: 0,
+    made: new Set(),
+    filled: 0,
+    missingSchemas: [],
+  }
+  const seen = {
+    roles: new Set<string>(),
+    tables: new Set<string>(),
+    made: new Set<string>(['public', '']),
+    used: new Set<string>(),
+  }
+  let rows = false
+  for await (const { line, bytes } of readLinePrefixes(stream)) {
+    script.bytes += bytes
+    if (rows) {
+      rows = !line.equals(END_OF_ROWS)
+      continue
+    }
+    const text = line.toString('utf8')
+    rows = /^COPY .* FROM stdin;$/.test(text)
+    recordLine(script, text)
+    recordNames(seen, text)
+  }
+  script.roles = [...seen.roles].sort()
+  script.made = seen.tables
+  script.missingSchemas = [...seen.used].filter((name) => !seen.made.has(name)).sort()
+  return script
+}
+
+function recordLine(script: ScriptSummary, line: string): void {
+  const found = (pattern: RegExp) => pattern.exec(line)?.[1]
+  if (line === '-- PostgreSQL database dump') script.begins = true
+  if (line === '-- PostgreSQL database dump complete') script.complete = true
+  if (line === '-- PostgreSQL database cluster dump') script.cluster = true
+  script.server ??= found(/^-- Dumped from database version (\S+)/)
+  script.dumper ??= found(/^-- Dumped by pg_dump version (\S+)/)
+  script.encoding ??= found(/^SET client_encoding = '(.*)';$/)
+  script.createDatabase ??= found(/^(CREATE DATABASE .*)$/)
+  const owner = found(new RegExp(`^ALTER DATABASE .* OWNER TO (${NAME});$`))
+  if (owner) script.owner ??= unquoteIdentifier(owner)
+  if (TABLE.test(line)) script.tables += 1
+  if (/^(COPY .* FROM stdin;|INSERT INTO .*)$/.test(line)) script.filled += 1
+  // Detects `pg_dump --clean`, whose DROP statements come before the first CREATE TABLE.
+  if (script.tables === 0 && /^(DROP|ALTER TABLE .* DROP CONSTRAINT) /.test(line) && !/ IF EXISTS /.test(line)) script.drops ??= line
+  if (/^\\(?!(un)?restrict )/.test(line) && line !== '\\.') script.command ??= line
+}
+
+const NAME = '"(?:[^"]|"")+"|[^\\s";,.()]+'
+const TABLE = new RegExp(`^CREATE (?:UNLOGGED )?TABLE (?:IF NOT EXISTS )?(?:(${NAME})\\.)?(${NAME}) `)
+const SCHEMA = new RegExp(`^CREATE SCHEMA (?:IF NOT EXISTS )?(${NAME});$`)
+const ROLES = [
+  new RegExp(`^ALTER .* OWNER TO (${NAME});$`),
+  new RegExp(`^(?:ALTER DEFAULT PRIVILEGES .* )?GRANT .* TO (${NAME})(?: WITH GRANT OPTION)?;$`),
+  new RegExp(`^REVOKE .* FROM (${NAME});$`),
+  new RegExp(`^ALTER DEFAULT PRIVILEGES FOR ROLE (${NAME}) `),
+  new RegExp(`^CREATE POLICY .* TO ((?:${NAME})(?:, (?:${NAME}))*)(?: |;)`),
+  new RegExp(`^CREATE USER MAPPING FOR (${NAME}) `),
+]
+const NO_ROLES = ['PUBLIC', 'public', 'CURRENT_USER', 'SESSION_USER']
+
+function recordNames(seen: Record<'roles' | 'tables' | 'made' | 'used', Set<string>>, line: string): void {
+  const schema = SCHEMA.exec(line)?.[1]
+  if (schema) seen.made.add(unquoteIdentifier(schema))
+  const table = TABLE.exec(line)
+  if (table) {
+    const [schema = '', name = ''] = table.slice(1).map((word = '') => unquoteIdentifier(word))
+    seen.used.add(schema)
+    seen.tables.add(`${schema}.${name}`)
+  }
+  for (const pattern of ROLES)
+    for (const [name] of (pattern.exec(line)?.[1] ?? '').matchAll(new RegExp(NAME, 'g')))
+      if (!NO_ROLES.includes(name) && !name.startsWith('pg_')) seen.roles.add(unquoteIdentifier(name))
+}
+
+const unquoteIdentifier = (name: string): string => (name.startsWith('"') ? name.slice(1, -1).replaceAll('""', '"') : name)
+
+/** Matches the comment that pg_dump writes before each object. */
+const HEADING =
+  /^-- (?:Data for )?Name: (?<name>.*); Type: (?<kind>[A-Z ]+); Schema: (?<schema>.*); Owner: (?<owner>.*?)(?:; Tablespace: .*)?$/
+const SETTING = /^(?:(?:RE)?SET \w+|SELECT pg_catalog\.set_config)/
+/** pg_dump indents statements inside a rule or function, so only an unindented line starts a statement. */
+const BEGINS_STATEMENT = /^(?!END;)[a-z]/i
+
+/** Moves forward through a script line by line, and tracks the settings that a new session needs to resume at that position. */
+export class ScriptCursor {
+  /** Number of lines and bytes read so far. */
+  line = 0
+  offset = 0
+  /** The object and statement that the last line belongs to, and the statement's byte offset. */
+  entry: TocEntry | undefined
+  statement = ''
+  start = 0
+  readonly #settings = new Map<string, string>()
+  readonly #lines: ReturnType<typeof readLinePrefixes>
+  #within: 'nothing' | 'statement' | 'rows' = 'nothing'
+  #quote = ''
+
+  constructor(file: string) {
+    const chunks = { [Symbol.asyncIterator]: () => createReadStream(file)[Symbol.asyncIterator]() }
+    this.#lines = readLinePrefixes(chunks, () => (this.#within === 'rows' ? 3 : Infinity))
+  }
+
+  /** Reads one line, or a COPY statement with all its rows, which psql would otherwise run as SQL. Returns false at the end of the file. */
+  async next(): Promise<boolean> {
+    do {
+      const { done, value } = await this.#lines.next()
+      if (done) return false
+      this.#read(value.line.toString('utf8'))
+      this.line += 1
+      this.offset += value.bytes
+    } while (this.#within === 'rows')
+    return true
+  }
+
+  async moveUntil(isDone: () => boolean): Promise<void> {
+    while (!isDone()) if (!(await this.next())) return
+  }
+
+  /** Returns the lines that restore the session state at the current position. */
+  settings = (): string[] => [...this.#settings.values()]
+
+  close = async (): Promise<void> => void (await this.#lines.return(undefined))
+
+  #read(text: string): void {
+    if (this.#within === 'rows') {
+      if (text === '\\.') this.#within = 'nothing'
+    } else if (this.#within === 'nothing' && /^(?:$|--|\\)/.test(text)) {
+      const heading = HEADING.exec(text)?.groups
+      if (heading) this.entry = entryFromHeading(heading, this.line)
+      if (/^\\restrict \w+$/.test(text)) this.#settings.set('restrict', text)
+    } else this.#readSql(text)
+  }
+
+  #readSql(text: string): void {
+    if (this.#within === 'nothing' && BEGINS_STATEMENT.test(text)) [this.statement, this.start] = [text, this.offset]
+    else this.statement += `\n${text}`
+    this.#quote = findOpenQuote(text, this.#quote)
+    this.#within = 'statement'
+    if (this.#quote !== '' || !text.endsWith(';')) return
+    this.#within = /^COPY .* FROM stdin;$/s.test(this.statement) ? 'rows' : 'nothing'
+    const name = SETTING.exec(this.statement)?.[0]
+    if (name) this.#settings.set(name.replace(/^RE/, ''), this.statement)
+  }
+
+  /** False within a statement or its rows. */
+  get isBetweenStatements(): boolean {
+    return this.#within === 'nothing'
+  }
+}
+
+/** Returns the quote that is still open at the end of the line, or an empty string. A doubled quote is treated as two adjacent strings. */
+function findOpenQuote(text: string, before: string): string {
+  const opening = /--|['"]|(?<![\w$])\$(?:[a-z_]\w*)?\$/gi
+  for (let quote = before; ; ) {
+    const end = text.indexOf(quote, opening.lastIndex)
+    if (end < 0) return quote
+    opening.lastIndex = end + quote.length
+    quote = opening.exec(text)?.[0] ?? '--'
+    if (quote === '--') return ''
+  }
+}
+
+/** Returns the byte offsets where the data section and the post-data section start. */
+export async function findSectionOffsets(file: string): Promise<number[]> {
+  const cursor = new ScriptCursor(file)
+  const starts: number[] = []
+  for (const isData of [true, false]) {
+    await cursor.moveUntil(() => /^(?:TABLE DATA|SEQUENCE SET)$/.test(cursor.entry?.kind ?? '') === isData)
+    starts.push(cursor.offset)
+  }
+  await cursor.close()
+  return starts
+}
+
+function entryFromHeading({ name = '', kind = '', schema = '', owner = '' }: Record<string, string>, id: number): TocEntry {
+  const given = (word: string) => (word === '-' ? '' : word)
+  return { id, oid: 0, kind, name, schema: given(schema), owner: given(owner), sql: '', copy: '', file: '', needs: [] }
+}

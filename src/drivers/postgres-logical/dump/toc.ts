@@ -1,0 +1,239 @@
+/**
+ * Parses and patches the header and table of contents (TOC) of a pg_dump archive.
+ *
+ * Supports formats 1.14 to 1.16 (PostgreSQL 12 to 18). Later formats are parsed like 1.16.
+ */
+import { isUtf8 } from 'node:buffer'
+import { open } from 'node:fs/promises'
+import { quoteIdentifier } from '../../../postgres/sql.ts'
+
+export type ArchiveSection = 'pre-data' | 'data' | 'post-data'
+/** Sections by their numeric code in an archive. */
+const SECTIONS: Record<number, ArchiveSection> = { 2: 'pre-data', 3: 'data', 4: 'post-data' }
+
+/** One object or data item in the table of contents. */
+export interface TocEntry {
+  id: number
+  /** The object's OID in the source database. For table data, the OID of the table. */
+  oid: number
+  /** `TABLE`, `TABLE DATA`, `SEQUENCE SET`, `ACL`, … */
+  kind: string
+  /** Unquoted object name. */
+  name: string
+  schema: string
+  owner: string
+  sql: string
+  /** For table data, the COPY statement. */
+  copy: string
+  /** In the directory format, the name of the data file. */
+  file: string
+  /** Ids of the entries that this entry depends on. */
+  needs: number[]
+  /**
+   * A comment or ACL inherits the section of the preceding entry. Entries parsed from a script have no `section`, `drop` or `tablespace`.
+   */
+  section?: ArchiveSection
+  /** The DROP statement. */
+  drop?: string
+  /** Empty for the database's default tablespace. */
+  tablespace?: string
+}
+
+/** Returns the entry's name as `"schema"."name"`. */
+export const qualifiedEntryName = ({ schema, name }: TocEntry): string => `${quoteIdentifier(schema)}.${quoteIdentifier(name)}`
+
+/** Returns the table name and column list of a COPY statement, as SQL. */
+export function parseCopyTarget(copy: string): { name: string; columns: string } {
+  const [, name, columns = ''] = COPY_TARGET.exec(copy) ?? []
+  if (name === undefined) throw new Error(`the archive loads rows in an unknown way: ${copy}`)
+  return { name, columns }
+}
+
+const COPY_TARGET = /^COPY ((?:"(?:[^"]|"")+"|[^\s".]+)\.(?:"(?:[^"]|"")+"|[^\s".]+)) (?:\(([\s\S]*)\) )?/
+
+/** True for table data dumped with `--inserts`. Unlike COPY, such a load can partly succeed. */
+export const hasInserts = ({ copy }: TocEntry): boolean => copy === ''
+
+/** Returns the SQL name of the table that the entry's rows are loaded into. */
+export const loadTargetName = (entry: TocEntry): string =>
+  hasInserts(entry) ? qualifiedEntryName(entry) : parseCopyTarget(entry.copy).name
+
+/** False for a partition that is loaded through its parent table, together with the other partitions. */
+export const isLoadedDirectly = (entry: TocEntry): boolean => unquoted(loadTargetName(entry)) === unquoted(qualifiedEntryName(entry))
+const unquoted = (name: string): string => name.replaceAll('"', '')
+
+/** The directory format uses the format code of tar, because both have the same files. */
+const FORMATS = { custom: 1, directory: 3 } as const
+
+/** Thrown when the buffered bytes end inside a value. The parser then waits for the next chunk. */
+class NeedMoreBytes extends Error {}
+const NEED_MORE_BYTES = new NeedMoreBytes()
+
+class UnknownArchiveError extends Error {}
+
+/** An archive stores an integer as a sign byte followed by four bytes. */
+export const NUMBER_BYTES = 5
+
+export interface TocParser {
+  /**
+   * Parses the next chunk. Returns the parsed and patched bytes as `head`. Once the TOC is complete, `rest` has the bytes that follow it.
+   */
+  take(chunk: Buffer): { head: Buffer; rest?: Buffer }
+  entries: TocEntry[]
+  /** True if pg_dump compressed the data. */
+  compressed(): boolean
+}
+
+/** Patches the SQL of an entry in place. It cannot change the length. */
+export type PatchSql = (sql: Buffer, kind: string) => void
+
+/** Returns the file offset of an entry's data, or undefined if the data is absent. Offsets let pg_restore seek instead of scanning. */
+export type DataOffsetLookup = (id: number) => number | undefined
+
+/**
+ * Creates a streaming parser for the header and TOC. It modifies the input buffers to apply `patch` and the data offsets. Its `take` method
+ * throws `UnknownArchiveError` for an unsupported format.
+ */
+export function createTocParser(patch: PatchSql, findDataOffset: DataOffsetLookup = () => undefined): TocParser {
+  const entries: TocEntry[] = []
+  let pending: Buffer = Buffer.alloc(0)
+  let archive: ArchiveHeader | undefined
+
+  const take = (chunk: Buffer): { head: Buffer; rest?: Buffer } => {
+    pending = pending.length === 0 ? chunk : Buffer.concat([pending, chunk])
+    let at = 0
+    try {
+      if (!archive) {
+        const cursor = createCursor(pending, 0)
+        archive = readArchiveHeader(cursor)
+        at = cursor.at
+      }
+      while (entries.length < archive.expected) {
+        const cursor = createCursor(pending, at)
+        entries.push({ section: entries.at(-1)?.section ?? 'pre-data', ...readEntry(cursor, archive, patch, findDataOffset) })
+        at = cursor.at
+      }
+    } catch (error) {
+      if (error !== NEED_MORE_BYTES) throw error
+      const head = pending.subarray(0, at)
+      // Copy the remainder, because the caller may reuse the chunk's memory.
+      pending = Buffer.from(pending.subarray(at))
+      return { head }
+    }
+    return { head: pending.subarray(0, at), rest: pending.subarray(at) }
+  }
+  return { take, entries, compressed: () => archive?.compressed ?? false }
+}
+
+interface ArchiveHeader {
+  minor: number
+  format: number
+  compressed: boolean
+  /** Number of TOC entries. */
+  expected: number
+}
+
+type Cursor = ReturnType<typeof createCursor>
+
+function createCursor(bytes: Buffer, from: number) {
+  const cursor = {
+    at: from,
+    /** Skips an entry's data offset field, and overwrites it if `at` is given. The flag value 2 marks a known offset. */
+    place(at: number | undefined): void {
+      const start = cursor.skip(1 + OFFSET_BYTES)
+      if (at === undefined) return
+      bytes[start] = 2
+      bytes.writeBigUInt64LE(BigInt(at), start + 1)
+    },
+    /** Advances by `length` bytes and returns the previous position. */
+    skip(length: number): number {
+      const start = cursor.at
+      if (start + length > bytes.length) throw NEED_MORE_BYTES
+      cursor.at += length
+      return start
+    },
+    byte: () => bytes[cursor.skip(1)] as number,
+    number(): number {
+      const start = cursor.skip(NUMBER_BYTES)
+      const value = bytes.readUInt32LE(start + 1)
+      return bytes[start] === 0 ? value : -value
+    },
+    text(change?: (text: Buffer) => void): string {
+      const length = cursor.number()
+      if (length <= 0) return ''
+      const start = cursor.skip(length)
+      const text = bytes.subarray(start, start + length)
+      change?.(text)
+      // Decode invalid UTF-8 as latin1, so that distinct names in another encoding stay distinct.
+      return text.toString(isUtf8(text) ? 'utf8' : 'latin1')
+    },
+  }
+  return cursor
+}
+
+function readArchiveHeader(cursor: Cursor): ArchiveHeader {
+  const magic = String.fromCharCode(...Array.from({ length: 5 }, () => cursor.byte()))
+  const [major, minor, , numberBytes] = [cursor.byte(), cursor.byte(), cursor.byte(), cursor.byte(), cursor.byte()]
+  const format = cursor.byte()
+  if (magic !== 'PGDMP' || major !== 1 || minor < 14 || numberBytes !== NUMBER_BYTES - 1)
+    throw new UnknownArchiveError(`this archive of pg_dump cannot be read: ${JSON.stringify(magic)}, format ${major}.${minor}`)
+  // The compression field is a single byte since format 1.15.
+  const compressed = (minor >= 15 ? cursor.byte() : cursor.number()) !== 0
+  for (let field = 0; field < 7; field += 1) cursor.number()
+  for (const _ of ['database', 'server version', 'pg_dump version']) cursor.text()
+  return { minor, format, compressed, expected: cursor.number() }
+}
+
+function readEntry(cursor: Cursor, { minor, format }: ArchiveHeader, patch: PatchSql, findDataOffset: DataOffsetLookup): TocEntry {
+  const id = cursor.number()
+  cursor.number()
+  cursor.text()
+  const oid = Number(cursor.text())
+  const name = cursor.text()
+  const kind = cursor.text()
+  const section = SECTIONS[cursor.number()]
+  const sql = cursor.text((text) => patch(text, kind))
+  const drop = cursor.text()
+  const copy = cursor.text()
+  const schema = cursor.text()
+  const tablespace = cursor.text()
+  cursor.text()
+  if (minor >= 16) cursor.number()
+  const owner = cursor.text()
+  cursor.text()
+  const needs: number[] = []
+  for (let other = cursor.text(); other !== ''; other = cursor.text()) needs.push(Number(other))
+  const file = format === FORMATS.directory ? cursor.text() : ''
+  if (format === FORMATS.custom) cursor.place(findDataOffset(id))
+  return { id, oid, kind, name, schema, owner, sql, copy, file, needs, drop, tablespace, ...(section && { section }) }
+}
+
+const OFFSET_BYTES = 8
+
+const READ_CHUNK_BYTES = 1024 * 1024
+
+/**
+ * Patches the statements of an archive file in place and returns its TOC. Returns undefined if the format is unsupported or the TOC is
+ * truncated.
+ */
+export async function patchArchiveFile(path: string, patch: PatchSql): Promise<readonly TocEntry[] | undefined> {
+  const file = await open(path, 'r+')
+  try {
+    const head = createTocParser(patch)
+    let written = 0
+    for (let from = 0; ; ) {
+      const { buffer, bytesRead } = await file.read(Buffer.alloc(READ_CHUNK_BYTES), 0, READ_CHUNK_BYTES, from)
+      if (bytesRead === 0) return undefined
+      from += bytesRead
+      const taken = head.take(buffer.subarray(0, bytesRead))
+      await file.write(taken.head, 0, taken.head.length, written)
+      written += taken.head.length
+      if (taken.rest) return head.entries
+    }
+  } catch (error) {
+    if (error instanceof UnknownArchiveError) return undefined
+    throw error
+  } finally {
+    await file.close()
+  }
+}

@@ -1,0 +1,171 @@
+/** Speeds up the load of large tables, with COPY FREEZE or by spreading one table over several sessions. */
+import { createReadStream } from 'node:fs'
+import { writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { buffer } from 'node:stream/consumers'
+import { pipeline } from 'node:stream/promises'
+import pg from 'pg'
+import { from as copyFrom } from 'pg-copy-streams'
+import type { Artifact } from '../../../core/records.ts'
+import { startChain } from '../../../process/chain.ts'
+import { type Client, closeSession, connect } from '../../../postgres/client.ts'
+import { isLoadedDirectly, NUMBER_BYTES, parseCopyTarget, qualifiedEntryName, type TocEntry } from '../dump/toc.ts'
+import { sizesByEntry } from '../dump/split-archive.ts'
+import type { ArchiveToc } from './retry-failed.ts'
+import { runAllOrStop } from '../run-concurrently.ts'
+
+/** Returns the entries of tables that are stored in their own objects. There is at most one such table per object. */
+export function selectLargeTables(entries: readonly TocEntry[], data: readonly Artifact[]): TocEntry[] {
+  const alone = new Set(data.map(({ blocks = [] }) => (blocks.length === 1 ? blocks[0]?.id : undefined)))
+  // Skip extension tables, which already have rows and unique indexes. They must not be truncated, and parallel sessions could deadlock on
+  // them.
+  const created = new Set(entries.filter(({ kind }) => kind === 'TABLE').map(qualifiedEntryName))
+  return entries.filter((entry) => alone.has(entry.id) && created.has(qualifiedEntryName(entry)))
+}
+
+/**
+ * Returns the large tables that span several objects and exceed one job's share of the data by 25 %. pg_restore loads each table in one
+ * session, so its other jobs would be idle.
+ */
+export function selectTablesToSplit(entries: readonly TocEntry[], data: readonly Artifact[], jobs: number): TocEntry[] {
+  const objects = sizesByEntry(data)
+  const bytesOf = ({ id }: TocEntry) => (objects.get(id) ?? []).reduce((sum, bytes) => sum + bytes, 0)
+  const share = entries.reduce((sum, entry) => sum + bytesOf(entry), 0) / jobs
+  return selectLargeTables(entries, data).filter((entry) => (objects.get(entry.id)?.length ?? 0) > 1 && bytesOf(entry) > 1.25 * share)
+}
+
+interface SplitLoadOptions {
+  connection: string
+  database: string
+  config: { binDir: string }
+  /** Folder for temporary files. */
+  dir: string
+  jobs: number
+}
+
+/**
+ * Loads one table through `jobs` parallel COPY sessions. Returns false if the server rejected a row. The table is then still empty, and the
+ * later pg_restore run reports the reason.
+ */
+export async function loadTableInParallel(
+  load: SplitLoadOptions,
+  archive: ArchiveToc,
+  entry: TocEntry,
+  signal: AbortSignal,
+): Promise<boolean> {
+  const list = join(load.dir, `large-${entry.id}`)
+  await writeFile(list, `${entry.id};\n`)
+  const args = ['--file=-', `--use-list=${list}`, archive.head]
+  const script = startChain([{ program: join(load.config.binDir, 'pg_restore'), args }], { signal })
+  const batches = readRowBatches(script.stdout)
+  const encoding = archive.entries.find(({ kind }) => kind === 'ENCODING')?.sql ?? ''
+  const failed = new AbortController()
+  const sessions: Client[] = []
+  const fill = (client: Client) => async () => {
+    // The iterator has no `return` method, so a session that ends does not close the generator that all sessions share.
+    await pipeline({ [Symbol.asyncIterator]: () => ({ next: () => batches.next() }) }, client.query(copyFrom(entry.copy)))
+  }
+  try {
+    const options = { database: load.database, signal: AbortSignal.any([signal, failed.signal]) }
+    while (sessions.length < load.jobs) sessions.push(await connect(load.connection, options))
+    for (const client of sessions) await client.query(`${encoding} set xmloption = content; begin read write`)
+    const isFilled = await runAllOrStop(sessions.map(fill), async () => failed.abort()).then(
+      () => true,
+      (error: unknown) => (error instanceof pg.DatabaseError ? false : Promise.reject(error)),
+    )
+    if (isFilled) for (const client of sessions) await client.query('commit')
+    return isFilled
+  } finally {
+    await Promise.all([script.stop(), ...sessions.map(closeSession)])
+  }
+}
+
+const BATCH_BYTES = 256 * 1024
+const NEWLINE = 10
+const BEGIN = ' FROM stdin;\n'
+const END = '\\.\n'
+
+/** Yields batches of whole rows from the single COPY in a pg_restore script. Throws if the script ends before the end-of-data marker. */
+export async function* readRowBatches(script: AsyncIterable<Buffer>, batchBytes = BATCH_BYTES): AsyncGenerator<Buffer> {
+  let hasBegun = false
+  for await (let lines of batchWholeLines(script, batchBytes)) {
+    if (!hasBegun) {
+      hasBegun = lines.includes(BEGIN)
+      if (!hasBegun) continue
+      lines = lines.subarray(lines.indexOf(BEGIN) + BEGIN.length)
+    }
+    let end = lines.indexOf(END)
+    while (end > 0 && lines[end - 1] !== NEWLINE) end = lines.indexOf(END, end + 1)
+    yield end < 0 ? lines : lines.subarray(0, end)
+    if (end >= 0) return
+  }
+  throw new Error('pg_restore ended within the rows of a table')
+}
+
+async function* batchWholeLines(stream: AsyncIterable<Buffer>, batchBytes: number): AsyncGenerator<Buffer> {
+  let chunks: Buffer[] = []
+  let bytes = 0
+  for await (const chunk of stream) {
+    bytes += chunk.length
+    const end = bytes < batchBytes ? 0 : chunk.lastIndexOf(NEWLINE) + 1
+    if (end > 0) {
+      yield Buffer.concat([...chunks, chunk.subarray(0, end)])
+      chunks = []
+      bytes = 0
+    }
+    chunks.push(chunk.subarray(end))
+  }
+  yield Buffer.concat(chunks)
+}
+
+/** Maximum growth of one COPY statement in `withFreeze`: a few keywords, and two identifiers of 63 escaped quotes each. */
+export const FREEZE_BYTES = 300
+
+export interface FreezableArchive {
+  path: string
+  /** Length of the TOC. Set it only if `FREEZE_BYTES` per table are unused after the TOC. If omitted, nothing is frozen. */
+  headBytes?: number
+}
+
+/**
+ * Patches the archive while `restore` runs, so that it truncates `tables` and loads them with COPY FREEZE. No foreign key may refer to them
+ * yet.
+ *
+ * pg_restore has no FREEZE option, but sends the archive's COPY statements unchanged. Frozen rows are written once. Otherwise the first
+ * index build and a later VACUUM each rewrite every page. With `wal_level = minimal` the load also needs no WAL.
+ */
+export async function withFreeze<T>(
+  { path, headBytes }: FreezableArchive,
+  tables: readonly TocEntry[],
+  restore: () => Promise<T>,
+): Promise<T> {
+  if (headBytes === undefined || tables.length === 0) return restore()
+  const head = await buffer(createReadStream(path, { end: headBytes - 1 }))
+  await writeFile(path, addFreezeToToc(head, tables), { flag: 'r+' })
+  return restore().finally(() => writeFile(path, head, { flag: 'r+' }))
+}
+
+function addFreezeToToc(head: Buffer, tables: readonly TocEntry[]): Buffer {
+  const parts: Buffer[] = []
+  let from = 0
+  for (const { copy } of tables.filter(isLoadedDirectly)) {
+    const plain = encodeArchiveString(copy)
+    const at = head.indexOf(plain, from)
+    // Not found if the table name is not valid UTF-8.
+    if (at < 0) continue
+    // FREEZE requires the TRUNCATE in the same transaction, so both are sent as one query.
+    parts.push(
+      head.subarray(from, at),
+      encodeArchiveString(`TRUNCATE ONLY ${parseCopyTarget(copy).name}; ${copy.replace(/;\n$/, ' (FREEZE);\n')}`),
+    )
+    from = at + plain.length
+  }
+  return Buffer.concat([...parts, head.subarray(from)])
+}
+
+/** Encodes a string in the archive format, with a length prefix. */
+function encodeArchiveString(text: string): Buffer {
+  const length = Buffer.alloc(NUMBER_BYTES)
+  length.writeUInt32LE(Buffer.byteLength(text), 1)
+  return Buffer.concat([length, Buffer.from(text)])
+}

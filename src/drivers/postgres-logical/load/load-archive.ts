@@ -1,0 +1,317 @@
+/** Runs pg_restore on a local archive, section by section, with parallel jobs and optionally for selected tables only. */
+import { writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { HoldfastError } from '../../../core/errors.ts'
+import type { Manifest } from '../../../core/records.ts'
+import type { Command } from '../../../process/command.ts'
+import type { ArtifactSource } from '../../driver.ts'
+import { type Client, withDatabase } from '../../../postgres/client.ts'
+import { programEnvironment } from '../../../postgres/session.ts'
+import { databaseArgument } from '../../../postgres/conninfo.ts'
+import { type ArchiveSection, hasInserts, isLoadedDirectly, patchArchiveFile, qualifiedEntryName, type TocEntry } from '../dump/toc.ts'
+import { findSplitArchive, readTocEntries, sizesByEntry } from '../dump/split-archive.ts'
+import { type FreezableArchive, loadTableInParallel, selectLargeTables, selectTablesToSplit, withFreeze } from './large-tables.ts'
+import type { ResolvedLogicalConfig } from '../programs.ts'
+import { matchRejectedDefinitions, prepareReload, runPgRestore } from './restore-errors.ts'
+import {
+  type ArchiveToc,
+  formatMissingWarnings,
+  hasNoLoadedRows,
+  type LoadTarget,
+  MISSING_ROWS_WARNING,
+  NOT_VALID_WARNING,
+  reloadRows,
+  retryDefinitions,
+  withLoadSession,
+} from './retry-failed.ts'
+
+export interface ArchiveLoadOptions {
+  config: ResolvedLogicalConfig
+  manifest: Manifest
+  /** A superuser connection to any database of the server. */
+  connection: string
+  /** Name of the database to create. */
+  database: string
+  /** An existing folder for the dump's files, removed by the caller. */
+  dir: string
+  jobs: number
+  /** True for an isolated instance, which ignores tablespaces and must not connect to other servers. */
+  quarantined?: boolean
+  /** If set, only the rows of these tables (`schema.table`) are loaded. All definitions are still restored. */
+  tables?: readonly string[] | undefined
+  /** Returns true for entries to skip. */
+  leaveOut?: (entry: TocEntry) => boolean
+}
+
+export interface LocalArchive extends ArchiveToc, FreezableArchive {
+  /** The file or folder to pass to pg_restore. */
+  path: string
+}
+
+interface RestorePass {
+  /** Sections are restored one at a time, because retried objects must exist before the next section starts. */
+  section?: ArchiveSection
+  /** Defaults to all entries. */
+  entries?: readonly TocEntry[] | undefined
+  /** If true, pg_restore also creates the database. */
+  creates?: boolean | undefined
+  /** Disables triggers, for when foreign keys already exist but the referenced rows do not. */
+  unchecked?: boolean | undefined
+  /** Rows to load with COPY FREEZE. */
+  frozen?: readonly TocEntry[]
+}
+
+export const NO_TRIGGERS = { session_replication_role: 'replica' }
+
+/**
+ * Restores data and indexes with parallel jobs and everything else serially, then retries the entries that the server rejected. Returns a
+ * warning for each object that is missing or NOT VALID.
+ */
+export async function runRestorePass(
+  load: ArchiveLoadOptions,
+  archive: LocalArchive,
+  pass: RestorePass,
+  signal: AbortSignal,
+): Promise<string[]> {
+  const { section, creates, unchecked, frozen = [] } = pass
+  const target = { ...load, signal }
+  const restore = async (run: RestoreRun) => runPgRestore(await restoreCommand(load, archive, { creates, unchecked, ...run }), signal)
+  if (archive.entries.length === 0) return formatMissingWarnings((await restore({ args: section ? [`--section=${section}`] : [] })).refused)
+
+  const wanted = (pass.entries ?? archive.entries).filter((entry) => (!section || entry.section === section) && !load.leaveOut?.(entry))
+  const inParallel = async (entries: readonly TocEntry[]) => (await restore({ entries, args: [`--jobs=${load.jobs}`] })).isClean
+  const { rest, refused } = await withFreeze(archive, frozen, async () => {
+    const entries = load.jobs > 1 ? await restoreInParallel(target, wanted, inParallel) : wanted
+    return { rest: entries, refused: entries.length > 0 ? (await restore({ entries })).refused : [] }
+  })
+
+  const loadRows = async (entry: TocEntry) =>
+    (await restore({ entries: [entry], args: entry.owner === '' ? [] : [`--role=${entry.owner}`], unchecked: true })).refused[0]?.error
+  const rows = await prepareReload(target, [...archive.entries.filter(({ kind }) => kind === 'TABLE'), ...rest], refused)
+  const reloaded =
+    rows.again.length > 0 ? await withDatabaseSearchPath(archive, () => reloadRows({ ...target, load: loadRows }, rows.again)) : []
+  const definitions = matchRejectedDefinitions(rest, refused)
+  return [
+    ...reloaded,
+    ...formatMissingWarnings([...rows.unknown, ...definitions.unknown]),
+    ...(await retryDefinitions(target, definitions.again)),
+  ]
+}
+
+type RestoreRun = Pick<RestorePass, 'entries' | 'creates' | 'unchecked'> & { args?: string[] }
+
+async function restoreCommand(load: ArchiveLoadOptions, { path }: LocalArchive, run: RestoreRun): Promise<Command> {
+  const { config, database, dir, quarantined } = load
+  const args = [...(run.args ?? []), ...(run.creates ? ['--create', '--dbname=template1'] : [`--dbname=${databaseArgument(database)}`])]
+  if (quarantined) args.push('--no-tablespaces')
+  if (run.entries) {
+    const list = join(dir, 'wanted')
+    await writeFile(list, run.entries.map(({ id }) => `${id};\n`).join(''))
+    args.push(`--use-list=${list}`)
+  }
+  return {
+    program: join(config.binDir, 'pg_restore'),
+    args: ['--no-password', ...args, path],
+    env: { ...loadEnvironment(load, run.unchecked ? NO_TRIGGERS : {}), LC_ALL: 'C' },
+  }
+}
+
+/** Patches the archive while `restore` runs, so that it uses the database's search path instead of an empty one. */
+async function withDatabaseSearchPath<T>({ head, entries }: ArchiveToc, restore: () => Promise<T>): Promise<T> {
+  const write = (text = '') => patchArchiveFile(head, (sql, kind) => kind === 'SEARCHPATH' && sql.fill(' ').write(text))
+  await write('RESET search_path;')
+  return restore().finally(() => write(entries.find(({ kind }) => kind === 'SEARCHPATH')?.sql))
+}
+
+/** Restores rows, indexes and constraints. The tables must already exist. */
+export async function restoreContents(load: ArchiveLoadOptions, archive: LocalArchive, signal: AbortSignal): Promise<string[]> {
+  if (!load.tables) return restoreRows(load, archive, archive.entries, signal)
+  const tables = resolveTableNames(archive.entries, load.tables, load.manifest)
+  const wanted = archive.entries.filter((entry) => !isDataKind(entry.kind) || isDataOfTables(tables, entry))
+  const hasPartitions = wanted.some((entry) => entry.kind === 'TABLE ATTACH' && tables.has(qualifiedEntryName(entry)))
+  const warnings = await (hasPartitions ? restoreKeysFirst : restoreRows)(load, archive, wanted, signal)
+  const lost = warnings.find((warning) => MISSING_ROWS_WARNING.test(warning))
+  if (lost !== undefined)
+    throw new HoldfastError('SOURCE_UNFIT', `Cannot restore ${load.tables.join(', ')}: ${lost}`, {
+      object: load.manifest.id,
+      next: 'correct what the message names, or restore another recovery point',
+    })
+  // A foreign key or CHECK constraint may need rows of tables that were not loaded. A table restore validates them in the target database.
+  return warnings.filter((warning) => !NOT_VALID_WARNING.test(warning))
+}
+
+async function restoreRows(
+  load: ArchiveLoadOptions,
+  archive: LocalArchive,
+  wanted: readonly TocEntry[],
+  signal: AbortSignal,
+): Promise<string[]> {
+  const data = findSplitArchive(load.manifest)?.data ?? []
+  let left = wanted
+  for (const table of selectTablesToSplit(wanted, data, load.jobs))
+    if (await loadTableInParallel(load, archive, table, signal)) left = left.filter((entry) => entry !== table)
+  return [
+    ...(await runRestorePass(load, archive, { section: 'data', entries: left, frozen: selectLargeTables(left, data) }, signal)),
+    ...(await runRestorePass(load, archive, { section: 'post-data', entries: left }, signal)),
+  ]
+}
+
+/** Creates keys before loading rows, because before PostgreSQL 18 a partitioned table cannot have a NOT VALID foreign key. */
+async function restoreKeysFirst(
+  load: ArchiveLoadOptions,
+  archive: LocalArchive,
+  wanted: readonly TocEntry[],
+  signal: AbortSignal,
+): Promise<string[]> {
+  const { keys = [], rest = [] } = Object.groupBy(wanted, (entry) => (isIndexOrConstraint(entry) ? 'keys' : 'rest'))
+  return [
+    ...(await runRestorePass(load, archive, { section: 'post-data', entries: keys }, signal)),
+    ...(await runRestorePass(load, archive, { section: 'data', entries: rest, unchecked: true }, signal)),
+    ...(await runRestorePass(load, archive, { section: 'post-data', entries: rest }, signal)),
+  ]
+}
+
+/** Returns the environment for a load. It overrides role and database settings, which are meant for the source's applications. */
+export function loadEnvironment(load: ArchiveLoadOptions, more: Record<string, string> = {}): Record<string, string> {
+  return programEnvironment(withDatabase(load.connection, load.database), {
+    // A job may be idle while another builds an index. Servers before PostgreSQL 14 reject this setting.
+    ...(Number.parseInt(load.manifest.versions['postgresql'] ?? '', 10) >= 14 && { idle_session_timeout: '0' }),
+    default_transaction_read_only: 'off',
+    lc_messages: 'C',
+    lock_timeout: '0',
+    role: 'none',
+    synchronous_commit: 'off',
+    maintenance_work_mem: '128MB',
+    ...more,
+  })
+}
+
+/**
+ * Restores rows, indexes and constraints with parallel jobs, and returns the entries that remain to be restored, in their original order.
+ *
+ * The jobs' error messages interleave, so after an error the catalog is queried to find out which entries succeeded. Only entries that can
+ * be checked in this way run in parallel.
+ *
+ * @param restore - Resolves to false if the server rejected anything.
+ */
+async function restoreInParallel(
+  target: LoadTarget,
+  entries: readonly TocEntry[],
+  restore: (chosen: readonly TocEntry[]) => Promise<boolean>,
+): Promise<readonly TocEntry[]> {
+  const slow = entries.filter((entry) => (entry.kind === 'TABLE DATA' ? isLoadedAtomically(entry) : isIndexOrConstraint(entry)))
+  if (slow.length < 2) return entries
+  const chosen = await withLoadSession(target, (client) => filterCheckable(client, slow))
+  if (chosen.length < 2) return entries
+  const done = new Set((await restore(chosen)) ? chosen : await withLoadSession(target, (client) => filterRestored(client, chosen)))
+  return entries.filter((entry) => !done.has(entry))
+}
+
+const isIndexOrConstraint = ({ kind, sql }: TocEntry): boolean => /^INDEX|^(?:FK )?CONSTRAINT/.test(kind) && !sql.startsWith('ALTER DOMAIN')
+
+/** True if the table is loaded by one COPY of its own, so it ends up with all of its rows or none. */
+const isLoadedAtomically = (entry: TocEntry): boolean => !hasInserts(entry) && isLoadedDirectly(entry)
+
+/**
+ * Excludes entries whose success cannot be checked: tables that already have rows, names that may be in another encoding, and objects whose
+ * tablespace is missing.
+ */
+async function filterCheckable(client: Client, entries: readonly TocEntry[]): Promise<TocEntry[]> {
+  const { rows } = await client.query<{ utf8: boolean; tablespaces: string[] }>(
+    `select getdatabaseencoding() = 'UTF8' as utf8, array(select spcname::text from pg_tablespace where spcname ~ '^[ -~]+$') as tablespaces`,
+  )
+  const [{ utf8, tablespaces }] = rows as [(typeof rows)[number]]
+  const fit = entries.filter(
+    ({ schema, name, tablespace }) => (utf8 || /^[ -~]+$/.test(schema + name)) && (!tablespace || tablespaces.includes(tablespace)),
+  )
+  const unused = await matchEntryIds(client, fit, UNUSED_TABLES)
+  return fit.filter(({ kind, id }) => kind !== 'TABLE DATA' || unused.has(id))
+}
+
+/** Returns the entries that exist in the database. INDEX ATTACH entries are never returned, because repeating them is harmless. */
+async function filterRestored(client: Client, entries: readonly TocEntry[]): Promise<TocEntry[]> {
+  const existing = await matchEntryIds(client, entries, EXISTING_KEYS)
+  for (const entry of entries) if (entry.kind === 'TABLE DATA' && !(await hasNoLoadedRows(client, entry))) existing.add(entry.id)
+  return entries.filter(({ id }) => existing.has(id))
+}
+
+/** Excludes extension tables, which triggers may fill. */
+const UNUSED_TABLES = `select 'TABLE DATA', relnamespace, relname::text from pg_class where relkind = 'r' and pg_relation_size(oid) = 0
+  and oid not in (select unnest(extconfig) from pg_extension)`
+/** Excludes the foreign keys that the server adds for partitions, because their generated names may equal the name of an entry. */
+const EXISTING_KEYS = `select 'INDEX', relnamespace, relname::text from pg_class where relkind in ('i', 'I') union all
+  select case contype when 'f' then 'FK CONSTRAINT' else 'CONSTRAINT' end, relnamespace, relname || ' ' || conname
+  from pg_constraint join pg_class on pg_class.oid = conrelid where contype <> 'f' or conparentid = 0`
+
+/** Returns the ids of the entries that match a row of `objects`, a query for kind, schema and name in the archive's format. */
+async function matchEntryIds(client: Client, entries: readonly TocEntry[], objects: string): Promise<Set<number>> {
+  // Group instead of joining. The catalog has no statistics yet, so a join could compare every object with every entry.
+  const { rows } = await client.query<{ id: number }>(
+    `select unnest(array_agg(id) filter (where id is not null)) as id from (
+       select * from unnest($1::int[], $2::text[], $3::text[], $4::text[]) union all
+       select null, kind, (select nspname from pg_namespace where oid = schema), name from (${objects}) object (kind, schema, name)
+     ) either (id, kind, schema, name) group by kind, schema, name having count(id) * 2 = count(*)`,
+    (['id', 'kind', 'schema', 'name'] as const).map((field) => entries.map((entry) => entry[field])),
+  )
+  return new Set(rows.map(({ id }) => id))
+}
+
+const DATA_KINDS = new Set(['TABLE DATA', 'BLOBS', 'BLOB METADATA', 'MATERIALIZED VIEW DATA'])
+const isDataKind = (kind: string): boolean => DATA_KINDS.has(kind)
+
+/**
+ * Resolves table names to qualified names, and adds their partitions and inheriting tables. A name is `schema.table`, or just the table if
+ * that is unique.
+ *
+ * @throws INPUT_INVALID if a name is unknown or ambiguous.
+ */
+function resolveTableNames(
+  entries: readonly TocEntry[],
+  names: readonly string[],
+  { source, id }: Pick<Manifest, 'source' | 'id'>,
+): Set<string> {
+  const tables = entries.filter(({ kind }) => kind === 'TABLE')
+  // For an extension's table, a dump has only the data entry.
+  const known = [...tables, ...entries.filter(({ kind }) => kind === 'TABLE DATA')]
+  const found = new Set<string>()
+  for (const name of names) {
+    const [, schema, table] = (QUALIFIED_NAME.exec(name) ?? []).map((part) => part && parseIdentifier(part))
+    const called = [...new Set(known.filter((one) => one.name === table && one.schema === (schema ?? one.schema)).map(qualifiedEntryName))]
+    const [one] = called
+    if (!one || called.length > 1)
+      throw new HoldfastError('INPUT_INVALID', `${source}/${id} has ${called.length > 1 ? 'several tables' : 'no table'} ${name}`, {
+        object: name,
+        next: `write it as holdfast show ${source} ${id} lists it. If it was dropped before this backup, name an older recovery point: holdfast list ${source}`,
+      })
+    found.add(one)
+  }
+  const byId = new Map(tables.map((table) => [table.id, qualifiedEntryName(table)]))
+  const links = entries
+    .filter(({ kind }) => kind === 'TABLE' || kind === 'TABLE ATTACH')
+    .flatMap((entry) => entry.needs.map((needed) => ({ parent: byId.get(needed), child: qualifiedEntryName(entry) })))
+  const children = Map.groupBy(links, ({ parent }) => parent)
+  for (const table of found) for (const { child } of children.get(table) ?? []) found.add(child)
+  return found
+}
+
+const isDataOfTables = (tables: ReadonlySet<string>, entry: TocEntry): boolean =>
+  entry.kind === 'TABLE DATA' && tables.has(qualifiedEntryName(entry))
+
+/** Returns the ids of the data entries for the named tables. */
+export function findDataEntryIds(entries: readonly TocEntry[], names: readonly string[], manifest: Manifest): Set<number> {
+  const tables = resolveTableNames(entries, names, manifest)
+  return new Set(entries.filter((entry) => isDataOfTables(tables, entry)).map(({ id }) => id))
+}
+
+/** Returns the fraction of the dump, from 0 to 1, that must be read to restore the named tables. */
+export async function estimateDumpFraction(manifest: Manifest, source: ArtifactSource, names: readonly string[]): Promise<number> {
+  const pieces = findSplitArchive(manifest)
+  if (!pieces) return 1
+  const sizes = sizesByEntry(pieces.data)
+  const ids = [...findDataEntryIds(await readTocEntries(pieces, source), names, manifest)]
+  return ids.flatMap((id) => sizes.get(id) ?? []).reduce((sum, bytes) => sum + bytes, 0) / manifest.sizeBytes
+}
+
+const QUALIFIED_NAME = /^(?:("(?:[^"]|"")+"|[^".]+)\.)?("(?:[^"]|"")+"|[^".]+)$/
+const parseIdentifier = (part: string): string =>
+  part.startsWith('"') ? part.slice(1, -1).replaceAll('""', '"') : part.replace(/[A-Z]/g, (letter) => letter.toLowerCase())

@@ -1,0 +1,149 @@
+/**
+ * Loads a database from an SQL script, and retries rejected statements at the end of each section.
+ *
+ * psql stops at each error, and a new psql process resumes after the failed statement. If psql continued by itself, it would run the rows
+ * of a rejected COPY as SQL.
+ */
+import { createReadStream } from 'node:fs'
+import { writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { HoldfastError } from '../../../core/errors.ts'
+import { startChain } from '../../../process/chain.ts'
+import { blankAttverOptions } from '../../../postgres/attribute-options.ts'
+import { quoteIdentifier } from '../../../postgres/sql.ts'
+import type { TocEntry } from '../dump/toc.ts'
+import { type ArchiveLoadOptions, loadEnvironment, NO_TRIGGERS } from './load-archive.ts'
+import { TRANSIENT_ERROR } from './restore-errors.ts'
+import { type RejectedDefinition, type ReloadOptions, reloadRows, retryDefinitions } from './retry-failed.ts'
+import { ScriptCursor, findSectionOffsets } from '../dump/sql-script.ts'
+
+/** A byte range of the script, and the session settings to apply first. */
+interface ScriptRange {
+  settings: string[]
+  start: number
+  end: number
+}
+
+interface ScriptFailure {
+  /** The line, relative to the range, where the statement or its rows end. */
+  line: number
+  error: string
+}
+
+type RunRange = (stretch: ScriptRange) => Promise<ScriptFailure | undefined>
+
+/**
+ * Loads the script, and returns a warning for each object that is missing or NOT VALID.
+ *
+ * @throws PROCESS_FAILED if the server rejects an INSERT or a large object.
+ */
+export async function loadScript(load: ArchiveLoadOptions, file: string, signal: AbortSignal): Promise<string[]> {
+  const run = (stretch: ScriptRange) => runPsql(load, file, stretch, signal)
+  const first = await run({ settings: [], start: 0, end: Infinity })
+  if (!first) return []
+  const cursor = new ScriptCursor(file)
+  const refusals: RejectedStatements = { definitions: [], rows: new Map(), settings: new Set() }
+  const warnings: string[] = []
+  try {
+    await recordFailure(cursor, first, refusals)
+    for (const end of [...(await findSectionOffsets(file)), Infinity].filter((offset) => offset >= cursor.offset)) {
+      while (cursor.offset < end) {
+        const failure = await run({ settings: acceptedSettings(cursor, refusals), start: cursor.offset, end })
+        if (!failure) break
+        await recordFailure(cursor, failure, refusals)
+      }
+      await cursor.moveUntil(() => cursor.offset >= end)
+      warnings.push(...(await retryRejected({ ...load, signal }, refusals, run)))
+    }
+    return warnings
+  } finally {
+    await cursor.close()
+  }
+}
+
+interface RejectedStatements {
+  definitions: RejectedDefinition[]
+  rows: Map<TocEntry, ScriptRange>
+  settings: Set<string>
+}
+
+const acceptedSettings = (cursor: ScriptCursor, { settings }: RejectedStatements): string[] =>
+  cursor.settings().filter((line) => !settings.has(line))
+
+/** Advances the cursor past the failed statement and records it for a retry. */
+async function recordFailure(cursor: ScriptCursor, { line, error }: ScriptFailure, refusals: RejectedStatements): Promise<void> {
+  const last = cursor.line + line
+  await cursor.moveUntil(() => cursor.line >= last)
+  const { entry, start, offset: end } = cursor
+  const sql = Buffer.from(cursor.statement)
+  blankAttverOptions(sql)
+  const statement = sql.toString('utf8').trim()
+  const final = () => scriptLoadError(`line ${last}: ${error}`, false)
+  if (!cursor.isBetweenStatements) throw final()
+  if (entry && /^COPY [^(]*\..* FROM stdin;$/s.test(statement.replace(/"[^"]*"/g, 'name')))
+    refusals.rows.set({ ...entry, copy: statement }, { start, end, settings: acceptedSettings(cursor, refusals) })
+  else if (IGNORABLE_STATEMENT.test(statement)) refusals.settings.add(statement)
+  else if (/^(?:COPY|INSERT) /i.test(statement) || entry?.kind === 'BLOBS') throw final()
+  else refusals.definitions.push({ error, statement, entry })
+}
+
+/** Retries the statements that were rejected since the previous call. */
+async function retryRejected(
+  target: Omit<ReloadOptions, 'load'>,
+  { definitions, rows }: RejectedStatements,
+  run: RunRange,
+): Promise<string[]> {
+  const load = async (entry: TocEntry) => {
+    const { settings, ...bytes } = rows.get(entry) as ScriptRange
+    const asOwner = `reset session authorization; reset search_path; set role ${entry.owner === '' ? 'none' : quoteIdentifier(entry.owner)};`
+    return (await run({ ...bytes, settings: [...settings, asOwner] }))?.error
+  }
+  const warnings = [
+    ...(await reloadRows({ ...target, load }, [...rows.keys()])),
+    ...(await retryDefinitions(target, definitions.splice(0))),
+  ]
+  rows.clear()
+  return warnings
+}
+
+/**
+ * Failures to ignore: a setting from another version, a statement that only set `pg_attver`, and creation of the `public` schema, which
+ * always exists.
+ */
+const IGNORABLE_STATEMENT = /^(?:SET \w+ = .*|CREATE SCHEMA public;|)$/
+/** psql's exit code for an error in a script. */
+const EXIT_SCRIPT_ERROR = 3
+const PSQL_ERROR = /^psql:<stdin>:(?<line>\d+): ERROR: +(?<error>.*)$/gm
+
+async function runPsql(load: ArchiveLoadOptions, file: string, { settings, start, end }: ScriptRange, signal: AbortSignal) {
+  const first = join(load.dir, 'settings')
+  await writeFile(first, `${settings.join('\n')}\n`)
+  const args = ['-Xqw', '--set=ON_ERROR_STOP=1', '--set=VERBOSITY=terse', '--output=/dev/null', `--file=${first}`, '--file=-']
+  const env = { ...loadEnvironment(load, NO_TRIGGERS), LC_ALL: 'C' }
+  const psql = { program: join(load.config.binDir, 'psql'), args, env }
+  const stdin = createReadStream(file, { start, end: end - 1, highWaterMark: 1024 * 1024 })
+  const chain = startChain([psql], { stdin, signal })
+  chain.stdout.resume()
+  try {
+    await chain.done
+    return undefined
+  } catch (error) {
+    const [end] = chain.ended()
+    if (signal.aborted || end?.exitCode !== EXIT_SCRIPT_ERROR) throw error
+    return parseFailure(end.stderr)
+  } finally {
+    stdin.destroy()
+  }
+}
+
+function parseFailure(stderr: string): ScriptFailure {
+  const [first, other] = stderr.matchAll(PSQL_ERROR)
+  // An earlier warning may quote a row that looks like an error message, so accept only an unambiguous match.
+  const certain = first?.index === 0 || !other ? first : undefined
+  const { line, error = stderr.trim().slice(-2000) } = certain?.groups ?? {}
+  if (line === undefined || TRANSIENT_ERROR.test(error)) throw scriptLoadError(error, TRANSIENT_ERROR.test(error))
+  return { line: Number(line), error: error.replace(/ at character \d+$/, '') }
+}
+
+const scriptLoadError = (why: string, retryable: boolean): HoldfastError =>
+  new HoldfastError('PROCESS_FAILED', `psql could not restore the whole dump: ${why}`, { object: 'psql', retryable })

@@ -1,0 +1,149 @@
+/**
+ * Parses pg_restore's errors and maps them to the archive entries to retry.
+ *
+ * Error messages quote rows, and a row can imitate a message. Statements from messages are therefore only looked up in the archive, and
+ * never run.
+ */
+import { HoldfastError } from '../../../core/errors.ts'
+import type { Command } from '../../../process/command.ts'
+import { run } from '../../../process/run.ts'
+import type { Client } from '../../../postgres/client.ts'
+import { quoteIdentifier } from '../../../postgres/sql.ts'
+import { hasInserts, isLoadedDirectly, loadTargetName, qualifiedEntryName, type TocEntry } from '../dump/toc.ts'
+import {
+  deleteLoadedRows,
+  hasNoLoadedRows,
+  type LoadTarget,
+  type MissingObject,
+  queryByName,
+  type RejectedDefinition,
+  withLoadSession,
+} from './retry-failed.ts'
+
+export interface RestoreRejection {
+  error: string
+  /** The rejected statement. Undefined if table data was rejected. */
+  statement?: string
+  /** Unqualified name of the table whose data was rejected. */
+  table?: string
+}
+
+const MESSAGE = /^pg_restore: (?!detail: )/m
+const ERROR = /^error: (?:(?:could not execute query|COPY failed for table "(?<table>[\s\S]*?)"): ERROR: +)?(?<error>.*)/
+/** Matches the last "Command was", because the real one follows any quoted rows. */
+const COMMAND = /^[\s\S]*\n(?:pg_restore: detail: )?Command was: ([\s\S]*)/
+/** Statements that load rows. */
+const LOAD_STATEMENT = /^(?:COPY|TRUNCATE ONLY|INSERT INTO) (?:"(?:[^"]|"")+"|[^".]+)\.(?:"(?<quoted>(?:[^"]|"")+)"|(?<plain>[^\s;]+))/
+/** Errors of the server or host, which are unrelated to the object and may be gone by the next attempt. */
+export const TRANSIENT_ERROR =
+  /No space left on device|could not extend file|terminating connection|server closed the connection|no connection to the server|out of (?:shared )?memory|is (?:shutting down|in recovery mode)|canceling statement|too many clients/
+
+/** Errors that a retry would repeat: a rejected statement or an unreadable archive. */
+const PERMANENT_ERROR =
+  /^could not execute query|unsupported version|valid archive|input file is too short|input file: end of file|could not find block|unrecognized data block|unexpected block/
+
+/**
+ * Runs pg_restore and returns the server's rejections in archive order. With parallel jobs, only `isClean` is reliable.
+ *
+ * @throws PROCESS_FAILED if pg_restore stops early or hits a transient error.
+ */
+export async function runPgRestore(command: Command, signal: AbortSignal): Promise<{ isClean: boolean; refused: RestoreRejection[] }> {
+  const { exitCode, stderr, truncated } = await run(command, { signal, accept: [0, 1] })
+  if (exitCode === 0) return { isClean: true, refused: [] }
+  const refused = stderr.split(MESSAGE).flatMap(parseRejections)
+  if (truncated) refused.push({ error: 'pg_restore reported more errors than can be read' })
+  const hasFinished = /pg_restore: warning: errors ignored on restore: \d+\n$/.test(stderr)
+  const transient = refused.find(({ error }) => TRANSIENT_ERROR.test(error))
+  if (hasFinished && !transient) return { isClean: false, refused }
+  const reason = (transient?.error ?? stderr.replace(/^[\s\S]*?^pg_restore: error: /m, '')).trim().slice(0, 2000)
+  throw new HoldfastError('PROCESS_FAILED', `pg_restore could not restore the whole dump: ${reason}`, {
+    object: command.program,
+    retryable: transient !== undefined || !PERMANENT_ERROR.test(reason) || TRANSIENT_ERROR.test(reason),
+  })
+}
+
+function parseRejections(message: string): RestoreRejection[] {
+  const { error = 'the server refused it', table } = ERROR.exec(message)?.groups ?? {}
+  const statement = COMMAND.exec(message)?.[1]?.trim()
+  const ofRows = table === undefined ? [] : [{ error, table }]
+  if (statement === undefined) return table === undefined && ERROR.test(message) ? [{ error }] : ofRows
+  // Ignore a rejected setting from a newer version. The server's default is sufficient.
+  if (/^SET \w+ = /.test(statement)) return ofRows
+  const { quoted, plain } = LOAD_STATEMENT.exec(statement)?.groups ?? {}
+  const unfilled = quoted?.replaceAll('""', '"') ?? plain
+  return [...ofRows, unfilled === undefined ? { error, statement } : { error, table: unfilled }]
+}
+
+/**
+ * Matches rejected statements to their TOC entries. `again` has the definitions to retry, and `unknown` has the errors that match no entry.
+ */
+export function matchRejectedDefinitions(
+  entries: readonly TocEntry[],
+  refused: readonly RestoreRejection[],
+): { again: RejectedDefinition[]; unknown: MissingObject[] } {
+  const bySql = new Map(entries.map((entry) => [entry.sql.trim(), entry]))
+  const again = new Map<TocEntry, RejectedDefinition>()
+  const unknown: MissingObject[] = []
+  for (const { statement, error } of refused) {
+    if (statement === undefined) continue
+    const entry = bySql.get(statement)
+    if (entry) again.set(entry, { entry, error, statement: statementWithOwner(entry) })
+    else if (!(SETS_OWNER.test(statement) && MISSING_OBJECT.test(error))) unknown.push({ statement, error })
+  }
+  return { again: [...again.values()], unknown }
+}
+
+const SETS_OWNER = /^ALTER .* OWNER TO /s
+const MISSING_OBJECT = /^(?!role ).* (?:does not exist|is only a shell)/
+const DROP_OWNED_OBJECT =
+  /^DROP ((?:AGGREGATE|COLLATION|CONVERSION|DOMAIN|EVENT TRIGGER|FOREIGN|FUNCTION|MATERIALIZED VIEW|OPERATOR|PROCEDURAL LANGUAGE|PROCEDURE|PUBLICATION|SCHEMA|SEQUENCE|SERVER|STATISTICS|SUBSCRIPTION|TABLE|TEXT SEARCH|TYPE|VIEW) .*?)(?: CASCADE)?;\s*$/s
+
+/** Appends ALTER … OWNER TO, as pg_restore does. An archive does not store that statement. */
+function statementWithOwner({ sql, drop = '', owner }: TocEntry): string {
+  const object = DROP_OWNED_OBJECT.exec(drop)?.[1]
+  return object === undefined || owner === '' ? sql.trim() : `${sql.trim()}\nALTER ${object} OWNER TO ${quoteIdentifier(owner)};`
+}
+
+/**
+ * Determines which data entries must be loaded again. The database is queried, because pg_restore names tables without their schema, and a
+ * quoted row can imitate any name.
+ *
+ * On return, the tables in `again` have no loaded rows. `unknown` has the errors that a retry cannot fix.
+ */
+export async function prepareReload(
+  target: LoadTarget,
+  entries: readonly TocEntry[],
+  refused: readonly RestoreRejection[],
+): Promise<{ again: TocEntry[]; unknown: MissingObject[] }> {
+  const { TABLE: tables = [], 'TABLE DATA': data = [] } = Object.groupBy(entries, ({ kind }) => kind)
+  // A missing table has already been reported.
+  const alreadyReported = new Set(tables.map(({ schema, name }) => `relation "${schema}.${name}" does not exist`))
+  const ofRows = refused.filter(({ statement, error }) => statement === undefined && !alreadyReported.has(error))
+  const again = new Set<TocEntry>()
+  const unknown: MissingObject[] = []
+  for (const [table, refusals] of Map.groupBy(ofRows, (one) => one.table)) {
+    const called = data.filter(({ name }) => name === table)
+    const found = await withLoadSession(target, (client) => resetFailedTables(client, called, data))
+    for (const entry of found) again.add(entry)
+    const entry = called.length === 1 ? called[0] : undefined
+    // Rejected INSERT statements produce one error each, so report at most one error per table.
+    const most = table === undefined ? refusals.length : Math.max(called.length, 1)
+    unknown.push(...refusals.slice(found.length, most).map((one) => ({ ...one, entry })))
+  }
+  return { again: data.filter((entry) => again.has(entry)), unknown }
+}
+
+/**
+ * Returns the entries whose tables have no loaded rows, after deleting partial loads. Rows that are loaded through a parent may land in any
+ * partition, so all its partitions are emptied.
+ */
+async function resetFailedTables(client: Client, called: readonly TocEntry[], data: readonly TocEntry[]): Promise<TocEntry[]> {
+  const parents = new Set(called.filter((entry) => !isLoadedDirectly(entry)).map(loadTargetName))
+  const empty: TocEntry[] = []
+  for (const entry of new Set([...called, ...data.filter((one) => parents.has(loadTargetName(one)))])) {
+    if ((await queryByName(client, 'select where to_regclass($1) is not null', [qualifiedEntryName(entry)])).length === 0) continue
+    if (hasInserts(entry) || !isLoadedDirectly(entry)) await deleteLoadedRows(client, entry)
+    if (await hasNoLoadedRows(client, entry)) empty.push(entry)
+  }
+  return empty
+}

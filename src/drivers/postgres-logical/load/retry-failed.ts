@@ -1,0 +1,314 @@
+/**
+ * Retries definitions and rows that the server rejected during a load.
+ *
+ * A retry reproduces the conditions at the source: the database's search path and the object's owner. Constraints that existing rows
+ * violate are added as NOT VALID. Objects that still fail become warnings.
+ */
+import { HoldfastError, messageOf } from '../../../core/errors.ts'
+import { type Client, withClient } from '../../../postgres/client.ts'
+import { NO_EVENT_TRIGGERS, withUserSearchPath } from '../../../postgres/session.ts'
+import { quoteIdentifier } from '../../../postgres/sql.ts'
+import { hasInserts, loadTargetName, qualifiedEntryName, type TocEntry } from '../dump/toc.ts'
+
+export interface ArchiveToc {
+  /** Path of the archive file, or of `toc.dat` for the directory format. */
+  head: string
+  /** Empty if the archive format is unsupported. */
+  entries: readonly TocEntry[]
+}
+
+export interface RejectedDefinition extends MissingObject {
+  /** Always taken from the dump, never from an error message. */
+  statement: string
+}
+
+/** Retries rejected definitions. Returns a warning for each that is still missing or was added as NOT VALID. */
+export async function retryDefinitions(target: LoadTarget, definitions: readonly RejectedDefinition[]): Promise<string[]> {
+  if (definitions.length === 0) return []
+  return withLoadSession(target, async (client) => {
+    const notValid: string[] = []
+    // Definitions may depend on each other, so repeat until a round makes no progress.
+    for (let waiting = definitions; ; ) {
+      const left: RejectedDefinition[] = []
+      for (const one of waiting) {
+        const { error, warning } = await retryDefinition(client, one)
+        if (warning !== undefined) notValid.push(warning)
+        if (error !== undefined) left.push({ ...one, error })
+      }
+      if (left.length === 0 || left.length === waiting.length) return [...notValid, ...formatMissingWarnings(left)]
+      waiting = left
+    }
+  })
+}
+
+const notValidWarning = (name: string, error: string): string =>
+  `${name} is NOT VALID, because rows of the source violate it: ${error}; correct them, then validate the constraint`
+
+/** Patterns that classify load warnings. A NOT VALID warning does not mean that an object is missing. */
+export const NOT_VALID_WARNING = / is NOT VALID, because rows /
+export const MISSING_WARNING = /^(?:also )?missing/
+export const MISSING_ROWS_WARNING = /^(?:also )?missing.*[:,] rows of /
+const CONSTRAINT_VIOLATION = /violates (?:foreign key|check) constraint|is violated by some row/
+/** Not retried, because the duplicates remain and building an index can be slow. */
+const UNIQUE_INDEX_FAILURE = /could not create unique index/
+
+async function retryDefinition(
+  client: Client,
+  { statement, error: first, entry }: RejectedDefinition,
+): Promise<{ error?: string; warning?: string }> {
+  // U+FFFD means that the statement was not UTF-8 and lost characters in decoding, so it must not run.
+  if (statement.includes('\uFFFD')) return { error: first }
+  const asOwner = entry?.owner ? [`set role ${quoteIdentifier(entry.owner)}; ${withUserSearchPath(statement)}; set role none`] : []
+  let error = first
+  for (const variant of [statement, ...asOwner, withUserSearchPath(statement)]) {
+    if (UNIQUE_INDEX_FAILURE.test(error) || CONSTRAINT_VIOLATION.test(error)) break
+    const failure = await trySql(client, variant)
+    if (failure === undefined) return {}
+    error = failure
+  }
+  if (!CONSTRAINT_VIOLATION.test(error)) return { error }
+  const failure = await addNotValid(client, statement)
+  const name = /ADD CONSTRAINT ("(?:[^"]|"")+"|\S+)/.exec(statement)?.[1] ?? 'a constraint'
+  return failure === undefined ? { warning: notValidWarning(name, error) } : { error: failure }
+}
+
+/**
+ * Adds the constraint as NOT VALID. Before PostgreSQL 18 a partitioned table cannot have a NOT VALID foreign key, so it is added to each
+ * partition instead.
+ */
+async function addNotValid(client: Client, statement: string): Promise<string | undefined> {
+  const notValid = statement.replace(/(?: NOT VALID)?;$/, ' NOT VALID;')
+  const failure = await trySql(client, notValid)
+  const [, table, addition] = /^ALTER TABLE (.+)(\n +ADD CONSTRAINT [\s\S]*)$/.exec(notValid) ?? []
+  if (table === undefined || !failure?.includes('NOT VALID foreign key on partitioned table')) return failure
+  const { rows } = await client.query<{ name: string }>('select relid::text as name from pg_partition_tree($1) where isleaf', [table])
+  return trySql(client, rows.map(({ name }) => `ALTER TABLE ${name}${addition}`).join('\n'))
+}
+
+/** SQLSTATEs that are unrelated to the object: disk full, out of memory, lock timeout, statement cancelled. */
+const TRANSIENT_SQLSTATES = new Set(['53100', '53200', '55P03', '57014'])
+
+/**
+ * Runs `sql` and returns the server's error message, or undefined on success. All statements run in one transaction, so a failure also
+ * undoes `set role`.
+ *
+ * @throws PROCESS_FAILED if the error is transient.
+ */
+async function trySql(client: Client, sql: string): Promise<string | undefined> {
+  try {
+    await client.query(sql)
+    return undefined
+  } catch (cause) {
+    if (!TRANSIENT_SQLSTATES.has((cause as { code?: string }).code ?? '')) return messageOf(cause)
+    throw new HoldfastError('PROCESS_FAILED', `Cannot finish the restore of database ${client.database}: ${messageOf(cause)}`, {
+      cause,
+      next: 'correct what the message names, then restore again',
+    })
+  }
+}
+
+export interface MissingObject {
+  entry?: TocEntry | undefined
+  statement?: string
+  /** Table name, for rejected rows that match no entry. */
+  table?: string
+  error: string
+}
+
+/** Formats warnings for missing objects. Errors that only result from another missing object are combined into one line. */
+export function formatMissingWarnings(objects: readonly MissingObject[]): string[] {
+  const isFollowOnError = ({ error }: MissingObject) => / does not exist$/.test(error)
+  const [roots, others] = objects.every(isFollowOnError)
+    ? [objects, []]
+    : [objects.filter((one) => !isFollowOnError(one)), objects.filter(isFollowOnError)]
+  const names = [...new Set(others.map(describeObject))]
+  const more = names.length > 10 ? ` and ${names.length - 10} more` : ''
+  return [
+    ...roots.map((one) => `missing: ${describeObject(one)}: ${one.error}; ${suggestFix(one)}`),
+    ...(names.length > 0 ? [`also missing, because it needs something that is: ${names.slice(0, 10).join(', ')}${more}`] : []),
+  ]
+}
+
+function describeObject({ entry, statement, table }: MissingObject): string {
+  if (!entry) return statement?.split('\n')[0]?.slice(0, 100) ?? (table === undefined ? 'a part of the dump' : `rows of ${table}`)
+  const { kind, schema, name } = entry
+  return `${kind === 'TABLE DATA' ? 'rows of' : kind.toLowerCase()} ${schema === '' ? '' : `${schema}.`}${name}`
+}
+
+function suggestFix({ statement = '', error }: MissingObject): string {
+  if (/^CREATE EXTENSION /.test(statement)) return 'install this extension where the restored server runs, then restore again'
+  if (/^could not (?:access file|load library)/.test(error))
+    return 'install this library where the restored server runs, then restore again'
+  if (UNIQUE_INDEX_FAILURE.test(error)) return 'remove the duplicate rows, then create it again'
+  return 'to add it by hand, get the dump as a file: holdfast restore --offline'
+}
+
+export interface LoadTarget {
+  connection: string
+  database: string
+  signal: AbortSignal
+}
+
+/**
+ * Runs `use` with a session that can write regardless of restored settings and event triggers.
+ *
+ * Callers treat a failed statement as a rejected object, so the connection is checked afterwards.
+ *
+ * @throws SOURCE_UNREACHABLE if the connection was lost, or the abort reason if the signal was aborted.
+ */
+export function withLoadSession<T>(target: LoadTarget, use: (client: Client) => Promise<T>): Promise<T> {
+  const { connection, database, signal } = target
+  return withClient(connection, { database, signal }, async (client) => {
+    await client.query(`set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
+    return use(client).finally(() => requireConnected(client, target))
+  })
+}
+
+async function requireConnected(client: Client, { database, signal }: LoadTarget): Promise<void> {
+  await client.query('select').catch((cause: unknown) => {
+    signal.throwIfAborted()
+    throw new HoldfastError('SOURCE_UNREACHABLE', `Lost the connection to database ${database} while restoring it`, {
+      object: database,
+      cause,
+      next: 'look for the reason in the log of the server, then restore again',
+    })
+  })
+}
+
+/** SQL `from` clause for the loaded rows of a table. It excludes rows that CREATE EXTENSION inserted. */
+const loadedRowsClause = (entry: TocEntry): string =>
+  `from only ${qualifiedEntryName(entry)} where xmin not in (select xmin from pg_extension)`
+
+export const hasNoLoadedRows = async (client: Client, entry: TocEntry): Promise<boolean> =>
+  (await client.query(`select ${loadedRowsClause(entry)} limit 1`)).rowCount === 0
+
+export async function deleteLoadedRows(client: Client, entry: TocEntry): Promise<void> {
+  await client.query(`delete ${loadedRowsClause(entry)}`)
+}
+
+export interface ReloadOptions extends LoadTarget {
+  /** Loads an entry's rows as the table owner, with the database's search path and without triggers. Returns the server's error, if any. */
+  load(entry: TocEntry): Promise<string | undefined>
+}
+
+/**
+ * Retries rejected table data. Functions in CHECK constraints and generated columns may need the database's search path. Must run before
+ * indexes, triggers and policies are created.
+ *
+ * Returns a warning for each table that remains empty and each constraint that becomes NOT VALID.
+ */
+export async function reloadRows(reload: ReloadOptions, entries: readonly TocEntry[]): Promise<string[]> {
+  if (entries.length === 0) return []
+  return withLoadSession(reload, async (client) => {
+    const dropped: CheckConstraint[] = []
+    const left: MissingObject[] = []
+    for (const entry of entries) {
+      const error = await withOwnerPrivileges(client, entry, () => loadWithoutChecks(client, reload, entry, dropped))
+      if (error !== undefined) left.push({ entry, error })
+    }
+    return [...(await restoreDroppedChecks(client, dropped)), ...formatMissingWarnings(left)]
+  })
+}
+
+/**
+ * Runs a query. Returns no rows if the server cannot convert a name to its encoding (22P05), which happens if the name in the dump was not
+ * UTF-8.
+ */
+export async function queryByName<Row extends object>(client: Client, sql: string, values: unknown[]): Promise<Row[]> {
+  try {
+    return (await client.query<Row>(sql, values)).rows
+  } catch (error) {
+    if ((error as { code?: string }).code === '22P05') return []
+    throw error
+  }
+}
+
+/** Temporarily grants the owner INSERT on the table and USAGE on its schema, which an owner may lack. */
+async function withOwnerPrivileges<T>(client: Client, entry: TocEntry, load: () => Promise<T>): Promise<T> {
+  const rows = await queryByName<{ lift: string; undo: string }>(
+    client,
+    `select format(lift, object, r.rolname) as lift, format(undo, object, r.rolname) as undo from pg_class c, pg_roles r, lateral (values
+       (not has_table_privilege(r.oid, c.oid, 'insert'), c.oid::regclass::text, 'grant insert on %s to %I', 'revoke insert on %s from %I'),
+       (not has_schema_privilege(r.oid, c.relnamespace, 'usage'), c.relnamespace::regnamespace::text,
+         'grant usage on schema %s to %I', 'revoke usage on schema %s from %I')) obstacle (applies, object, lift, undo)
+     where c.oid = to_regclass($1) and r.rolname = $2 and applies`,
+    [loadTargetName(entry), entry.owner],
+  )
+  for (const { lift } of rows) await client.query(lift)
+  // No `finally` is needed, because the whole database is dropped after an error.
+  const result = await load()
+  for (const { undo } of rows) await client.query(undo)
+  return result
+}
+
+/** All fields are SQL fragments. */
+interface CheckConstraint {
+  owner: string
+  kind: 'table' | 'domain'
+  object: string
+  name: string
+  definition: string
+  comment: string
+}
+
+const CHECK_VIOLATION = /^(?:value for domain (?<domain>.+)|new row for relation .+) violates check constraint "(?<name>.+)"$/
+
+/**
+ * A CHECK constraint may now reject rows that it once accepted. Drops each such constraint, adds it to `dropped` and loads again. Returns
+ * any remaining error.
+ */
+async function loadWithoutChecks(
+  client: Client,
+  { load }: ReloadOptions,
+  entry: TocEntry,
+  dropped: CheckConstraint[],
+): Promise<string | undefined> {
+  for (;;) {
+    const error = await load(entry)
+    if (error === undefined) return undefined
+    const checks = await findViolatedChecks(client, entry, error)
+    if (checks.length === 0) return error
+    for (const { kind, object, name } of checks) await client.query(`alter ${kind} ${object} drop constraint ${name}`)
+    dropped.push(...checks)
+    if (hasInserts(entry)) await deleteLoadedRows(client, entry)
+  }
+}
+
+/**
+ * Finds the constraints that an error names. An inherited constraint can be dropped only on the ancestor that defines it. Errors qualify a
+ * domain only if it is outside the search path.
+ */
+async function findViolatedChecks(client: Client, entry: TocEntry, error: string): Promise<CheckConstraint[]> {
+  const { name, domain = null } = CHECK_VIOLATION.exec(error)?.groups ?? {}
+  if (name === undefined) return []
+  return queryByName<CheckConstraint>(
+    client,
+    `with recursive family (oid) as (select to_regclass($1)::oid union select inhparent from pg_inherits join family on inhrelid = family.oid)
+     select case when t.oid is null then 'table' else 'domain' end as kind, coalesce(t.oid::regtype::text, conrelid::regclass::text) as object,
+       quote_ident(conname) as name, pg_get_constraintdef(c.oid) as definition, quote_nullable(obj_description(c.oid, 'pg_constraint')) as comment,
+       coalesce(typowner, (select relowner from pg_class where oid = conrelid))::regrole::text as owner
+     from pg_constraint c left join pg_type t on t.oid = contypid
+     where contype = 'c' and conname = $2 and coninhcount = 0
+       and case when $3::text is null then conrelid in (table family) else $3 in (quote_ident(typname), t.oid::regtype::text) end`,
+    [loadTargetName(entry), name, domain],
+  )
+}
+
+/**
+ * Re-creates the dropped constraints and returns a warning for each that fails validation. Some may pass now, because they failed only
+ * while another table was empty.
+ */
+async function restoreDroppedChecks(client: Client, dropped: readonly CheckConstraint[]): Promise<string[]> {
+  const warnings: string[] = []
+  // Reverse order adds a child's own constraint before an inherited constraint of the same name.
+  for (const { kind, object, name, definition, comment, owner } of dropped.toReversed()) {
+    await client.query(`alter ${kind} ${object} add constraint ${name} ${definition.replace(/ NOT VALID$/, '')} NOT VALID`)
+    await client.query(`comment on constraint ${name} on ${kind === 'domain' ? 'domain ' : ''}${object} is ${comment}`)
+    const failure = await trySql(
+      client,
+      `set local role ${owner}; ${withUserSearchPath(`alter ${kind} ${object} validate constraint ${name}`)}`,
+    )
+    if (failure !== undefined) warnings.push(notValidWarning(name, failure))
+  }
+  return warnings
+}

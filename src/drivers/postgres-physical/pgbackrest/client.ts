@@ -1,0 +1,208 @@
+/**
+ * Runs pgBackRest commands and parses their output. Commands run as the cluster's operating system user and have no secrets in their
+ * arguments.
+ */
+import type { Readable } from 'node:stream'
+import { parseSegmentTimeline } from '../../../core/wal.ts'
+import { startChain } from '../../../process/chain.ts'
+import type { Command } from '../../../process/command.ts'
+import { run, type RunOptions, type RunResult } from '../../../process/run.ts'
+import type { Progress } from '../../driver.ts'
+import { resolvePostgresUser } from '../../../postgres/instance.ts'
+import type { BackupType, EngineBackup, EngineInfo } from '../engine.ts'
+import { translatePgbackrestError, translateReportedError } from './errors.ts'
+
+export interface PgbackrestOptions {
+  configFile: string
+  stanza: string
+  osUser?: string | undefined
+}
+
+export interface PgbackrestProgressOptions {
+  phase: string
+  signal: AbortSignal
+  onProgress(progress: Progress): void
+}
+
+export interface PgbackrestClient {
+  stanza: string
+  /** Options that every command of this stanza needs. */
+  base: readonly string[]
+  call(name: string, args: string[], options?: RunOptions & { operands?: string[] }): Promise<RunResult>
+  /** Lists the files below a path of the repository. */
+  list(path: string, args?: string[]): Promise<PgbackrestFile[]>
+  /** Runs a command to completion and reports progress from its per-file log lines. */
+  watch(name: string, args: string[], watcher: PgbackrestProgressOptions, cwd?: string): Promise<void>
+  /** Passes the command's stdout to `read`. If the command fails, `read` may already have consumed partial output. */
+  stream(name: string, args: string[], operands: string[], read: (stream: Readable) => Promise<void>): Promise<void>
+}
+
+const LOG_OPTIONS = ['--log-level-file=off', '--log-level-stderr=warn', '--no-log-timestamp']
+const NO_CONSOLE_LOG = '--log-level-console=off'
+const MAX_OUTPUT_BYTES = 512 * 1024 * 1024
+
+export function createPgbackrestClient({ configFile, stanza, osUser }: PgbackrestOptions): PgbackrestClient {
+  const user = resolvePostgresUser(osUser)
+  const base = [`--config=${configFile}`, `--stanza=${stanza}`, ...LOG_OPTIONS]
+  const command = (name: string, args: string[], operands: string[] = [], cwd = '/'): Command => ({
+    program: 'pgbackrest',
+    args: [...base, ...args, name, ...operands],
+    cwd,
+    user,
+    env: { LC_ALL: 'C' },
+  })
+  const withTranslatedErrors = async <T>(work: () => Promise<T>): Promise<T> => {
+    try {
+      return await work()
+    } catch (error) {
+      throw translatePgbackrestError(error, stanza)
+    }
+  }
+  const call: PgbackrestClient['call'] = (name, args, { operands = [], ...options } = {}) =>
+    withTranslatedErrors(() => run(command(name, [NO_CONSOLE_LOG, ...args], operands), { maxOutputBytes: MAX_OUTPUT_BYTES, ...options }))
+  return {
+    stanza,
+    base,
+    call,
+    list: async (path, args = []) => parseListing((await call('repo-ls', ['--output=json', ...args], { operands: [path] })).stdout),
+    watch: (name, args, watcher, cwd) =>
+      withTranslatedErrors(async () => {
+        const chain = startChain([command(name, ['--log-level-console=detail', ...args], [], cwd)], { signal: watcher.signal })
+        await reportProgress(chain.stdout, watcher)
+        await chain.done
+      }),
+    stream: (name, args, operands, read) =>
+      withTranslatedErrors(async () => {
+        const chain = startChain([command(name, [NO_CONSOLE_LOG, ...args], operands)])
+        await read(chain.stdout)
+        await chain.done
+      }),
+  }
+}
+
+const UNITS: Record<string, number> = { B: 1, KB: 1024, MB: 1024 ** 2, GB: 1024 ** 3, TB: 1024 ** 4 }
+
+/** Reports progress from lines such as `backup file /data/base/1/2 (8KB, 12.34%) checksum …`. A restore logs the same format. */
+async function reportProgress(stdout: Readable, { phase, onProgress }: PgbackrestProgressOptions): Promise<void> {
+  let bytes = 0
+  for await (const line of readLines(stdout)) {
+    const file = / \((?:bundle [^,]*, )?([\d.]+)(B|KB|MB|GB|TB), ([\d.]+)%\)/.exec(line)
+    if (!file) continue
+    bytes += Math.round(Number(file[1]) * (UNITS[file[2] as string] ?? 1))
+    const share = Number(file[3])
+    onProgress({ phase, bytes, ...(share > 0 ? { totalBytes: Math.max(bytes, Math.round((bytes * 100) / share)) } : {}) })
+  }
+}
+
+/** Yields the lines of a stream. Unlike `readline`, it throws if the stream fails. */
+export async function* readLines(stream: Readable): AsyncGenerator<string> {
+  let rest = ''
+  for await (const chunk of stream.setEncoding('utf8')) {
+    const lines = (rest + String(chunk)).split('\n')
+    rest = lines.pop() ?? ''
+    yield* lines
+  }
+}
+
+/** Annotation that stores the recovery point ID, so that a retry can find the backup of an earlier attempt. */
+export const POINT_ID_ANNOTATION = 'holdfast-id'
+/** Annotation of an orphaned backup that could not be removed immediately. */
+export const ORPHAN_ANNOTATION = 'holdfast-given-up'
+
+interface InfoBackup {
+  annotation?: Record<string, string>
+  archive: { start: string | null; stop: string | null }
+  database: { id: number }
+  error?: boolean | null
+  info: { size: number; repository: { size?: number; delta?: number } }
+  label: string
+  lsn?: { start: string; stop: string }
+  reference: string[] | null
+  timestamp: { start: number; stop: number }
+  type: 'full' | 'incr' | 'diff'
+}
+interface InfoStanza {
+  name: string
+  backup: InfoBackup[]
+  cipher: string
+  db: { id: number; 'system-id': number | string; version: string }[]
+  status: { code: number; message: string; lock?: { backup?: { held: boolean } } }
+  repo: { status: { code: number; message: string } }[]
+}
+
+const TYPES = { full: 'full', incr: 'incremental', diff: 'differential' } as const satisfies Record<string, BackupType>
+/** Status codes of `pgbackrest info` for a missing stanza path (1) and missing stanza data (3). A stanza without backups has status 2. */
+const NO_STANZA_STATUSES = [1, 3]
+const OTHER_ERROR_STATUS = 99
+
+/**
+ * Parses the output of `pgbackrest --output=json info`. Throws if it reports a repository error, because `info` exits with 0 even if it
+ * could read nothing.
+ */
+export function parseInfo(json: string, stanza: string): EngineInfo {
+  // Quote system identifiers, which are too large for a JavaScript number. Remove control characters, which appear in messages after a
+  // wrong passphrase.
+  const text = json.replace(/\p{Cc}/gu, ' ').replace(/("system-id":)(\d+)/g, '$1"$2"')
+  const stanzas = JSON.parse(text) as InfoStanza[]
+  const found = stanzas.find(({ name }) => name === stanza)
+  if (!found || NO_STANZA_STATUSES.includes(found.status.code))
+    return { exists: false, archives: {}, encrypted: false, busy: false, backups: [] }
+  const failed = found.repo.find(({ status }) => status.code === OTHER_ERROR_STATUS)
+  if (failed) throw translateReportedError(failed.status.message, stanza)
+  const newest = found.db.at(-1)
+  return {
+    exists: true,
+    archives: Object.fromEntries(found.db.map((db) => [String(db['system-id']), `${db.version}-${db.id}`])),
+    encrypted: found.cipher !== 'none',
+    busy: found.status.lock?.backup?.held ?? false,
+    backups: found.backup.flatMap((backup) => toBackup(backup, found)),
+    ...(newest ? { systemId: String(newest['system-id']), postgresVersion: newest.version } : {}),
+  }
+}
+
+/** Converts one backup. Skips offline backups, because they have no WAL position. */
+function toBackup(backup: InfoBackup, { db }: InfoStanza): EngineBackup[] {
+  const { archive, lsn, info, timestamp } = backup
+  if (!lsn || !archive.start || !archive.stop) return []
+  const pointId = backup.annotation?.[POINT_ID_ANNOTATION]
+  return [
+    {
+      label: backup.label,
+      type: TYPES[backup.type],
+      timeline: parseSegmentTimeline(archive.stop),
+      systemId: String(db.find(({ id }) => id === backup.database.id)?.['system-id'] ?? ''),
+      walStart: archive.start,
+      walStop: archive.stop,
+      lsnStart: lsn.start,
+      lsnStop: lsn.stop,
+      startedAt: new Date(timestamp.start * 1000).toISOString(),
+      stoppedAt: new Date(timestamp.stop * 1000).toISOString(),
+      needs: backup.reference ?? [],
+      sizeBytes: info.size,
+      repositoryBytes: info.repository.size ?? 0,
+      addedBytes: info.repository.delta ?? 0,
+      pageErrors: backup.error ?? false,
+      ...(pointId === undefined ? {} : { pointId }),
+      ...(backup.annotation?.[ORPHAN_ANNOTATION] === undefined ? {} : { givenUp: true }),
+    },
+  ]
+}
+
+export interface PgbackrestFile {
+  path: string
+  size: number
+  storedAt: string
+}
+
+/** Parses the output of `repo-ls --output=json` and returns the files. */
+function parseListing(json: string): PgbackrestFile[] {
+  const entries = JSON.parse(json) as Record<string, { type: string; size?: number; time?: number }>
+  return Object.entries(entries).flatMap(([path, { type, size, time }]) =>
+    type === 'file' ? [{ path, size: size ?? 0, storedAt: new Date((time ?? 0) * 1000).toISOString() }] : [],
+  )
+}
+
+/** Returns the segment name of an archived file `<wal>-<sha1>[.lz4]`, or undefined for partial segments and history files. */
+export function parseArchivedSegmentName(path: string): string | undefined {
+  return /(?:^|\/)([0-9A-F]{24})-[0-9a-f]{40}(?:\.[a-z0-9]+)?$/.exec(path)?.[1]
+}

@@ -1,0 +1,107 @@
+/** Translates pgBackRest failures to Holdfast errors. The exit code of pgBackRest is the number in brackets in its message. */
+import { type ErrorCode, HoldfastError } from '../../../core/errors.ts'
+
+interface ErrorRule {
+  code: ErrorCode
+  exits?: number[]
+  says?: RegExp
+  next: string
+  retryable?: boolean
+}
+
+/**
+ * The first rule that matches the message wins, and then the first that matches the exit code. Specific causes come first, because they can
+ * share a general exit code.
+ */
+const ERROR_RULES: ErrorRule[] = [
+  {
+    code: 'BUSY',
+    exits: [50],
+    next: 'wait until the other pgBackRest command has finished: pgbackrest info shows whether one runs',
+    retryable: true,
+  },
+  {
+    code: 'STORE_UNREACHABLE',
+    says: /certificate/,
+    next: 'check repo1-storage-ca-file, and use a host name in repo1-s3-endpoint: pgBackRest does not accept IP addresses in certificates',
+    retryable: false,
+  },
+  {
+    code: 'KEY_WRONG',
+    exits: [95],
+    // With a wrong passphrase, the info file either fails to decrypt or decrypts to garbage. Both happen about equally often.
+    says: /CryptoError|unable to load info file[\s\S]*FormatError/,
+    next: 'correct repo1-cipher-type and repo1-cipher-pass in the pgBackRest configuration; if the repository is not encrypted, its info file is damaged',
+  },
+  // A write error without a reason is a short write: the disk became full during the call.
+  { code: 'SPACE_SHORT', says: /No space left on device|unable to write '[^']*'$/m, next: 'free space on the disk that the message names' },
+  {
+    code: 'STORE_DENIED',
+    exits: [105],
+    says: /AccessDenied|SignatureDoesNotMatch|CanonicalRequest|InvalidAccessKeyId|403 \(Forbidden\)|Permission denied/,
+    next: 'let the user that pgBackRest runs as read and write the repository',
+  },
+  {
+    code: 'STORE_UNREACHABLE',
+    exits: [49, 101],
+    says: /HostConnectError|ServiceError/,
+    next: 'check that the pgBackRest repository can be reached from this host',
+  },
+  { code: 'POINT_PROTECTED', says: /cannot be expired until/, next: 'take another full backup first' },
+  { code: 'NOT_FOUND', says: /backup set .* is not valid/, next: 'run holdfast list to see what exists' },
+  {
+    code: 'ARCHIVE_UNHEALTHY',
+    exits: [82, 68, 87],
+    says: /was not archived before/,
+    next: 'find out why archive_command fails: see pg_stat_archiver and the log of PostgreSQL',
+  },
+  {
+    code: 'SOURCE_UNFIT',
+    exits: [44, 51, 58],
+    says: /do not match|does not match/,
+    next: 'the stanza belongs to another cluster: check pg1-path, or run pgbackrest stanza-upgrade',
+  },
+  { code: 'SOURCE_UNFIT', exits: [62], next: 'somebody stopped pgBackRest on this host; to start it again: pgbackrest start' },
+  { code: 'NOT_FOUND', exits: [55, 103], next: 'create the stanza: pgbackrest --stanza=… stanza-create' },
+  {
+    code: 'SOURCE_UNREACHABLE',
+    exits: [56, 80],
+    next: 'check that PostgreSQL runs, and pg1-socket-path, pg1-port and pg1-user of the pgBackRest configuration',
+    retryable: true,
+  },
+  { code: 'INTEGRITY', exits: [26, 29], next: 'do not restore from it; verify the other recovery points' },
+  { code: 'CONFIG_INVALID', exits: [27, 31, 32, 37], next: 'correct the pgBackRest configuration of the source' },
+]
+
+/** Translates a PROCESS_FAILED error of pgBackRest to a specific error code and keeps its message. Other errors are returned unchanged. */
+export function translatePgbackrestError(error: unknown, object: string): unknown {
+  if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_FAILED') return error
+  return applyErrorRules(error, object) ?? error
+}
+
+function applyErrorRules(error: HoldfastError, object: string): HoldfastError | undefined {
+  const stderr = String(error.details.stderr ?? '')
+  const exit = Number(error.details.exitCode ?? Number.NaN)
+  const found = ERROR_RULES.find(({ says }) => says?.test(stderr)) ?? ERROR_RULES.find(({ exits }) => exits?.includes(exit))
+  if (!found) return undefined
+  // Keep only pgBackRest's own messages. Drop garbage from a wrong passphrase and XML responses of the object store.
+  const messageLines = stderr
+    .split('\n')
+    .map((line) => line.replace(/^.*?(?=ERROR|WARN)/, '').trim())
+    .filter((line) => /^[\x20-\x7e]+$/.test(line) && !line.includes('</'))
+  return new HoldfastError(found.code, `pgBackRest: ${messageLines.join(' ').slice(0, 600) || `exit code ${exit}: ${found.next}`}`, {
+    object,
+    next: found.next,
+    cause: error,
+    // pgBackRest's `local-N` processes read the backup files after the repository has been opened, so an error from them indicates damaged
+    // data.
+    details: { ...error.details, ...(found.code === 'INTEGRITY' && { isDamaged: /raised from local-\d+/.test(stderr) }) },
+    ...(found.retryable === undefined ? {} : { retryable: found.retryable }),
+  })
+}
+
+/** Translates a failure that `pgbackrest info` reports in its output while it exits with 0. */
+export function translateReportedError(message: string, object: string): HoldfastError {
+  const error = new HoldfastError('PROCESS_FAILED', `pgBackRest: ${message.split('\n')[0]}`, { object, details: { stderr: message } })
+  return applyErrorRules(error, object) ?? error
+}

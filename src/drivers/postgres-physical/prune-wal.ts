@@ -1,0 +1,69 @@
+/** Prunes WAL that is older than the point-in-time recovery window, except the WAL that remaining backups need to become consistent. */
+import type { ArchiveExpiry } from '../../contract/results.ts'
+import { parseDurationSeconds } from '../../core/format.ts'
+import type { Manifest } from '../../core/records.ts'
+import { type ArchivedBackup, listWindowBaseLabels, planWalExpiry } from '../../core/wal-retention.ts'
+import type { WalRetentionRequest } from '../driver.ts'
+import { pitrBaseFromBackup, listDatabaseSystems } from './pitr-plan.ts'
+import type { EngineBackup, PhysicalEngine } from './engine.ts'
+import { hasBundledWal } from './bundled-wal.ts'
+
+const NOTHING_PRUNED = { segments: 0, bytes: 0 }
+const BACKUP_RUNNING = 'a backup is running: the next retention run continues'
+
+export async function expireArchive(
+  engine: PhysicalEngine,
+  { window, points, leaving = [], dryRun }: WalRetentionRequest,
+  now = Date.now(),
+): Promise<ArchiveExpiry> {
+  const [{ backups, busy }, archive] = await Promise.all([engine.info(), engine.archive()])
+  if (busy) return { ...NOTHING_PRUNED, left: BACKUP_RUNNING }
+  const gone = new Set(leaving.flatMap(({ reference }) => reference?.label ?? []))
+  const remaining = backups.filter(({ label }) => !gone.has(label))
+  const plan = planWalExpiry(archive, remaining.map(toArchivedBackup(points)), now - parseDurationSeconds(window) * 1000)
+  if ('left' in plan) return { ...NOTHING_PRUNED, ...plan }
+  const pointWithoutWal = points.find(({ manifest }) => plan.alone.includes(labelOf(manifest)) && !hasBundledWal(manifest))
+  if (pointWithoutWal)
+    return {
+      segments: 0,
+      bytes: 0,
+      left: `${pointWithoutWal.manifest.id} needs the archive, because an old version of Holdfast stored it without its own WAL`,
+    }
+  const expired = new Set(plan.segments)
+  const bytes = archive.segments.reduce((sum, segment) => sum + (expired.has(segment.wal) ? (segment.bytes ?? 0) : 0), 0)
+  if (!dryRun && expired.size > 0) {
+    // pgBackRest counts retention from its newest backup. If a backup was added since the plan, it would delete WAL that the plan keeps.
+    const now = await engine.info()
+    if (now.busy || now.backups.map(({ label }) => label).join() !== backups.map(({ label }) => label).join())
+      return { ...NOTHING_PRUNED, left: BACKUP_RUNNING }
+    await engine.expireWal(plan.keepFulls)
+  }
+  return { segments: expired.size, bytes }
+}
+
+const labelOf = ({ reference }: Manifest) => reference?.label ?? ''
+
+/** Returns the labels of the backups that the recovery window needs, regardless of the retention rules for their recovery points. */
+export async function findBases(
+  engine: PhysicalEngine,
+  { window, points }: Pick<WalRetentionRequest, 'window' | 'points'>,
+  now = Date.now(),
+): Promise<string[]> {
+  const systems = await listDatabaseSystems(engine)
+  return systems.flatMap(({ archive, backups }) =>
+    listWindowBaseLabels(archive, backups.map(toArchivedBackup(points)), now - parseDurationSeconds(window) * 1000),
+  )
+}
+
+/**
+ * Returns a converter to the planner's backup type. It dates a backup by the completion time of its recovery point, because retention uses
+ * that time to find the start of the window.
+ */
+function toArchivedBackup(points: WalRetentionRequest['points']): (backup: EngineBackup) => ArchivedBackup {
+  const bases = new Map(points.filter(({ sound }) => sound).map(({ manifest }) => [labelOf(manifest), manifest.completedAt]))
+  return (backup) => {
+    const completedAt = bases.get(backup.label)
+    const { type, needs, stoppedAt } = backup
+    return { ...pitrBaseFromBackup(backup), type, needs, base: completedAt !== undefined, stoppedAt: completedAt ?? stoppedAt }
+  }
+}

@@ -1,0 +1,113 @@
+/**
+ * PostgreSQL settings for a restored instance: the recovery target, the limits required by the control file, and isolation from the
+ * source's configuration.
+ */
+import { chmod, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { HoldfastError } from '../../core/errors.ts'
+import { run } from '../../process/run.ts'
+import type { ReplayStopTarget } from '../driver.ts'
+import { changeOwner, resolvePostgresUser } from '../../postgres/instance.ts'
+
+/** Where replay stops: at a restore target, or at the end of the backup (`immediate`). */
+export type RecoveryStop = ReplayStopTarget | { immediate: true }
+
+/**
+ * Value of `recovery_target_timeline`. PostgreSQL accepts a number above 1 only if its history file exists. `current`, the timeline of the
+ * backup, needs no history file.
+ */
+export type TargetTimeline = number | 'current'
+
+/** Returns the `recovery_target*` settings that pause replay at `stop`. */
+export function recoverySettings(stop: RecoveryStop, timeline: TargetTimeline): Record<string, string> {
+  return { ...targetSettings(stop), recovery_target_timeline: String(timeline), recovery_target_action: 'pause' }
+}
+
+function targetSettings(stop: RecoveryStop): Record<string, string> {
+  if ('immediate' in stop) return { recovery_target: 'immediate' }
+  // The time stays a string, because a Date would truncate it to milliseconds. PostgreSQL parses this setting before it knows time zone
+  // names, including "Z".
+  if (stop.time !== undefined) return { recovery_target_time: stop.time.replace('T', ' ').replace(/Z$/, '+00') }
+  // A record that starts at the LSN is already past the target, and an inclusive target would replay it.
+  if (stop.lsn !== undefined) return { recovery_target_lsn: stop.lsn, recovery_target_inclusive: 'off' }
+  if (stop.xid !== undefined) return { recovery_target_xid: stop.xid }
+  if (stop.name !== undefined) return { recovery_target_name: stop.name }
+  if (stop.latest) return {}
+  throw new HoldfastError('INPUT_INVALID', 'the target has no time, lsn, xid, name or latest', { object: 'target' })
+}
+
+/**
+ * Replaces postgresql.auto.conf with `settings`, so that they apply however the instance is started. This discards the entries of ALTER
+ * SYSTEM and pgBackRest. The source's postgresql.conf is not read either, because `startInstance` uses its own file.
+ */
+export async function writeAutoConf(dataDir: string, settings: Record<string, string>, osUser: string | undefined): Promise<void> {
+  const file = join(dataDir, 'postgresql.auto.conf')
+  const lines = Object.entries(settings).map(([name, value]) => `${name} = '${value.replaceAll('\\', '\\\\').replaceAll("'", "''")}'\n`)
+  await writeFile(file, `# written by Holdfast: a quarantined copy\n${lines.join('')}`)
+  await chmod(file, 0o600)
+  const user = resolvePostgresUser(osUser)
+  if (user) await changeOwner(user, file)
+}
+
+/** Settings of every restored instance, in addition to its recovery settings. */
+export const RESTORED_INSTANCE_SETTINGS = {
+  hot_standby: 'on',
+  wal_level: 'replica',
+  lc_messages: 'C',
+  log_timezone: 'UTC',
+  log_line_prefix: '%m [%p] ',
+  log_min_messages: 'warning',
+  // The instance is only read, so background workers must not change or freeze rows, and durability is not needed.
+  autovacuum: 'off',
+  fsync: 'off',
+  max_replication_slots: '0',
+  wal_keep_size: '0',
+  max_logical_replication_workers: '0',
+} as const
+
+export type ControlFileFields = Readonly<Record<string, string>>
+
+/** Runs pg_controldata and returns its values by label. The server does not have to be running. */
+export async function readControlData(options: {
+  dataDir: string
+  binDir: string
+  osUser?: string | undefined
+}): Promise<ControlFileFields> {
+  const { stdout } = await run({
+    program: join(options.binDir, 'pg_controldata'),
+    args: [options.dataDir],
+    env: { LC_ALL: 'C' },
+    user: resolvePostgresUser(options.osUser),
+    cwd: '/',
+  })
+  return Object.fromEntries(
+    stdout.split('\n').flatMap((line) => {
+      const found = /^([^:]+):\s*(.*)$/.exec(line)
+      return found ? [[found[1], found[2]]] : []
+    }),
+  )
+}
+
+/** Settings that must not be lower during recovery than on the primary, mapped to their labels in pg_controldata. */
+const PRIMARY_SETTING_LABELS = {
+  max_connections: 'max_connections setting',
+  max_worker_processes: 'max_worker_processes setting',
+  max_wal_senders: 'max_wal_senders setting',
+  max_prepared_transactions: 'max_prepared_xacts setting',
+  max_locks_per_transaction: 'max_locks_per_xact setting',
+  track_commit_timestamp: 'track_commit_timestamp setting',
+} as const
+
+/** Returns the settings that a restored instance must take over from the source in order to start and replay WAL. */
+export function getRequiredSettings(control: ControlFileFields): Record<string, string> {
+  const followed = Object.entries(PRIMARY_SETTING_LABELS).flatMap(([setting, line]) =>
+    control[line] === undefined ? [] : [[setting, control[line]]],
+  )
+  return { ...Object.fromEntries(followed), ...getWalSizeSettings(Number(control['Bytes per WAL segment'])) }
+}
+
+/** PostgreSQL does not start if `min_wal_size` or `max_wal_size` is below two segments. The defaults are too low for large segments. */
+function getWalSizeSettings(segmentBytes: number): Record<string, string> {
+  const twoSegmentsMb = (2 * segmentBytes) / 1024 ** 2
+  return twoSegmentsMb > 80 ? { min_wal_size: `${twoSegmentsMb}MB`, max_wal_size: `${Math.max(twoSegmentsMb, 1024)}MB` } : {}
+}

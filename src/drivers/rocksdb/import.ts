@@ -1,0 +1,192 @@
+/** Imports backups from an application's own backup manager, laid out as `<id>/data` and `<id>/metadata.json`, as recovery points. */
+import { readdir, readFile } from 'node:fs/promises'
+import { basename, join } from 'node:path'
+import { Blake3Hasher } from '@napi-rs/blake-hash'
+import { z } from 'zod'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { POINT_KINDS } from '../../core/ids.ts'
+import { readChunks } from '../../process/watchdog.ts'
+import { isSystemCallError, requireAbsolutePaths, statImportPath } from '../common/import-files.ts'
+import type { BackupImporter, ArtifactSink, BackupOutput, DriverContext, ImportableBackup, ImportScanResult } from '../driver.ts'
+import { backUpCheckpoint } from './backup.ts'
+import type { RocksdbSourceConfig } from './config.ts'
+import { computeDirectoryDigest, exists, type HashedRocksdbFile, listStoreFiles, sumFileSizes } from './store-directory.ts'
+import { listColumnFamilies, getLdbVersion } from './ldb.ts'
+
+const METADATA_FILE = 'metadata.json'
+const metadataSchema = z.looseObject({
+  id: z.string().min(1),
+  backup_type: z.string().optional(),
+  created_at: z.iso.datetime({ offset: true }),
+  size_bytes: z.number().nullish(),
+  file_count: z.number().nullish(),
+  checksum: z.string().nullish(),
+  description: z.string().nullish(),
+  schema_version: z.union([z.string(), z.number()]).nullish(),
+  tags: z.array(z.string()).nullish(),
+})
+type Metadata = z.infer<typeof metadataSchema>
+
+export function createImporter(config: RocksdbSourceConfig): BackupImporter {
+  return {
+    find: (context, from, known) => scanBackups(config, context, from, known),
+    take: (context, backup, id, sink) => importBackup(config, context, backup, { id, sink }),
+  }
+}
+
+async function scanBackups(
+  config: RocksdbSourceConfig,
+  context: DriverContext,
+  from: readonly string[],
+  known: ReadonlySet<string>,
+): Promise<ImportScanResult> {
+  const found: ImportScanResult = { backups: [], already: 0, left: [] }
+  const seen = new Set(known)
+  for (const folder of await listBackupDirs(from)) {
+    try {
+      const backup = await inspectBackup(config, context, folder)
+      if (seen.has(backup.origin)) found.already += 1
+      else found.backups.push(backup)
+      seen.add(backup.origin)
+    } catch (error) {
+      found.left.push(toSkippedBackup(error, folder, context))
+    }
+  }
+  found.backups.sort((a, b) => Date.parse(a.createdAt) - Date.parse(b.createdAt))
+  return found
+}
+
+/** Records why a directory was skipped. Rethrows cancellations and worker problems, such as a missing tool, which end the scan. */
+function toSkippedBackup(error: unknown, folder: string, { signal }: DriverContext): ImportScanResult['left'][number] {
+  const isFolderProblem = isSystemCallError(error) || (error instanceof HoldfastError && error.code !== 'TOOL_MISSING')
+  if (signal.aborted || !isFolderProblem) throw error
+  return { from: folder, why: messageOf(error), broken: !(error instanceof HoldfastError) || error.code !== 'INPUT_INVALID' }
+}
+
+/** Returns the candidate backup directories. Each path is either a backup or a directory of backups. */
+async function listBackupDirs(paths: readonly string[]): Promise<string[]> {
+  const found = new Set<string>()
+  for (const path of requireAbsolutePaths(paths)) {
+    await statImportPath(path)
+    const inside = (await exists(join(path, METADATA_FILE))) ? [path] : (await readdir(path)).sort().map((name) => join(path, name))
+    for (const folder of inside) found.add(folder)
+  }
+  return [...found]
+}
+
+async function inspectBackup(config: RocksdbSourceConfig, context: DriverContext, folder: string): Promise<ImportableBackup> {
+  context.onProgress({ phase: `check ${basename(folder)}` })
+  const metadata = await readMetadata(folder)
+  if (Date.parse(metadata.created_at) > Date.now())
+    throw new HoldfastError('SOURCE_UNFIT', `its created_at, ${metadata.created_at}, is in the future`, { object: folder })
+  const data = join(folder, 'data')
+  const { files, concatenated } = await hashBackupFiles(data, context)
+  if (config.openCheck === 'ldb') await listColumnFamilies({ program: config.programs.ldb, db: data, signal: context.signal })
+  const { id, backup_type, description, schema_version, tags } = metadata
+  const createdAt = new Date(metadata.created_at).toISOString()
+  return {
+    origin: getImportKey(id, computeDirectoryDigest(files)),
+    from: folder,
+    // The kind `pre_restore` is not imported, because retention would treat it as a Holdfast safety backup and prune it early.
+    kind: POINT_KINDS.find((kind) => kind === backup_type && kind !== 'pre_restore') ?? 'adopted',
+    createdAt,
+    completedAt: createdAt,
+    description: [description, `imported from ${folder}`].filter(Boolean).join('; '),
+    tags: [...new Set(['adopted', ...(tags ?? [])])],
+    ...(schema_version != null && { schemaVersion: schema_version }),
+    sizeBytes: sumFileSizes(files),
+    warnings: compareWithMetadata(metadata, files, concatenated),
+  }
+}
+
+/** Identifies an imported backup. The digest alone is not unique, because two backups of an unchanged store have the same files. */
+const getImportKey = (id: string, digest: string): string => `${id} ${digest}`
+
+/**
+ * Reads `metadata.json`. Throws INPUT_INVALID if the directory has neither readable metadata nor `data`, and so is not a backup. Throws
+ * SOURCE_UNFIT for other metadata problems.
+ */
+async function readMetadata(folder: string): Promise<Metadata> {
+  const path = join(folder, METADATA_FILE)
+  const hasData = await exists(join(folder, 'data')).catch(() => false)
+  const text = await readFile(path, 'utf8').catch((error: NodeJS.ErrnoException) => {
+    const why = error.code === 'ENOENT' ? `it has no ${METADATA_FILE}` : `its ${METADATA_FILE} cannot be read: ${error.code}`
+    throw new HoldfastError(hasData ? 'SOURCE_UNFIT' : 'INPUT_INVALID', why, { object: path })
+  })
+  try {
+    return metadataSchema.parse(JSON.parse(text))
+  } catch (error) {
+    const why = error instanceof z.ZodError ? z.prettifyError(error).replaceAll('\n', ' ') : messageOf(error)
+    throw new HoldfastError('SOURCE_UNFIT', `its ${METADATA_FILE} does not describe a backup: ${why}`, { object: path, cause: error })
+  }
+}
+
+/** Hashes each file, and the concatenation of all files, in one pass. */
+async function hashBackupFiles(
+  folder: string,
+  { signal, onProgress }: DriverContext,
+): Promise<{ files: HashedRocksdbFile[]; concatenated: string }> {
+  const all = new Blake3Hasher()
+  const files: HashedRocksdbFile[] = []
+  for (const file of await listStoreFiles(folder)) {
+    const own = new Blake3Hasher()
+    for await (const chunk of readChunks(join(folder, file.name), signal)) {
+      own.update(chunk)
+      all.update(chunk)
+    }
+    files.push({ ...file, blake3: own.digest('hex') })
+    onProgress({ phase: 'look', parts: files.length })
+  }
+  return { files, concatenated: all.digest('hex') }
+}
+
+/**
+ * Returns warnings for counts and checksums that differ from the metadata. A checksum mismatch is only a warning, because the application
+ * may use an unknown algorithm.
+ */
+function compareWithMetadata(
+  { checksum, size_bytes, file_count }: Metadata,
+  files: readonly HashedRocksdbFile[],
+  concatenated: string,
+): string[] {
+  const bytes = sumFileSizes(files)
+  const counted =
+    (size_bytes ?? bytes) === bytes && (file_count ?? files.length) === files.length
+      ? []
+      : [
+          `its ${METADATA_FILE} says ${file_count ?? 'nothing of'} files and ${size_bytes ?? 'nothing of'} bytes, and there are ${files.length} of ${bytes} bytes`,
+        ]
+  if (checksum == null) return [...counted, `its ${METADATA_FILE} has no checksum, so changes to its files cannot be noticed`]
+  if ([concatenated, computeDirectoryDigest(files)].includes(checksum.replace(/^blake3:/, '').toLowerCase())) return counted
+  return [
+    ...counted,
+    `its checksum ${checksum} could not be checked: it is neither the BLAKE3 of its files in order nor that of their list`,
+  ]
+}
+
+async function importBackup(
+  config: RocksdbSourceConfig,
+  context: DriverContext,
+  { from, origin, kind, createdAt, warnings }: ImportableBackup,
+  { id, sink }: { id: string; sink: ArtifactSink },
+): Promise<BackupOutput & { versions: Record<string, string> }> {
+  const metadata = await readMetadata(from)
+  const snapshot = { checkpoint: join(from, 'data'), at: createdAt }
+  const captured = await backUpCheckpoint(config, context, { id, kind, attempt: 1, snapshot }, sink)
+  if (getImportKey(metadata.id, String(captured.inventory?.['folder']?.['checksum'])) !== origin)
+    throw new HoldfastError('INTEGRITY', `Cannot import ${from}: it changed while it was read`, {
+      object: from,
+      next: 'wait until nobody writes to it, then start the import again',
+    })
+  const ldb = await getLdbVersion({ program: config.programs.ldb, signal: context.signal })
+  return { ...captured, warnings: [...warnings, ...captured.warnings], versions: { ...getRecordedVersions(metadata), ldb } }
+}
+
+/** Collects the `*_version` fields, such as `meridian_version`, except `schema_version`. */
+function getRecordedVersions(metadata: Metadata): Record<string, string> {
+  const entries = Object.entries(metadata).flatMap(([key, value]) => {
+    const name = /^(.+)_version$/.exec(key)?.[1]
+    return name && name !== 'schema' && typeof value === 'string' ? [[name, value] as const] : []
+  })
+  return Object.fromEntries(entries)
+}

@@ -1,0 +1,91 @@
+/**
+ * Reads and updates `pg_wal/archive_status`, and builds the site's own archive command. A primary archives every finished segment that has
+ * no `.done` file.
+ */
+import { chown, mkdir, readdir, rename, stat, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { run } from '../process/run.ts'
+import { ifMissing } from '../repository/stores/missing-files.ts'
+import type { ArchivePush } from './promote/drain.ts'
+import { type Site, siteUser } from './site.ts'
+
+/** Matches a segment, a partial segment from a promotion, or a timeline history file. */
+const ARCHIVABLE_FILE = /^([0-9A-F]{8})([0-9A-F]{16}(\.partial)?|\.history)$/
+const statusFolder = (walDir: string): string => join(walDir, 'archive_status')
+
+/** Lists the files that are ready and not archived yet, sorted by name. Throws if the directory cannot be read. */
+export async function listUnarchivedWal(walDir: string): Promise<string[]> {
+  const names = await readdir(statusFolder(walDir))
+  return names
+    .filter((name) => name.endsWith('.ready'))
+    .map((name) => name.slice(0, -'.ready'.length))
+    .sort()
+}
+
+export interface InheritedWalOptions {
+  /** The data directory. Its server must be stopped. */
+  dir: string
+  /** The site's data directory from before the rebuild. Files that were unarchived there stay unarchived. */
+  before: string | undefined
+  /** The primary's timeline. Its segments arrive by streaming replication, which sets their status. */
+  timeline: number
+}
+
+/**
+ * Marks the segments of earlier timelines as archived.
+ *
+ * pg_rewind leaves them without a status file, and the last segment differs from its archived version. After a promotion the server would
+ * retry that segment forever and archive nothing else.
+ */
+export async function markInheritedWalArchived({ dir, before, timeline }: InheritedWalOptions): Promise<void> {
+  const walDir = join(dir, 'pg_wal')
+  const waiting = new Set(before ? await listUnarchivedWal(join(before, 'pg_wal')).catch(ifMissing<string[]>([])) : [])
+  const older = (await readdir(walDir)).filter((name) => Number.parseInt(ARCHIVABLE_FILE.exec(name)?.[1] ?? 'FFFFFFFF', 16) < timeline)
+  await mkdir(statusFolder(walDir), { recursive: true, mode: 0o700 })
+  const { uid, gid } = await stat(walDir)
+  await chown(statusFolder(walDir), uid, gid)
+  for (const name of older.filter((one) => !waiting.has(one))) await markArchived(walDir, name)
+}
+
+export async function markArchived(walDir: string, name: string): Promise<void> {
+  const status = join(statusFolder(walDir), name)
+  const renamed = await rename(`${status}.ready`, `${status}.done`).then(
+    () => true,
+    (error: NodeJS.ErrnoException) => {
+      if (error.code !== 'ENOENT') throw error
+      return false
+    },
+  )
+  if (renamed) return
+  await writeFile(`${status}.done`, '', { mode: 0o600 })
+  const { uid, gid } = await stat(walDir)
+  await chown(`${status}.done`, uid, gid)
+}
+
+/** Reads a setting with `postgres -C`. The server does not have to be running. */
+export async function readSiteSetting(site: Site, name: string): Promise<string> {
+  const config = site.configDir ? ['-c', `config_file=${join(site.configDir, 'postgresql.conf')}`] : []
+  const args = ['-D', site.dataDir, ...config, '-C', name]
+  const { stdout } = await run({ program: join(site.binDir, 'postgres'), args, user: siteUser(site), cwd: '/' }, { signal: site.signal })
+  return stdout.trim()
+}
+
+/** Returns a function that builds the site's `archive_command` for a file, or undefined if the site does not archive with a command. */
+export async function readArchiveCommand(site: Site): Promise<ArchivePush | undefined> {
+  if ((await readSiteSetting(site, 'archive_mode')) === 'off') return undefined
+  const template = await readSiteSetting(site, 'archive_command')
+  if (template === '' || template === '(disabled)') return undefined
+  return ({ name, path, pgPath }) => ({
+    program: 'sh',
+    args: ['-c', expandCommandTemplate(template, { p: path, f: name })],
+    // PostgreSQL also runs the command in the data directory. pgBackRest is pointed at `pgPath` because it needs the control file, which
+    // fencing renames.
+    cwd: site.dataDir,
+    env: { PGBACKREST_PG1_PATH: pgPath },
+  })
+}
+
+/** Expands placeholders such as `%p`, `%f` and `%%` in the same way as PostgreSQL. */
+export function expandCommandTemplate(template: string, values: Record<string, string>): string {
+  return template.replace(/%(.)/g, (whole, letter: string) => (letter === '%' ? '%' : (values[letter] ?? whole)))
+}

@@ -1,0 +1,146 @@
+/** Writes and reads test rows in `holdfast.canary`, which record the time and fencing epoch of successful writes. */
+import { HoldfastError } from '../../core/errors.ts'
+import type { Client } from '../../postgres/client.ts'
+import { type Site, withSite } from '../site.ts'
+
+export interface CanaryRow {
+  at: string
+  epoch: number
+  note: string
+}
+
+const CREATE_TABLE_SQL = `create schema if not exists holdfast;
+create table if not exists holdfast.canary (at timestamptz not null, epoch bigint not null, note text not null)`
+
+interface CanaryValues {
+  epoch: number
+  note: string
+}
+
+/**
+ * Commits one row without waiting for a synchronous standby, and creates the table if it is missing.
+ *
+ * @returns The row, and the WAL position after the commit.
+ * @throws SOURCE_UNFIT if an untrusted role has attached code to the table.
+ */
+export async function writeCanary(site: Site, note: CanaryValues): Promise<CanaryRow & { lsn: string }> {
+  return withSite(site, async (client) => {
+    await ensureCanaryTable(client)
+    const row = await insert(client, note)
+    const {
+      rows: [end],
+    } = await client.query<{ lsn: string }>('select pg_current_wal_lsn()::text as lsn')
+    return { ...row, lsn: (end as { lsn: string }).lsn }
+  })
+}
+
+/**
+ * Commits one row with the server's default `synchronous_commit`, so that it waits for the same standbys as any client.
+ *
+ * @throws CHECK_FAILED if the commit takes longer than `timeoutMs`. The session is then terminated, and the row may exist.
+ */
+export async function writeCanaryAsClient(site: Site, note: CanaryValues, timeoutMs = 10_000): Promise<CanaryRow> {
+  return withSite(site, async (client) => {
+    await ensureCanaryTable(client)
+    const { rows } = await client.query<{ pid: number }>('select pg_backend_pid() as pid')
+    await client.query('reset synchronous_commit')
+    const timeout = AbortSignal.timeout(timeoutMs)
+    const written = insert(client, note)
+    written.catch(() => {})
+    const row = await Promise.race([
+      written,
+      new Promise<undefined>((resolve) => timeout.addEventListener('abort', () => resolve(undefined))),
+    ])
+    if (row) return row
+    throw await terminateBlockedWrite(site, (rows[0] as { pid: number }).pid, timeoutMs)
+  })
+}
+
+/** Creates the table if it is missing. Sets `synchronous_commit = local`, because there may be no standby after a failover. */
+async function ensureCanaryTable(client: Client): Promise<void> {
+  await client.query('set synchronous_commit = local')
+  if (!(await hasSafeCanaryTable(client))) await client.query(CREATE_TABLE_SQL)
+}
+
+/**
+ * `plain` is true if the owner is trusted, or if reading and inserting rows cannot run the owner's code. OIDs of user-defined types start
+ * at 16384.
+ */
+const INSPECT_TABLE_SQL = `select o.rolname as owner, o.rolsuper or o.rolname = current_user or (
+    c.relkind = 'r'
+    and not exists (select from pg_trigger t where t.tgrelid = c.oid) and not exists (select from pg_rewrite r where r.ev_class = c.oid)
+    and not exists (select from pg_attribute a where a.attrelid = c.oid and not a.attisdropped and (a.atthasdef or a.atttypid >= 16384))
+    and not exists (select from pg_constraint k where k.conrelid = c.oid and k.contype = 'c')
+    and not exists (select from pg_index i where i.indrelid = c.oid and (i.indexprs is not null or i.indpred is not null))) as plain
+  from pg_class c join pg_namespace n on n.oid = c.relnamespace join pg_roles o on o.oid = c.relowner
+  where n.nspname = 'holdfast' and c.relname = 'canary'`
+
+/**
+ * Returns true if the table exists.
+ * @throws SOURCE_UNFIT if another role, such as the database owner, owns the table and has attached code that would run with this role's
+ *   privileges.
+ */
+async function hasSafeCanaryTable(client: Client): Promise<boolean> {
+  const { rows } = await client.query<{ owner: string; plain: boolean }>(INSPECT_TABLE_SQL)
+  if (!rows[0] || rows[0].plain) return rows[0] !== undefined
+  throw new HoldfastError(
+    'SOURCE_UNFIT',
+    `Cannot write to the table holdfast.canary: the role ${rows[0].owner} owns it and has added code to it`,
+    {
+      object: 'holdfast.canary',
+      next: `as a superuser run: drop table holdfast.canary; Holdfast creates it again`,
+    },
+  )
+}
+
+async function insert(client: Client, { epoch, note }: CanaryValues): Promise<CanaryRow> {
+  // Lock the table before inspecting it, so that no trigger can be added between the check and the insert.
+  await client.query('begin; lock table holdfast.canary in row exclusive mode')
+  await hasSafeCanaryTable(client)
+  const {
+    rows: [row],
+  } = await client.query<{ at: Date }>('insert into holdfast.canary values (clock_timestamp(), $1, $2) returning at', [epoch, note])
+  await client.query('commit')
+  return { at: (row as { at: Date }).at.toISOString(), epoch, note }
+}
+
+async function terminateBlockedWrite(site: Site, pid: number, timeoutMs: number): Promise<HoldfastError> {
+  const names = await withSite(site, async (other) => {
+    const { rows } = await other.query<{ names: string }>(
+      "select current_setting('synchronous_standby_names') as names, pg_terminate_backend($1)",
+      [pid],
+    )
+    return rows[0]?.names ?? ''
+  })
+  const waits = names === '' ? '' : `: commits wait for a standby of synchronous_standby_names = '${names}'`
+  return new HoldfastError('CHECK_FAILED', `a test write on ${site.name} did not finish within ${timeoutMs / 1000} s${waits}`, {
+    object: site.name,
+    ...(names !== '' && {
+      next: `on ${site.name}: alter system set synchronous_standby_names = ''; select pg_reload_conf(); then run: holdfast retry-step <run> checks --reason <text>`,
+    }),
+  })
+}
+
+/** Returns the newest row, or undefined if there is none. Also works on a standby. */
+export async function readCanary(site: Site): Promise<CanaryRow | undefined> {
+  return withSite(site, async (client) => {
+    if (!(await hasSafeCanaryTable(client))) return undefined
+    const {
+      rows: [row],
+    } = await client.query<{ at: Date; epoch: string; note: string }>(
+      'select at, epoch, note from holdfast.canary order by at desc limit 1',
+    )
+    return row && { at: row.at.toISOString(), epoch: Number(row.epoch), note: row.note }
+  })
+}
+
+/**
+ * Returns true if the site has exactly this row. Comparing with the newest row is unreliable, because the clocks of the sites may differ.
+ */
+export async function hasCanary(site: Site, { at, epoch, note }: CanaryRow): Promise<boolean> {
+  return withSite(site, async (client) => {
+    if (!(await hasSafeCanaryTable(client))) return false
+    const same = "epoch = $1 and note = $2 and date_trunc('milliseconds', at) = $3"
+    return (await client.query(`select from holdfast.canary where ${same} limit 1`, [epoch, note, at])).rows.length > 0
+  })
+}

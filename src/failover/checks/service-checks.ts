@@ -1,0 +1,116 @@
+/** Runs the HTTP and SQL checks that test whether the service behind a failover group works for its users. */
+import { get as getPlain } from 'node:http'
+import { get as getSecure } from 'node:https'
+import { setTimeout as delay } from 'node:timers/promises'
+import type { CheckConfig } from '../../config/schema.ts'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { runUserSql } from '../../postgres/checks.ts'
+
+export interface ProbeOutcome {
+  ok: boolean
+  detail: string
+}
+
+export interface ServiceCheckResult extends ProbeOutcome {
+  name: string
+  seconds: number
+}
+
+export interface ServiceCheckOptions {
+  /** Connection string of the site that should be the primary. Required only for SQL checks. */
+  connection?: string
+  /** Timeout of one attempt. Default: 10 s. */
+  timeoutMs?: number
+  /** How long a failing check is retried. Default: 0, which means a single attempt. */
+  settleMs?: number
+}
+
+/**
+ * Runs the checks concurrently and returns one result per check. A failed check does not throw.
+ *
+ * @throws CANCELLED if `signal` aborts.
+ * @throws CONFIG_INVALID if there is a SQL check and no `connection`.
+ */
+export async function runServiceChecks(
+  checks: CheckConfig[],
+  options: ServiceCheckOptions,
+  signal: AbortSignal,
+): Promise<ServiceCheckResult[]> {
+  return Promise.all(checks.map((check) => runCheck(check, options, signal)))
+}
+
+async function runCheck(check: CheckConfig, options: ServiceCheckOptions, signal: AbortSignal): Promise<ServiceCheckResult> {
+  const name = 'http' in check ? `GET ${withoutSecrets(check.http)}` : check.sql
+  const startedAt = performance.now()
+  const seconds = () => Math.round(performance.now() - startedAt) / 1000
+  for (let attempts = 1; ; attempts++) {
+    const { ok, detail } = await probeOnce(check, options, signal)
+    if (signal.aborted) throw new HoldfastError('CANCELLED', `the check ${name} was cancelled`, { object: name, cause: signal.reason })
+    if (ok || seconds() * 1000 >= (options.settleMs ?? 0))
+      return { name, ok, detail: attempts > 1 ? `${detail} (look ${attempts})` : detail, seconds: seconds() }
+    await delay(250, undefined, { signal }).catch(() => {})
+  }
+}
+
+async function probeOnce(
+  check: CheckConfig,
+  { connection, timeoutMs = 10_000 }: ServiceCheckOptions,
+  signal: AbortSignal,
+): Promise<ProbeOutcome> {
+  const timeout = AbortSignal.timeout(timeoutMs)
+  const either = AbortSignal.any([signal, timeout])
+  const verdict =
+    'http' in check ? await checkHttp(check, either) : await checkSql(check, requireConnection(connection, check.sql), either, timeoutMs)
+  return timeout.aborted && !verdict.ok ? { ok: false, detail: `no answer within ${timeoutMs / 1000} s` } : verdict
+}
+
+function requireConnection(connection: string | undefined, sql: string): string {
+  if (connection) return connection
+  throw new HoldfastError('CONFIG_INVALID', `Cannot run the check ${sql}: it has no database`, { object: 'checks' })
+}
+
+/** Strips credentials and the query string, because check names appear in workflow histories and reports. */
+function withoutSecrets(url: string): string {
+  const { origin, pathname } = new URL(url)
+  return `${origin}${pathname}`
+}
+
+/** Sends one GET request and compares the status code. Redirects are not followed. */
+async function checkHttp({ http, status }: { http: string; status: number }, signal: AbortSignal): Promise<ProbeOutcome> {
+  try {
+    const found = await requestStatus(http, signal)
+    return { ok: found === status, detail: `status ${found}${found === status ? '' : `, wanted ${status}`}` }
+  } catch (error) {
+    return { ok: false, detail: messageOf(error) || (error as NodeJS.ErrnoException).code || 'no connection' }
+  }
+}
+
+// `fetch` is not used, because it reuses connections, and a connection from before the DNS change still leads to the old site.
+function requestStatus(url: string, signal: AbortSignal): Promise<number> {
+  const get = url.startsWith('https:') ? getSecure : getPlain
+  return new Promise((resolve, reject) => {
+    const request = get(url, { agent: false, signal }, (reply) => {
+      resolve(reply.statusCode ?? 0)
+      reply.on('error', () => {})
+      request.destroy()
+    })
+    request.on('error', reject)
+  })
+}
+
+/** Runs the query in a read-only session. The check passes if it returns a single value `true`. */
+async function checkSql({ sql }: { sql: string }, connection: string, signal: AbortSignal, timeoutMs: number): Promise<ProbeOutcome> {
+  try {
+    return evaluateRows(await runUserSql(connection, { sql, signal, timeoutMs, applicationName: 'holdfast check' }))
+  } catch (error) {
+    return { ok: false, detail: messageOf(error) }
+  }
+}
+
+function evaluateRows(rows: unknown[][]): ProbeOutcome {
+  const [row] = rows
+  if (rows.length !== 1 || row?.length !== 1)
+    return { ok: false, detail: `the query returned ${rows.length} rows with ${row?.length ?? 0} columns instead of one boolean` }
+  if (typeof row[0] !== 'boolean') return { ok: false, detail: `the query returned ${JSON.stringify(row[0])} instead of a boolean` }
+  return { ok: row[0], detail: String(row[0]) }
+}

@@ -1,0 +1,106 @@
+/** Reads the control file of a site with pg_controldata, even if fencing has renamed the file to block starts. */
+import { chown, copyFile, mkdir, mkdtemp, rm, stat } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { HoldfastError } from '../core/errors.ts'
+import { run } from '../process/run.ts'
+import { pathExists } from '../repository/stores/missing-files.ts'
+import type { Site } from './site.ts'
+
+export interface SiteControlData {
+  /** Cluster state, such as `shut down`, `in production` or `in archive recovery`. */
+  state: string
+  systemId: string
+  /** Start of the latest checkpoint record. After a clean shutdown it is the last record in the WAL. */
+  checkpointLsn: string
+  redoLsn: string
+  timeline: number
+  checkpointAt: string
+  /** Position that a standby must reach to be consistent; `0/0` on a primary. */
+  minRecoveryLsn: string
+  minRecoveryTimeline: number
+  /** All values by label. */
+  raw: Record<string, string>
+}
+
+export const controlFile = (site: { dataDir: string }): string => join(site.dataDir, 'global', 'pg_control')
+export const blockedControlFile = (site: { dataDir: string }): string => `${controlFile(site)}.fenced`
+
+/** Returns true if fencing has renamed the control file, so that the server cannot start. */
+export async function isStartBlocked(site: { dataDir: string }): Promise<boolean> {
+  return !(await pathExists(controlFile(site))) && (await pathExists(blockedControlFile(site)))
+}
+
+/**
+ * Parses the output of pg_controldata in the C locale.
+ * @throws INTEGRITY if a required line is missing.
+ */
+export function parseControlData(text: string): SiteControlData {
+  const raw: Record<string, string> = {}
+  for (const line of text.split('\n')) {
+    const [, label, value] = /^([^:]+):\s*(.*)$/.exec(line) ?? []
+    if (label) raw[label] = value ?? ''
+  }
+  const need = (label: string): string => {
+    const value = raw[label]
+    if (value === undefined)
+      throw new HoldfastError('INTEGRITY', `pg_controldata has no line "${label}"`, {
+        object: label,
+        next: 'check that binDir belongs to the version of the cluster',
+      })
+    return value
+  }
+  return {
+    raw,
+    state: need('Database cluster state'),
+    systemId: need('Database system identifier'),
+    checkpointLsn: need('Latest checkpoint location'),
+    redoLsn: need("Latest checkpoint's REDO location"),
+    timeline: Number(need("Latest checkpoint's TimeLineID")),
+    checkpointAt: need('Time of latest checkpoint'),
+    minRecoveryLsn: need('Minimum recovery ending location'),
+    minRecoveryTimeline: Number(need("Min recovery ending loc's timeline")),
+  }
+}
+
+/**
+ * Runs pg_controldata for the site.
+ * @throws NOT_FOUND if the data directory has no control file under either name.
+ */
+export async function readSiteControlData(site: Site): Promise<SiteControlData> {
+  return withControlFileDir(site, async (dir) => {
+    const { stdout } = await run(
+      { program: join(site.binDir, 'pg_controldata'), args: ['-D', dir], env: { LC_ALL: 'C' } },
+      { signal: site.signal, timeoutMs: 30_000 },
+    )
+    return parseControlData(stdout)
+  })
+}
+
+/**
+ * Calls `use` with a directory that contains `global/pg_control`, for programs that require this path. It is the data directory, or a
+ * temporary directory with a copy if fencing has renamed the file.
+ *
+ * @throws NOT_FOUND if the data directory has no control file under either name.
+ */
+export async function withControlFileDir<T>(site: { dataDir: string }, use: (dir: string) => Promise<T>): Promise<T> {
+  if (await pathExists(controlFile(site))) return use(site.dataDir)
+  if (!(await pathExists(blockedControlFile(site)))) {
+    throw new HoldfastError('NOT_FOUND', `${site.dataDir} has no control file of PostgreSQL`, {
+      object: site.dataDir,
+      next: 'correct dataDir in holdfast.yaml, or mount its disk',
+    })
+  }
+  const view = await mkdtemp(join(tmpdir(), 'holdfast-control-'))
+  try {
+    await mkdir(join(view, 'global'))
+    await copyFile(blockedControlFile(site), controlFile({ dataDir: view }))
+    // The programs that read the copy run as the owner of the cluster.
+    const { uid, gid } = await stat(site.dataDir)
+    if (process.getuid?.() === 0)
+      for (const path of [view, join(view, 'global'), controlFile({ dataDir: view })]) await chown(path, uid, gid)
+    return await use(view)
+  } finally {
+    await rm(view, { recursive: true, force: true })
+  }
+}

@@ -1,0 +1,16 @@
+/** Selects the DNS provider of a failover group. */
+import type { TrafficConfig } from '../../config/schema.ts'
+import type { DnsProvider } from './records.ts'
+
+/** Loads and creates the RFC 2136 or Route 53 provider for a group's `traffic` configuration. */
+export async function createDnsProvider(config: TrafficConfig): Promise<DnsProvider> {
+  if (config.type === 'rfc2136') {
+    const { createRfc2136 } = await import('./rfc2136.ts')
+    return createRfc2136(config)
+  }
+  // Loaded lazily, because the AWS SDK is large.
+  const { createRoute53 } = await import('./route53.ts')
+  return createRoute53(config)
+}
+
+export type { DnsConfirmation, DnsDestination, DnsRecordSet, DnsRecordState, DnsProvider, DnsChangeReport } from './records.ts'

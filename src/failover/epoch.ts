@@ -1,0 +1,278 @@
+/**
+ * The fencing epoch of a site: an increasing number, stored next to the data directory, that keeps stale runs from changing the site.
+ *
+ * Every action that could cause a split brain is a single command, which takes a file lock and then checks the epoch. The command's own
+ * process holds the lock, never the worker. A suspended worker therefore holds no lock, and raising the epoch can kill the lock holder
+ * without killing a worker.
+ */
+import { chmod, mkdir, readdir, readFile, stat, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { HoldfastError } from '../core/errors.ts'
+import { type Command, describeCommand } from '../process/command.ts'
+import { DENIED, listPids, readAsOwners, readProc, readStatus } from '../process/proc.ts'
+import { type RunOptions, type RunResult, run } from '../process/run.ts'
+import { until } from '../process/wait.ts'
+import { syncFolder, writeSynced } from '../repository/stores/durable-files.ts'
+import { ifMissing } from '../repository/stores/missing-files.ts'
+
+/** The fields of a site that the epoch functions need. */
+export interface EpochSite {
+  name: string
+  dataDir: string
+  signal?: AbortSignal
+}
+
+export const epochFolder = (site: { dataDir: string }): string => `${site.dataDir}.holdfast`
+const lockFile = (site: { dataDir: string }) => join(epochFolder(site), 'lock')
+const epochFile = (site: { dataDir: string }) => join(epochFolder(site), 'epoch')
+
+const EXIT_BUSY = 75
+const EXIT_STALE = 76
+/** Prefix on stderr that distinguishes a refusal by the guard script from a command with the same exit code. */
+const GUARD_MESSAGE_PREFIX = 'holdfast-epoch:'
+
+// The lock is on descriptor 9, opened for reading so that any user may take it.
+const LOCK_SCRIPT = `folder=$1 epoch=$2 wait=$3; shift 3
+exec 9<"$folder/lock" || exit 1
+flock -x -w "$wait" 9 || { echo "${GUARD_MESSAGE_PREFIX} busy" >&2; exit ${EXIT_BUSY}; }
+now=$(cat "$folder/epoch" 2>/dev/null || echo 0)`
+const CHECK_EPOCH_SCRIPT = `${LOCK_SCRIPT}
+[ "$now" = "$epoch" ] || { echo "${GUARD_MESSAGE_PREFIX} is $now" >&2; exit ${EXIT_STALE}; }`
+// With `exec`, the command inherits the lock and holds it exactly as long as it runs.
+const GUARD_SCRIPT = `${CHECK_EPOCH_SCRIPT}
+exec "$@"`
+// A server that inherited the descriptor would hold the lock forever, so the shell holds it instead. The shell traps the SIGTERM that
+// follows the death of the worker, so that it does not exit before the command.
+const GUARD_START_SCRIPT = `${CHECK_EPOCH_SCRIPT}
+trap : TERM
+"$@" 9<&-`
+const RAISE_EPOCH_SCRIPT = `${LOCK_SCRIPT}
+[ "$now" -gt "$epoch" ] && { echo "${GUARD_MESSAGE_PREFIX} is $now" >&2; exit ${EXIT_STALE}; }
+[ "$now" = "$epoch" ] && exit 0
+printf '%s\\n' "$epoch" >"$folder/epoch.new" && sync "$folder/epoch.new" && mv "$folder/epoch.new" "$folder/epoch" && sync "$folder"`
+
+/** Returns the site's epoch, or 0 if no run has set it yet. */
+export async function readEpoch(site: { dataDir: string }): Promise<number> {
+  const text = await readFile(epochFile(site), 'utf8').catch((error: NodeJS.ErrnoException) => {
+    if (error.code === 'ENOENT') return '0'
+    throw error
+  })
+  const epoch = Number(text.trim())
+  if (!Number.isSafeInteger(epoch) || epoch < 0)
+    throw new HoldfastError('INTEGRITY', `Cannot read the epoch in ${epochFile(site)}`, {
+      object: epochFile(site),
+      next: 'write the highest epoch of both sites into it',
+    })
+  return epoch
+}
+
+/** Throws EPOCH_STALE if the site has another epoch. This check takes no lock, and `runUnderEpoch` repeats it under the lock. */
+export async function assertEpoch(site: EpochSite, epoch: number): Promise<void> {
+  const now = await readEpoch(site)
+  if (now !== epoch) throw staleEpochError(site, epoch, now)
+}
+
+export interface EpochGuardOptions extends RunOptions {
+  /** How long to wait for the lock. Default: 10 s. */
+  waitMs?: number
+  /** True for a command that leaves a server running: the server must not inherit the lock. */
+  leavesServer?: boolean
+}
+
+/**
+ * Runs a command under the site's lock, and only if the site's epoch equals `epoch`. Errors of the command are thrown as by `run`.
+ *
+ * @throws EPOCH_STALE if the site has another epoch.
+ * @throws BUSY if another process holds the lock for longer than `waitMs`.
+ */
+export async function runUnderEpoch(site: EpochSite, epoch: number, command: Command, options: EpochGuardOptions = {}): Promise<RunResult> {
+  await ensureEpochFolder(site)
+  const accept = options.accept ?? [0]
+  const guarded = buildGuardedCommand(
+    options.leavesServer ? GUARD_START_SCRIPT : GUARD_SCRIPT,
+    site,
+    epoch,
+    options.waitMs ?? 10_000,
+    command,
+  )
+  try {
+    const result = await run(guarded, { signal: site.signal, ...options, accept: [...accept, EXIT_BUSY, EXIT_STALE] })
+    throwIfGuardRefused(site, epoch, result)
+    if (accept.includes(result.exitCode)) return result
+    throw new HoldfastError('PROCESS_FAILED', `${describeCommand(guarded)} exited with ${result.exitCode}: ${result.stderr.trim()}`, {
+      object: command.program,
+    })
+  } catch (error) {
+    throw hideGuardInError(error, guarded, command)
+  }
+}
+
+/** Replaces the long guard script in an error message with the wrapped command. */
+function hideGuardInError(error: unknown, guarded: Command, command: Command): unknown {
+  if (!(error instanceof HoldfastError) || !error.message.includes(describeCommand(guarded))) return error
+  const { code, next, details, retryable } = error
+  return new HoldfastError(code, error.message.replace(describeCommand(guarded), describeCommand(command)), {
+    object: command.program,
+    next,
+    details,
+    retryable,
+    cause: error.cause,
+  })
+}
+
+export interface RaisedEpoch {
+  epoch: number
+  killed: number[]
+}
+
+/**
+ * Raises the site's epoch to `to`. Waits `patienceMs` for the lock and then kills its holders. Afterwards no command of an older epoch can
+ * start.
+ *
+ * @throws EPOCH_STALE if the epoch is already higher.
+ */
+export async function raiseEpoch(site: EpochSite, to: number, { patienceMs = 3_000 }: { patienceMs?: number } = {}): Promise<RaisedEpoch> {
+  await ensureEpochFolder(site)
+  const killed: number[] = []
+  for (const waitMs of [patienceMs, 5_000]) {
+    const result = await run(buildGuardedCommand(RAISE_EPOCH_SCRIPT, site, to, waitMs, undefined), {
+      signal: site.signal,
+      accept: [0, EXIT_BUSY, EXIT_STALE],
+    })
+    if (result.exitCode === 0) return { epoch: to, killed }
+    if (result.exitCode === EXIT_STALE) throwIfGuardRefused(site, to, result)
+    killed.push(...(await killLockHolders(lockFile(site))))
+  }
+  throw new HoldfastError('BUSY', `Cannot lock the epoch of site ${site.name}: the lock is still held after its holders were killed`, {
+    object: lockFile(site),
+    details: { killed },
+    next: `see who holds it: fuser -v ${lockFile(site)}`,
+  })
+}
+
+function buildGuardedCommand(script: string, site: EpochSite, epoch: number, waitMs: number, command: Command | undefined): Command {
+  if (!Number.isSafeInteger(epoch) || epoch < 1)
+    throw new HoldfastError('INPUT_INVALID', `an epoch must be a whole number from 1, not ${epoch}`, { object: 'epoch' })
+  const words = command ? [command.program, ...command.args] : []
+  return {
+    ...command,
+    program: 'sh',
+    args: ['-c', script, 'holdfast-epoch', epochFolder(site), String(epoch), String(waitMs / 1000), ...words],
+  }
+}
+
+function throwIfGuardRefused(site: EpochSite, epoch: number, { exitCode, stderr }: RunResult): void {
+  const line = stderr.split('\n').find((one) => one.startsWith(GUARD_MESSAGE_PREFIX))
+  if (!line) return
+  if (exitCode === EXIT_STALE) throw staleEpochError(site, epoch, Number(/is (\d+)/.exec(line)?.[1] ?? Number.NaN))
+  if (exitCode === EXIT_BUSY)
+    throw new HoldfastError('BUSY', `another step holds the epoch lock of site ${site.name}`, { object: lockFile(site), retryable: true })
+}
+
+function staleEpochError(site: EpochSite, epoch: number, now: number): HoldfastError {
+  return new HoldfastError('EPOCH_STALE', `this run is stale: site ${site.name} is at epoch ${now}, and the run has ${epoch}`, {
+    object: epochFile(site),
+    details: { now, epoch },
+  })
+}
+
+async function ensureEpochFolder(site: EpochSite): Promise<void> {
+  await stat(site.dataDir).catch((cause: unknown) => {
+    throw new HoldfastError('NOT_FOUND', `site ${site.name} has no data directory ${site.dataDir}`, {
+      object: site.dataDir,
+      cause,
+      next: 'check dataDir in holdfast.yaml',
+    })
+  })
+  await mkdir(epochFolder(site), { recursive: true })
+  await writeFile(lockFile(site), '', { flag: 'a' })
+  // The database user also takes the lock, so the permissions must not depend on the worker's umask.
+  await chmod(epochFolder(site), 0o755)
+  await chmod(lockFile(site), 0o644)
+}
+
+/** Durably writes a small file in the epoch directory. */
+export async function writeEpochFolderFile(site: EpochSite, name: string, text: string): Promise<void> {
+  await ensureEpochFolder(site)
+  await writeSynced(join(epochFolder(site), name), text, 0o644)
+  await syncFolder(epochFolder(site))
+}
+
+export async function readEpochFolderFile(site: { dataDir: string }, name: string): Promise<string | undefined> {
+  return readFile(join(epochFolder(site), name), 'utf8').catch(ifMissing(undefined))
+}
+
+/**
+ * Lists the processes that hold a flock on the file, excluding waiters. Reads /proc instead of a stored PID, which could have been reused.
+ */
+export async function listLockHolders(path: string): Promise<number[]> {
+  const { dev, ino } = await stat(path)
+  const holders: number[] = []
+  const denied: number[] = []
+  for (const pid of await listPids()) {
+    const isHolder = await holdsLock(pid, { dev, ino })
+    if (isHolder === DENIED) denied.push(pid)
+    else if (isHolder) holders.push(pid)
+  }
+  const { records } = await readAsOwners(denied, 'sh', (pids) => ['-c', PRINT_HOLDERS, 'sh', path, ...pids.map(String)])
+  return [...new Set([...holders, ...records.map(Number)])]
+}
+
+/** The check of `holdsLock` as a shell script. Arguments: the file, then the pids. */
+const PRINT_HOLDERS = `file=$1; shift
+for pid; do for fd in /proc/$pid/fd/*; do
+  [ "$fd" -ef "$file" ] && grep -q '^lock:.*FLOCK' "/proc/$pid/fdinfo/\${fd##*/}" && printf '%s\\0' "$pid"
+done; done`
+
+async function holdsLock(pid: number, file: { dev: number; ino: number }): Promise<boolean | typeof DENIED> {
+  const descriptors = await readProc(readdir(`/proc/${pid}/fd`))
+  if (descriptors === DENIED) return DENIED
+  for (const fd of descriptors ?? []) {
+    // A descriptor on another file system can fail in other ways, such as ESTALE. It is not the lock file then.
+    const found = await readProc(stat(`/proc/${pid}/fd/${fd}`)).catch(() => undefined)
+    if (found === DENIED) return DENIED
+    if (found?.ino !== file.ino || found.dev !== file.dev) continue
+    const info = await readProc(readFile(`/proc/${pid}/fdinfo/${fd}`, 'utf8'))
+    if (info === DENIED) return DENIED
+    if (/^lock:.*FLOCK/m.test(info ?? '')) return true
+  }
+  return false
+}
+
+/** Kills the lock holders and their descendants, and waits until they have released the lock. Returns the killed PIDs. */
+async function killLockHolders(path: string): Promise<number[]> {
+  const holders = await listLockHolders(path)
+  // Suspend the holders first, so that they cannot start new children while the existing children are killed.
+  for (const pid of holders) sendSignal(pid, 'SIGSTOP')
+  const all = [...new Set([...(await listDescendants(holders)), ...holders])]
+  for (const pid of all) sendSignal(pid, 'SIGKILL')
+  await until(async () => (await listLockHolders(path)).every((pid) => !holders.includes(pid)), {
+    timeoutMs: 10_000,
+    everyMs: 20,
+    what: `the holders of ${path} to end`,
+  })
+  return all
+}
+
+async function listDescendants(roots: number[]): Promise<number[]> {
+  const parents = new Map<number, number>()
+  for (const pid of await listPids()) {
+    const status = await readStatus(pid)
+    if (status && status !== DENIED) parents.set(pid, status.parent)
+  }
+  const found: number[] = []
+  for (let level = roots; level.length > 0; ) {
+    const above = level
+    level = [...parents].filter(([, parent]) => above.includes(parent)).map(([pid]) => pid)
+    found.push(...level)
+  }
+  return found
+}
+
+function sendSignal(pid: number, signal: NodeJS.Signals): void {
+  try {
+    process.kill(pid, signal)
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code !== 'ESRCH') throw error
+  }
+}

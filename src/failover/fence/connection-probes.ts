@@ -1,0 +1,197 @@
+/** Network probes that test whether the server of a site is still alive. */
+import { connect, type Socket } from 'node:net'
+import { setTimeout as delay } from 'node:timers/promises'
+import { closeSession, connect as openSession } from '../../postgres/client.ts'
+import { type Site, siteConnectionString, withSite } from '../site.ts'
+
+/**
+ * Two connections that are opened before a stop and must be dead afterwards: an authenticated session, and a socket that has not sent its
+ * startup packet. The socket could still log in under the old access rules if only those rules were changed.
+ */
+export interface ConnectionProbes {
+  session: 'open' | 'none'
+  socket: 'open' | 'none'
+  /** IDs of the prepared transactions, or undefined if the server could not be queried. */
+  prepared: string[] | undefined
+  /** Describes the connections that are still alive. A fence requires an empty result. */
+  survivors(timeoutMs: number): Promise<string[]>
+  close(): void
+}
+
+const CONNECT_TIMEOUT_MS = 2_000
+/** A protocol 3.0 startup packet for the user `postgres`. A live server answers it. */
+const STARTUP_PACKET = Buffer.from('\0\0\0\x17\0\x03\0\0user\0postgres\0\0', 'latin1')
+/** Matches an error or notice with SQLSTATE 57P01 (admin shutdown) or 57P02 (crash shutdown). A rejected login has another code. */
+const SHUTDOWN_MESSAGE = /^[EN].{4}.*\0C57P0[12]\0/s
+
+/** Opens the probe connections. Never throws: if the site does not answer, the fence relies on its other checks. */
+export async function openConnectionProbes(site: Site): Promise<ConnectionProbes> {
+  const [socket, session] = await Promise.all([
+    openSocket(site),
+    openSession(siteConnectionString(site), { applicationName: 'holdfast-fence', timeoutMs: CONNECT_TIMEOUT_MS }).catch(() => undefined),
+  ])
+  const prepared = await Promise.race([
+    session?.query<{ gid: string }>('select gid from pg_prepared_xacts order by prepared').then(
+      ({ rows }) => rows.map(({ gid }) => gid),
+      () => undefined,
+    ),
+    delay(CONNECT_TIMEOUT_MS, undefined, { ref: false }),
+  ])
+  return {
+    session: session ? 'open' : 'none',
+    socket: socket ? 'open' : 'none',
+    prepared: prepared ?? undefined,
+    async survivors(timeoutMs) {
+      const [loggedIn, silent] = await Promise.all([
+        session
+          ? isAlive(
+              session.query('select 1').then(
+                () => true,
+                () => false,
+              ),
+              timeoutMs,
+            )
+          : false,
+        socket ? isAlive(respondsToStartup(socket), timeoutMs) : false,
+      ])
+      return [...(loggedIn ? ['the session opened before'] : []), ...(silent ? ['the socket opened before'] : [])]
+    },
+    close() {
+      socket?.destroy()
+      if (session) void closeSession(session)
+    },
+  }
+}
+
+function openSocket(site: Site): Promise<Socket | undefined> {
+  return new Promise((resolve) => {
+    const socket = connect({ host: site.address, port: site.port })
+    const timer = setTimeout(() => {
+      socket.destroy()
+      resolve(undefined)
+    }, CONNECT_TIMEOUT_MS)
+    socket.once('connect', () => {
+      clearTimeout(timer)
+      resolve(socket)
+    })
+    socket.on('error', () => {
+      clearTimeout(timer)
+      resolve(undefined)
+    })
+  })
+}
+
+/**
+ * Sends a startup packet, and resolves to true on a reply or false when the connection closes. A shutdown message does not count as a
+ * reply. A backend sends it when its postmaster dies, and it may still be unread.
+ */
+function respondsToStartup(socket: Socket): Promise<boolean> {
+  if (socket.destroyed || socket.readableEnded) return Promise.resolve(false)
+  return new Promise((resolve) => {
+    socket.once('data', (message: Buffer) => SHUTDOWN_MESSAGE.test(message.toString('latin1')) || resolve(true))
+    socket.once('close', () => resolve(false))
+    socket.write(STARTUP_PACKET)
+  })
+}
+
+/** A connection that neither answers nor closes counts as alive, because its server may only be suspended. */
+async function isAlive(answer: Promise<boolean>, timeoutMs: number): Promise<boolean> {
+  return (await awaitWithTimeout(answer, timeoutMs)) ?? true
+}
+
+/**
+ * Returns true if the site's port accepts a connection and then answers or stays silent, as a suspended server would. Returns false if the
+ * connection fails or is closed.
+ */
+export async function isListening(site: Site): Promise<boolean> {
+  const socket = await openSocket(site)
+  if (!socket) return false
+  try {
+    return await isAlive(respondsToStartup(socket), CONNECT_TIMEOUT_MS)
+  } finally {
+    socket.destroy()
+  }
+}
+
+const SLICE_MS = 100
+
+/**
+ * Returns the result of `answer`, or undefined after `timeoutMs`.
+ *
+ * Waits in short intervals, because Node.js runs due timers before pending I/O. After a stall of this process, such as a suspended machine,
+ * a single timer would fire before an available answer is read.
+ */
+async function awaitWithTimeout<T>(answer: Promise<T>, timeoutMs: number): Promise<T | undefined> {
+  for (let left = timeoutMs; left > 0; left -= SLICE_MS) {
+    const found = await Promise.race([answer.then((value) => ({ value })), delay(SLICE_MS, undefined, { ref: false })])
+    if (found) return found.value
+  }
+  return undefined
+}
+
+/** Opens a TCP connection and returns `open`, `refused`, `no answer` or an error code. Only `refused` shows that nothing is listening. */
+export async function probePort(site: Site, timeoutMs = 3_000): Promise<'refused' | 'open' | string> {
+  const socket = connect({ host: site.address, port: site.port })
+  const answer = new Promise<string>((resolve) => {
+    socket.once('connect', () => resolve('open'))
+    socket.once('error', ({ code }: NodeJS.ErrnoException) => resolve(code === 'ECONNREFUSED' ? 'refused' : (code ?? 'error')))
+  })
+  try {
+    return (await awaitWithTimeout(answer, timeoutMs)) ?? 'no answer'
+  } finally {
+    socket.destroy()
+  }
+}
+
+/**
+ * Tests an operator's claim that the old primary is down, to avoid a failover that leaves two primaries. Returns evidence to the contrary:
+ * its server answers, or the standby still receives its WAL.
+ *
+ * Can take about 35 s, because a cut connection shows only as silence. `brief` watches the standby for only a second, for use after a fence
+ * command has confirmed the isolation.
+ */
+export async function findSignsOfLife(old: Site, standby: Site, { brief = false } = {}): Promise<string[]> {
+  if (await isListening(old)) return [`its server answers at ${old.address}:${old.port}`]
+  const receives = await isStillReceiving(standby, brief ? BRIEF_WATCH_MS : Number.POSITIVE_INFINITY)
+  return receives ? [`${standby.name} still receives its WAL`] : []
+}
+
+interface WalReceiverRow {
+  /** Time of the last message of any kind from the primary. */
+  heardAt: string
+  silentMs: number
+  timeoutMs: number
+}
+
+const WAL_RECEIVER_SQL = `select last_msg_receipt_time::text as "heardAt",
+    1000 * extract(epoch from pg_catalog.clock_timestamp() - last_msg_receipt_time)::float8 as "silentMs",
+    (select setting::float8 from pg_catalog.pg_settings where name = 'wal_receiver_timeout') as "timeoutMs"
+  from pg_catalog.pg_stat_wal_receiver where status = 'streaming' and last_msg_receipt_time is not null`
+
+const RECEIVER_POLL_MS = 500
+const BRIEF_WATCH_MS = 1_000
+
+/**
+ * Returns true if the standby receives a new message from its primary.
+ *
+ * The receiver keeps reporting `streaming` for `wal_receiver_timeout` after the primary was cut off, or forever if that timeout is
+ * disabled. After half the timeout it requests a reply from an idle primary, so longer silence means that the primary is unreachable.
+ */
+async function isStillReceiving(standby: Site, patienceMs: number): Promise<boolean> {
+  const readReceiver = () => withSite(standby, async (client) => (await client.query<WalReceiverRow>(WAL_RECEIVER_SQL)).rows[0])
+  const begun = performance.now()
+  const first = await readReceiver()
+  for (let now = first; now; now = await readReceiver()) {
+    if (now.heardAt !== first?.heardAt) return true
+    if (now.silentMs > maxSilenceMs(now) || performance.now() - begun > patienceMs) return false
+    await delay(RECEIVER_POLL_MS, undefined, standby.signal ? { signal: standby.signal } : {})
+  }
+  return false
+}
+
+const DEFAULT_RECEIVER_TIMEOUT_MS = 60_000
+const REPLY_MARGIN_MS = 5_000
+
+/** Longest expected silence of a healthy, idle primary, in milliseconds. */
+const maxSilenceMs = ({ timeoutMs }: WalReceiverRow): number =>
+  Math.min(timeoutMs || DEFAULT_RECEIVER_TIMEOUT_MS, DEFAULT_RECEIVER_TIMEOUT_MS) / 2 + REPLY_MARGIN_MS

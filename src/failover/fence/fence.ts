@@ -1,0 +1,268 @@
+/**
+ * Fences a site: stops PostgreSQL, blocks every restart, and verifies both.
+ *
+ * The steps are: raise the epoch, mask the service, stop the server, verify the stop, rename the control file, and verify that a start
+ * fails. A failing client write is not accepted as evidence.
+ */
+import { rm } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
+import { HoldfastError } from '../../core/errors.ts'
+import type { Command } from '../../process/command.ts'
+import { blockedControlFile, controlFile, isStartBlocked, readSiteControlData, type SiteControlData } from '../control-data.ts'
+import { raiseEpoch, runUnderEpoch } from '../epoch.ts'
+import { removePromotionIntents } from '../promote/promote.ts'
+import { listSitePids, type Site, sitePsqlEnvironment } from '../site.ts'
+import {
+  countAttachedProcesses,
+  killSiteProcesses,
+  readPidFile,
+  removeSharedMemory,
+  type SharedMemorySegment,
+  type SiteStopResult,
+  stopSite,
+} from './stop.ts'
+import { probePort, openConnectionProbes, type ConnectionProbes } from './connection-probes.ts'
+
+export interface FenceOptions {
+  epoch: number
+  /** `planned` requires a clean shutdown. `unplanned` kills processes that do not stop. */
+  mode: 'planned' | 'unplanned'
+  /** Timeout of the clean shutdown. */
+  timeoutMs: number
+  /** If true, rolls back prepared transactions before the stop. Set only at an operator's request. */
+  rollbackPrepared?: boolean
+  onStep?(name: string): void
+}
+
+export interface FenceStep {
+  name: string
+  seconds: number
+  detail: string
+}
+
+export interface FenceReport {
+  proved: true
+  site: string
+  epoch: number
+  mode: 'planned' | 'unplanned'
+  steps: FenceStep[]
+  /** Processes that had to be killed. */
+  killed: number[]
+  cleanShutdown: boolean
+  controlState: string
+  /** Start of the latest checkpoint record. After a clean shutdown, the standby must replay past it. */
+  lsn: string
+  timeline: number
+  systemId: string
+  /** Undefined if the site could not be queried before the stop. */
+  preparedTransactions: string[] | undefined
+  pinned: true
+  /** Result of the test start through the supervisor. */
+  startRefused: { exitCode: number; message: string }
+}
+
+/** Accepts every exit code, because the caller evaluates the result. */
+const ALL_EXIT_CODES = Array.from({ length: 256 }, (_, code) => code)
+
+/**
+ * Fences the site. Idempotent: on a fenced or partly fenced site, it repeats all checks.
+ *
+ * @throws FENCE_UNPROVEN if the fence cannot be verified. An operator must then decide how to continue.
+ * @throws EPOCH_STALE if a newer run owns the failover group.
+ */
+export async function fenceSite(site: Site, options: FenceOptions): Promise<FenceReport> {
+  const { epoch, mode } = options
+  const steps: FenceStep[] = []
+  const step = async <T>(name: string, work: () => Promise<T>, describeResult: (result: T) => string): Promise<T> => {
+    options.onStep?.(name)
+    const begun = performance.now()
+    const result = await work()
+    steps.push({ name, seconds: Math.round(performance.now() - begun) / 1000, detail: describeResult(result) })
+    return result
+  }
+  await step(
+    'epoch',
+    () => raiseEpoch(site, epoch),
+    ({ killed }) => `${epoch}${killed.length > 0 ? `, killed holders ${killed.join(', ')}` : ''}`,
+  )
+  await step(
+    'mask',
+    () => runSupervisorCommand(site, epoch, 'mask'),
+    () => 'the supervisor may not start it',
+  )
+  const segment = (await readPidFile(site))?.segment
+  const probes = await step(
+    'witness',
+    () => openConnectionProbes(site),
+    (found) => `session ${found.session}, socket ${found.socket}`,
+  )
+  try {
+    if (options.rollbackPrepared)
+      await step(
+        'rollback',
+        () => rollbackPrepared(site, epoch, probes.prepared ?? []),
+        (count) => `${count} prepared transactions rolled back`,
+      )
+    const stopped = await step(
+      'stop',
+      () => stopSite(site, options),
+      ({ how, clean, killed }) => `${how}${clean ? ', clean' : ''}${killed.length > 0 ? `, killed ${killed.join(', ')}` : ''}`,
+    )
+    await step(
+      'prove',
+      () => verifyStopped(site, probes, segment),
+      (found) => found.join('; '),
+    )
+    await step(
+      'pin',
+      () => blockStartAndRecheck(site, options, stopped),
+      () => 'the control file is moved aside',
+    )
+    const startRefused = await step(
+      'refuse',
+      () => verifyStartFails(site, epoch),
+      ({ exitCode, message }) => `start exits ${exitCode}: ${message}`,
+    )
+    // Remove the intents of earlier promotions, so that a later abort does not mistake them for a pending promotion.
+    await removePromotionIntents(site, epoch)
+    const control = await readSiteControlData(site)
+    if (mode === 'planned' && !(stopped.clean && control.state === 'shut down')) throw uncleanShutdownError(site, control)
+    return {
+      proved: true,
+      site: site.name,
+      epoch,
+      mode,
+      steps,
+      killed: stopped.killed,
+      cleanShutdown: stopped.clean,
+      controlState: control.state,
+      lsn: control.checkpointLsn,
+      timeline: control.timeline,
+      systemId: control.systemId,
+      preparedTransactions: probes.prepared,
+      pinned: true,
+      startRefused,
+    }
+  } finally {
+    probes.close()
+  }
+}
+
+/** Runs one of the site's supervisor commands under the epoch lock. */
+export async function runSupervisorCommand(site: Site, epoch: number, verb: 'start' | 'stop' | 'mask' | 'unmask', accept = [0]) {
+  const [program, ...args] = site.supervisor[verb] as [string, ...string[]]
+  const command: Command = { program, args }
+  return runUnderEpoch(site, epoch, command, { accept, timeoutMs: 180_000, leavesServer: verb === 'start' })
+}
+
+async function rollbackPrepared(site: Site, epoch: number, gids: string[]): Promise<number> {
+  for (const gid of gids) {
+    const sql = `rollback prepared '${gid.replaceAll("'", "''")}'`
+    await runUnderEpoch(
+      site,
+      epoch,
+      { program: join(site.binDir, 'psql'), args: ['-X', '-q', '-v', 'ON_ERROR_STOP=1', '-c', sql], env: sitePsqlEnvironment(site) },
+      { timeoutMs: 30_000 },
+    )
+  }
+  return gids.length
+}
+
+/**
+ * Throws FENCE_UNPROVEN if any part of the server is still alive. Otherwise removes the PID file and shared memory that a killed server
+ * left behind.
+ */
+async function verifyStopped(site: Site, probes: ConnectionProbes, segment: SharedMemorySegment | undefined): Promise<string[]> {
+  const pids = await listSitePids(site)
+  if (pids.length > 0) throw fenceUnprovenError(site, `the processes ${pids.join(', ')} use ${site.dataDir}`)
+  const attached = segment ? await countAttachedProcesses(segment) : 0
+  if (attached > 0) throw fenceUnprovenError(site, `${attached} processes use its shared memory ${segment?.id}`)
+  const answer = await probePort(site)
+  if (answer !== 'refused') throw fenceUnprovenError(site, `${site.address}:${site.port} answers "${answer}" instead of refusing`)
+  const survivors = await probes.survivors(5_000)
+  if (survivors.length > 0) throw fenceUnprovenError(site, `${survivors.join(' and ')} did not end`)
+  // pg_ctl and postgres treat a zombie process as alive, so remove the PID file now that it is known to be stale.
+  await rm(join(site.dataDir, 'postmaster.pid'), { force: true })
+  if (segment) await removeSharedMemory(segment)
+  return ['no process', segment ? 'shared memory free' : 'no shared memory known', 'port refuses', 'connections opened before are dead']
+}
+
+/**
+ * Blocks starts and then checks for processes again.
+ *
+ * A server changes into its data directory before it reads the control file. The second check therefore finds any server that read the file
+ * before the rename, even if the supervisor began a start just before the mask.
+ */
+async function blockStartAndRecheck(site: Site, { epoch, mode }: FenceOptions, stopped: SiteStopResult): Promise<void> {
+  await blockStart(site, epoch)
+  const late = await listSitePids(site)
+  if (late.length === 0) return
+  stopped.killed.push(...(await killSiteProcesses(site, epoch)))
+  stopped.clean = false
+  if (mode === 'planned') throw fenceUnprovenError(site, `the processes ${late.join(', ')} were started after the stop`)
+}
+
+/**
+ * Verifies that the missing control file alone prevents a start: unmasks the service, runs its start command and masks it again. If the
+ * worker dies in between, the site is unmasked but still cannot start, and the next call masks it.
+ */
+async function verifyStartFails(site: Site, epoch: number): Promise<{ exitCode: number; message: string }> {
+  await runSupervisorCommand(site, epoch, 'unmask')
+  const { exitCode, stdout, stderr } = await runSupervisorCommand(site, epoch, 'start', ALL_EXIT_CODES).finally(() =>
+    runSupervisorCommand(site, epoch, 'mask'),
+  )
+  const message = (stderr.trim() || stdout.trim()).split('\n').slice(-4).join(' ')
+  const pids = await listSitePids(site)
+  const answer = await probePort(site)
+  if (exitCode === 0 || pids.length > 0 || answer !== 'refused') {
+    await killSiteProcesses(site, epoch)
+    throw fenceUnprovenError(
+      site,
+      `its supervisor can still start it: exit code ${exitCode} (processes: ${pids.join(', ') || 'none'}; port: ${answer})`,
+    )
+  }
+  if (!(await isStartBlocked(site))) throw fenceUnprovenError(site, 'somebody moved its control file back')
+  return { exitCode, message }
+}
+
+function fenceUnprovenError(site: Site, why: string): HoldfastError {
+  return new HoldfastError('FENCE_UNPROVEN', `Cannot prove that site ${site.name} is fenced: ${why}`, {
+    object: site.dataDir,
+    next: 'repair what the message names, then run: holdfast retry-step <run> <step> --reason <text>; or stop the host by hand, and confirm that with a second person: holdfast attest-fenced <run> --second <name> --reason <text>',
+  })
+}
+
+function uncleanShutdownError(site: Site, control: SiteControlData): HoldfastError {
+  return new HoldfastError(
+    'FENCE_UNPROVEN',
+    `site ${site.name} is fenced, but was not stopped cleanly (its control file says "${control.state}")`,
+    {
+      object: site.dataDir,
+      details: { fenced: true, controlState: control.state, lsn: control.checkpointLsn },
+      next: 'abort the run, then fail over without --planned, which may lose writes',
+    },
+  )
+}
+
+// The rename and the directory sync are one command, so that both happen under the epoch lock.
+const durableRenameCommand = (from: string, to: string): Command => ({
+  program: 'sh',
+  args: ['-c', 'mv -f "$1" "$2" && sync "$3"', 'holdfast-pin', from, to, dirname(to)],
+})
+
+/**
+ * Renames the control file, so that the cluster cannot start by any means. Idempotent, and reversible with `unblockStart`.
+ * @throws EPOCH_STALE if a newer run owns the site.
+ */
+async function blockStart(site: Site, epoch: number): Promise<void> {
+  if (!(await isStartBlocked(site))) await runUnderEpoch(site, epoch, durableRenameCommand(controlFile(site), blockedControlFile(site)))
+  if (!(await isStartBlocked(site)))
+    throw new HoldfastError('FENCE_UNPROVEN', `Cannot block the start of site ${site.name}: ${controlFile(site)} is still there`, {
+      object: controlFile(site),
+    })
+}
+
+/** Renames the control file back. Requires the site's current epoch. Idempotent. */
+export async function unblockStart(site: Site, epoch: number): Promise<void> {
+  if (await isStartBlocked(site)) await runUnderEpoch(site, epoch, durableRenameCommand(blockedControlFile(site), controlFile(site)))
+}

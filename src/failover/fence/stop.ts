@@ -1,0 +1,223 @@
+/**
+ * Stops the server of a site and tracks its processes and shared memory. Uses force only in an unplanned failover, which already accepts
+ * data loss.
+ */
+import { readFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { setTimeout as delay } from 'node:timers/promises'
+import { HoldfastError } from '../../core/errors.ts'
+import type { Command } from '../../process/command.ts'
+import { processesIn, signalAll } from '../../process/find-processes.ts'
+import { run } from '../../process/run.ts'
+import { becomesTrue, until } from '../../process/wait.ts'
+import { ifMissing } from '../../repository/stores/missing-files.ts'
+import { readArchiveCommand } from '../archive-status.ts'
+import { readSiteControlData } from '../control-data.ts'
+import { assertEpoch, runUnderEpoch } from '../epoch.ts'
+import { listSitePids, type Site, siteUser } from '../site.ts'
+
+export interface SiteStopResult {
+  /**
+   * True if the control file says `shut down`, which is never the case for a running or crashed server. All acknowledged writes then
+   * precede the shutdown checkpoint.
+   */
+  clean: boolean
+  how: 'was down' | 'fast' | 'immediate' | 'killed'
+  killed: number[]
+}
+
+export interface SiteStopOptions {
+  epoch: number
+  mode: 'planned' | 'unplanned'
+  timeoutMs: number
+}
+
+const LINGER_MS = 5_000
+/** Extra time for a final checkpoint or archive command that outlasts the stop timeout. Shorter than the activity timeout. */
+const SLOW_SHUTDOWN_TIMEOUT_MS = 180_000
+
+export async function stopSite(site: Site, options: SiteStopOptions): Promise<SiteStopResult> {
+  if ((await listSitePids(site)).length === 0) return { clean: await isCleanlyShutDown(site), how: 'was down', killed: [] }
+  const { epoch, mode, timeoutMs } = options
+  const releasing = stopArchiverEarly(site, epoch)
+  try {
+    const exitCode = await pgCtlStop(site, epoch, 'fast', timeoutMs)
+    // An archive command of the stopped server may still be exiting.
+    if (exitCode === 0) await awaitNoProcesses(site, LINGER_MS).catch(() => {})
+    // Wait for a slow shutdown, so that the operator is not asked about a server that is about to stop.
+    if (mode === 'planned') await awaitServerExit(site, SLOW_SHUTDOWN_TIMEOUT_MS)
+  } finally {
+    await releasing.end()
+  }
+  if ((await listSitePids(site)).length === 0) return { clean: await isCleanlyShutDown(site), how: 'fast', killed: [] }
+  if (mode === 'planned') throw await stopTimeoutError(site, timeoutMs)
+  await pgCtlStop(site, epoch, 'immediate', LINGER_MS)
+  const killed = await killSiteProcesses(site, epoch)
+  return { clean: false, how: killed.length > 0 ? 'killed' : 'immediate', killed }
+}
+
+/**
+ * Runs `pg_ctl stop` and returns its exit code, or undefined if no postmaster is running. Callers must also check for processes, because
+ * the server may still be up.
+ */
+async function pgCtlStop(site: Site, epoch: number, mode: 'fast' | 'immediate', timeoutMs: number): Promise<number | undefined> {
+  const postmaster = await readPidFile(site)
+  if (!postmaster || !(await listSitePids(site)).includes(postmaster.pid)) return undefined
+  const seconds = Math.max(1, Math.ceil(timeoutMs / 1000))
+  const command: Command = {
+    program: join(site.binDir, 'pg_ctl'),
+    args: ['stop', '-D', site.dataDir, '-m', mode, '-t', String(seconds)],
+    cwd: '/',
+    user: siteUser(site),
+  }
+  return (await runUnderEpoch(site, epoch, command, { accept: [0, 1], timeoutMs: (seconds + 15) * 1000 })).exitCode
+}
+
+/** Sends SIGKILL to all processes in the data directory until none is left, and returns their PIDs. */
+export async function killSiteProcesses(site: Site, epoch: number): Promise<number[]> {
+  const killed = new Set<number>()
+  await until(
+    async () => {
+      const left = await processesIn(site.dataDir)
+      if (left.length === 0) return true
+      await assertEpoch(site, epoch)
+      for (const { pid } of left) killed.add(pid)
+      signalAll(left, 'SIGKILL')
+      return false
+    },
+    { timeoutMs: 30_000, everyMs: 20, what: `the killed processes of site ${site.name} to end`, signal: site.signal },
+  )
+  return [...killed]
+}
+
+function awaitNoProcesses(site: Site, timeoutMs: number): Promise<true> {
+  return until(async () => (await listSitePids(site)).length === 0, {
+    timeoutMs,
+    everyMs: 20,
+    what: `site ${site.name} to end`,
+    signal: site.signal,
+  })
+}
+
+async function stopTimeoutError(site: Site, timeoutMs: number): Promise<HoldfastError> {
+  const left = await processesIn(site.dataDir)
+  const names = left.map(({ pid, name }) => `${pid} (${name})`).join(', ')
+  return new HoldfastError(
+    'FENCE_UNPROVEN',
+    `site ${site.name} did not stop within ${timeoutMs / 1000} s: these processes still run: ${names}`,
+    {
+      object: site.dataDir,
+      details: { pids: left.map(({ pid }) => pid) },
+      next: 'find out what it waits for (often a standby that hangs), then run: holdfast retry-step <run> <step> --reason <text>; or abort, and fail over without --planned, which stops it by force and may lose writes',
+    },
+  )
+}
+
+interface ServerProcess {
+  pid: number
+  /** The process title, such as `postgres: east: archiver archiving 00000001…`. */
+  title: string
+}
+
+const ARCHIVER_TITLE = /^postgres: (.*: )?archiver\b/
+/** Processes that exit when their own work is done. All others wait for a client or a standby, possibly forever. */
+const SELF_TERMINATING_TITLE = /^postgres: (.*: )?(archiver|checkpointer|background writer|walwriter|logger|stats collector|io worker)\b/
+
+async function listServerProcesses(site: Site): Promise<ServerProcess[]> {
+  const titles = (await listSitePids(site)).map(async (pid) => {
+    const line = await readFile(`/proc/${pid}/cmdline`, 'utf8').catch(() => '')
+    return { pid, title: line.replaceAll('\0', ' ').trim() }
+  })
+  return (await Promise.all(titles)).filter(({ title }) => title !== '')
+}
+
+async function isCleanlyShutDown(site: Site): Promise<boolean> {
+  return (await readSiteControlData(site)).state === 'shut down'
+}
+
+/**
+ * The title of a WAL sender includes its position. If the title does not change for this long, the sender is waiting for a hung standby.
+ */
+const STALLED_AFTER_MS = 3_000
+
+/** Waits until all server processes have exited, the remaining processes are stalled on a client or standby, or `timeoutMs` has passed. */
+async function awaitServerExit(site: Site, timeoutMs: number): Promise<void> {
+  let seen = ''
+  let since = Date.now()
+  const settled = async () => {
+    const left = await listServerProcesses(site)
+    const others = left.filter(({ title }) => title.startsWith('postgres: ') && !SELF_TERMINATING_TITLE.test(title))
+    const now = others.map(({ title }) => title).join()
+    if (now !== seen) since = Date.now()
+    seen = now
+    return left.length === 0 || (others.length > 0 && Date.now() - since >= STALLED_AFTER_MS)
+  }
+  await becomesTrue(settled, { timeoutMs, what: `site ${site.name} to end`, signal: site.signal })
+}
+
+/**
+ * Terminates the archiver after the shutdown checkpoint, in the background until `end` is called.
+ *
+ * A stopping server would otherwise archive its whole backlog while clients wait. The archiver finishes its current segment, and the rest
+ * is drained once the other site serves clients. Does nothing if the site has no `archive_command` for Holdfast to drain with.
+ */
+function stopArchiverEarly(site: Site, epoch: number): { end(): Promise<void> } {
+  const stopped = new AbortController()
+  const watching = terminateArchiverAfterCheckpoint(site, epoch, stopped.signal).catch(() => {})
+  return {
+    async end() {
+      stopped.abort()
+      await watching
+    },
+  }
+}
+
+async function terminateArchiverAfterCheckpoint(site: Site, epoch: number, signal: AbortSignal): Promise<void> {
+  if (!(await readArchiveCommand(site))) return
+  while (!signal.aborted) {
+    const archiver = (await listServerProcesses(site)).find(({ title }) => ARCHIVER_TITLE.test(title))
+    if (archiver && (await isCleanlyShutDown(site))) {
+      await assertEpoch(site, epoch)
+      process.kill(archiver.pid, 'SIGTERM')
+      return
+    }
+    await delay(100, undefined, { signal })
+  }
+}
+
+/** The System V shared memory segment of a postmaster. While any process is attached to it, part of the server is alive. */
+export interface SharedMemorySegment {
+  key: number
+  id: string
+}
+export interface PostmasterPidFile {
+  pid: number
+  segment?: SharedMemorySegment
+}
+
+/** Parses postmaster.pid. Does not check whether the process exists. */
+export async function readPidFile(site: { dataDir: string }): Promise<PostmasterPidFile | undefined> {
+  const lines = (await readFile(join(site.dataDir, 'postmaster.pid'), 'utf8').catch(ifMissing(''))).split('\n')
+  // The PID is negative for a single-user server, which pg_rewind may start.
+  const pid = Math.abs(Number(lines[0]))
+  if (!Number.isInteger(pid) || pid < 1) return undefined
+  const [, key, id] = /^\s*(\d+)\s+(\d+)/.exec(lines[6] ?? '') ?? []
+  return key && id ? { pid, segment: { key: Number(key) | 0, id } } : { pid }
+}
+
+/**
+ * Returns the number of attached processes, or 0 if the segment no longer exists. The key must match too, because segment IDs are reused.
+ */
+export async function countAttachedProcesses(segment: SharedMemorySegment): Promise<number> {
+  const table = await readFile('/proc/sysvipc/shm', 'utf8')
+  for (const line of table.split('\n').slice(1)) {
+    const [key, id, , , , , attached] = line.trim().split(/\s+/)
+    if (id === segment.id && (Number(key) | 0) === segment.key) return Number(attached)
+  }
+  return 0
+}
+
+/** Removes the segment of a killed postmaster if no process is attached. */
+export async function removeSharedMemory(segment: SharedMemorySegment): Promise<void> {
+  if ((await countAttachedProcesses(segment)) === 0) await run({ program: 'ipcrm', args: ['-m', segment.id] }, { accept: [0, 1] })
+}

@@ -1,0 +1,241 @@
+/** Exports the surviving rows that lost transactions wrote in one database, and reports their schema changes. */
+import { createWriteStream } from 'node:fs'
+import { mkdir, rename, stat } from 'node:fs/promises'
+import { basename, join } from 'node:path'
+import { pipeline } from 'node:stream/promises'
+import type { ArtifactSink } from '../../drivers/driver.ts'
+import type { Client } from '../../postgres/client.ts'
+import { longRunningEnvironment } from '../../postgres/session.ts'
+import { quoteIdentifier } from '../../postgres/sql.ts'
+import { startChain } from '../../process/chain.ts'
+import type { RowChangeCounts } from './wal-scan.ts'
+
+export interface LostTable {
+  database: string
+  name: string
+  rows: number
+  deletes: number
+}
+
+/** Receives the rows of one table as CSV with a header. Implemented by `ArtifactSink` and `folderSink`. */
+export interface RowSink {
+  store(part: Parameters<ArtifactSink['store']>[0]): Promise<{ key: string; plainBytes?: number | undefined; storedBytes: number }>
+}
+
+export interface DatabaseLoss {
+  tables: LostTable[]
+  files: string[]
+  bytes: number
+  warnings: string[]
+}
+
+interface Relation {
+  schema: string
+  name: string
+  file: string | null
+  user: boolean
+}
+
+export interface LossQuery {
+  client: Client
+  connection: string
+  binDir: string
+  database: { oid: number; name: string }
+  /** Transaction ids, subtransactions included, as an array literal. */
+  xids: string
+  /** Change counts by `<database oid>/<file node>`. */
+  changes: ReadonlyMap<string, RowChangeCounts>
+  /** False if the WAL does not show all changes. Every table is scanned then. */
+  complete: boolean
+  sink: RowSink
+}
+
+const RELATIONS_SQL = `
+  select n.nspname as schema, c.relname as name, pg_relation_filenode(c.oid)::text as file,
+    (c.relkind = 'r' and c.relpersistence = 'p' and n.nspname !~ '^pg_' and n.nspname <> 'information_schema') or c.oid in ('pg_largeobject'::regclass, 'pg_largeobject_metadata'::regclass) as "user"
+  from pg_class c join pg_namespace n on n.oid = c.relnamespace`
+
+export async function exportDatabase(query: LossQuery): Promise<DatabaseLoss> {
+  const { rows: relations } = await query.client.query<Relation>(RELATIONS_SQL)
+  const touched = selectDatabaseChanges(query.changes, query.database.oid)
+  const known = new Set(relations.map(({ file }) => file))
+  const gone = [...touched].filter(([file]) => !known.has(file))
+  // A rewritten or dropped table no longer has the file node from the WAL. The affected table is unknown, so scan all tables.
+  const shouldScanAll = gone.length > 0 || !query.complete
+  const definitions = await listSchemaChanges({
+    ...query,
+    changed: indexChangesByName(
+      relations.filter(({ schema }) => schema === 'pg_catalog'),
+      touched,
+    ),
+  })
+  const loss: DatabaseLoss = { tables: [], files: [], bytes: 0, warnings: buildExportWarnings(query, gone, definitions) }
+  for (const relation of relations.filter((one) => one.user && (shouldScanAll || touched.has(one.file ?? '')))) {
+    await exportTable(query, relation, touched.get(relation.file ?? '')?.deletes ?? 0, loss)
+  }
+  return loss
+}
+
+/** Returns the change counts of one database by file node. Database 0 holds the shared catalogs. */
+export function selectDatabaseChanges(changes: LossQuery['changes'], database: number): Map<string, RowChangeCounts> {
+  const prefix = `${database}/`
+  return new Map(
+    [...changes].filter(([relation]) => relation.startsWith(prefix)).map(([relation, sum]) => [relation.slice(prefix.length), sum]),
+  )
+}
+
+async function exportTable(query: LossQuery, relation: Relation, deletes: number, loss: DatabaseLoss): Promise<void> {
+  const selection = `from only ${quoteIdentifier(relation.schema)}.${quoteIdentifier(relation.name)} where xmin = any('${query.xids}'::xid[])`
+  const { rows: counted } = await query.client.query<{ rows: string }>(`select count(*) as rows ${selection}`)
+  const rows = Number(counted[0]?.rows)
+  if (rows === 0 && deletes === 0) return
+  loss.tables.push({ database: query.database.name, name: `${relation.schema}.${relation.name}`, rows, deletes })
+  if (rows === 0) return
+  const part = `lost.${[query.database.name, relation.schema, relation.name].map(encodeURIComponent).join('.')}.csv`
+  // Pass the query on stdin, because the transaction list may exceed the length limit of an argument.
+  const stdin = `copy (select * ${selection}) to stdout with (format csv, header)\n;\n`
+  const psql = {
+    program: join(query.binDir, 'psql'),
+    args: ['-X', '-q', '-v', 'ON_ERROR_STOP=1'],
+    env: await longRunningEnvironment(query.client, query.connection),
+    stdin,
+    cwd: '/',
+  }
+  const stored = await query.sink.store({ part, role: 'lost-rows', required: true, stages: [psql] })
+  loss.files.push(stored.key)
+  loss.bytes += stored.plainBytes ?? stored.storedBytes
+}
+
+/** Returns the change counts of the given relations by name instead of by file node. */
+export const indexChangesByName = (
+  relations: Pick<Relation, 'name' | 'file'>[],
+  touched: Map<string, RowChangeCounts>,
+): Map<string, RowChangeCounts> =>
+  new Map(
+    relations.flatMap(({ name, file }) => {
+      const changes = touched.get(file ?? '')
+      return changes ? [[name, changes]] : []
+    }),
+  )
+
+function buildExportWarnings({ database, complete }: LossQuery, gone: [string, RowChangeCounts][], definitions: string[]): string[] {
+  const warnings: string[] = []
+  const deletes = gone.reduce((sum, [, changes]) => sum + changes.deletes, 0)
+  if (gone.length > 0) {
+    warnings.push(
+      `${database.name}: ${gone.length} changed tables were dropped, truncated or rewritten afterwards, so the export of their rows may be incomplete, or have too many rows; the tables of ${deletes} deletions are unknown`,
+    )
+  }
+  if (definitions.length > 0)
+    warnings.push(
+      `${database.name}: the lost transactions changed the schema (${formatNameList(definitions)}); such changes are not exported`,
+    )
+  if (!complete) warnings.push(`${database.name}: a lost transaction began before the oldest available WAL; the export may lack deletions`)
+  return warnings
+}
+
+const MAX_LISTED_NAMES = 10
+
+/** Lists the first ten names and counts the rest. */
+export const formatNameList = (names: string[]): string =>
+  [...names.slice(0, MAX_LISTED_NAMES), ...(names.length > MAX_LISTED_NAMES ? [`${names.length - MAX_LISTED_NAMES} more`] : [])].join(', ')
+
+/**
+ * Returns a sink that writes plain files to a directory, for use without a repository. Each file appears atomically and replaces the file
+ * of an earlier attempt.
+ */
+export function folderSink(folder: string, signal?: AbortSignal): RowSink {
+  return {
+    async store({ part, stages }) {
+      await mkdir(folder, { recursive: true, mode: 0o700 })
+      const key = join(folder, basename(part))
+      const chain = startChain(stages, { signal })
+      await pipeline(chain.stdout, createWriteStream(`${key}.partial`, { mode: 0o600 }))
+      await chain.done
+      await rename(`${key}.partial`, key)
+      const { size } = await stat(key)
+      return { key, plainBytes: size, storedBytes: size }
+    },
+  }
+}
+
+/** Catalogs that hold no definitions: statistics, dependencies, and contents that are exported as rows. */
+const NON_SCHEMA_CATALOGS = [
+  'pg_statistic',
+  'pg_statistic_ext_data',
+  'pg_depend',
+  'pg_shdepend',
+  'pg_largeobject',
+  'pg_largeobject_metadata',
+]
+
+const changedRelationsSql = (catalog: string, column: string) =>
+  `select c.oid::regclass::text as name from pg_catalog.${catalog} x join pg_catalog.pg_class c on c.oid = x.${column}
+   where x.xmin = any($1::xid[]) and c.relpersistence <> 't' and c.relkind <> 't'`
+const NOT_TEMP_SCHEMA = `nspname !~ '^pg_(toast_)?temp_'`
+
+/** Catalogs that temporary tables also change, each with a query for the changed objects that are not temporary. */
+const PERMANENT_OBJECTS_SQL: Readonly<Record<string, string>> = {
+  pg_class: changedRelationsSql('pg_class', 'oid'),
+  pg_attribute: changedRelationsSql('pg_attribute', 'attrelid'),
+  pg_attrdef: changedRelationsSql('pg_attrdef', 'adrelid'),
+  pg_index: changedRelationsSql('pg_index', 'indexrelid'),
+  pg_inherits: changedRelationsSql('pg_inherits', 'inhrelid'),
+  pg_policy: changedRelationsSql('pg_policy', 'polrelid'),
+  pg_rewrite: changedRelationsSql('pg_rewrite', 'ev_class'),
+  pg_sequence: changedRelationsSql('pg_sequence', 'seqrelid'),
+  pg_trigger: changedRelationsSql('pg_trigger', 'tgrelid'),
+  pg_constraint: `${changedRelationsSql('pg_constraint', 'conrelid')}
+    union all select conname from pg_catalog.pg_constraint where xmin = any($1::xid[]) and conrelid = 0`,
+  pg_namespace: `select nspname as name from pg_catalog.pg_namespace where xmin = any($1::xid[]) and ${NOT_TEMP_SCHEMA}`,
+  // Skip the row types of tables, because the tables are reported already.
+  pg_type: `select t.oid::regtype::text as name from pg_catalog.pg_type t join pg_catalog.pg_namespace n on n.oid = t.typnamespace
+    where t.xmin = any($1::xid[]) and ${NOT_TEMP_SCHEMA} and t.typcategory <> 'A'
+      and not exists (select from pg_catalog.pg_class c where c.oid = t.typrelid and c.relkind <> 'c')`,
+}
+
+export interface SchemaChangeQuery {
+  client: Client
+  /** Transaction ids, subtransactions included, as an array literal. */
+  xids: string
+  /** Change counts of those transactions by catalog name. */
+  changed: ReadonlyMap<string, RowChangeCounts>
+}
+
+/**
+ * Lists the objects that the lost transactions created or altered, or the catalog name if the object is unknown. Ignores temporary tables.
+ * Schema changes are only reported, not exported.
+ */
+async function listSchemaChanges({ client, xids, changed }: SchemaChangeQuery): Promise<string[]> {
+  const found = new Set<string>()
+  for (const [catalog, changes] of changed) {
+    if (NON_SCHEMA_CATALOGS.includes(catalog)) continue
+    const lasting = PERMANENT_OBJECTS_SQL[catalog]
+    if (lasting === undefined) found.add(catalog)
+    else {
+      for (const { name } of (await client.query<{ name: string }>(lasting, [xids])).rows) found.add(name)
+      if (await mayHaveDroppedObject(client, catalog, changes, xids)) found.add(`possibly a drop, by ${catalog}`)
+    }
+  }
+  return [...found].sort()
+}
+
+/**
+ * Returns true if the transactions deleted more catalog rows than they inserted and removed again, which suggests a dropped object. Updated
+ * rows and dropped temporary tables can cause false positives, which is the safe direction.
+ */
+async function mayHaveDroppedObject(
+  client: Client,
+  catalog: string,
+  { inserts, deletes }: RowChangeCounts,
+  xids: string,
+): Promise<boolean> {
+  if (deletes === 0) return false
+  const sql = `select count(*)::int as rows from pg_catalog.${catalog} where xmin = any($1::xid[])`
+  const left = (await client.query<{ rows: number }>(sql, [xids])).rows[0]?.rows ?? 0
+  return deletes > inserts - left
+}
+
+/** Lists the changed shared catalogs that hold definitions, such as roles and databases. */
+export const listChangedSharedCatalogs = (changed: ReadonlyMap<string, RowChangeCounts>): string[] =>
+  [...changed.keys()].filter((catalog) => !NON_SCHEMA_CATALOGS.includes(catalog)).sort()

@@ -1,0 +1,80 @@
+/** Aborts a failover before the promotion: revokes any pending promotion of the standby and lifts the fence of the primary. */
+import { rm } from 'node:fs/promises'
+import { join } from 'node:path'
+import { until } from '../../process/wait.ts'
+import { raiseEpoch } from '../epoch.ts'
+import { runSupervisorCommand, unblockStart } from '../fence/fence.ts'
+import { listPromotionIntents, isPromoted, fileExists, removePromotionIntents } from './promote.ts'
+import { inspectSite, listSitePids, type Site, type SiteState, withSite } from '../site.ts'
+import { killSiteProcesses } from '../fence/stop.ts'
+
+export interface RevokeResult {
+  epoch: number
+  killed: number[]
+  restarted: boolean
+  promoted: boolean
+}
+
+/**
+ * Raises the standby's epoch to `to`, so that no older attempt can promote it, and reports whether it was already promoted. Kills a stale
+ * attempt that holds the lock. If a promotion may be pending, restarts the standby, which discards the request.
+ *
+ * @throws EPOCH_STALE if the standby already has a higher epoch.
+ * @throws STANDBY_UNHEALTHY if the standby runs but does not answer.
+ */
+export async function revokePromotion(site: Site, to: number, { patienceMs }: { patienceMs?: number } = {}): Promise<RevokeResult> {
+  const { killed } = await raiseEpoch(site, to, patienceMs === undefined ? {} : { patienceMs })
+  if (await isPromoted(site)) return { epoch: to, killed, restarted: false, promoted: true }
+  const pending = killed.length > 0 || (await isPromotionPending(site))
+  if (pending) await restart(site, to)
+  const promoted = await isPromoted(site)
+  if (!promoted) await removePromotionIntents(site, to)
+  return { epoch: to, killed, restarted: pending, promoted }
+}
+
+async function isPromotionPending(site: Site): Promise<boolean> {
+  if (await fileExists(join(site.dataDir, 'promote'))) return true
+  if ((await listPromotionIntents(site)).length > 0) return true
+  return withSite(site, async (client) => {
+    const { rows } = await client.query(
+      "select 1 from pg_stat_activity where pid <> pg_backend_pid() and query ilike '%pg_promote%' and state = 'active'",
+    )
+    return rows.length > 0
+  })
+}
+
+async function restart(site: Site, epoch: number): Promise<void> {
+  await runSupervisorCommand(site, epoch, 'stop')
+  await until(async () => (await listSitePids(site)).length === 0, {
+    timeoutMs: 60_000,
+    what: `site ${site.name} to stop`,
+    signal: site.signal,
+  })
+  await rm(join(site.dataDir, 'promote'), { force: true })
+  await runSupervisorCommand(site, epoch, 'start')
+}
+
+/**
+ * Unblocks, unmasks and starts a fenced site, and waits until it answers. Call it only with a new epoch, after the standby's promotion has
+ * been revoked. Idempotent.
+ *
+ * @throws EPOCH_STALE if a newer run owns the site.
+ */
+export async function unfenceSite(site: Site, epoch: number, { timeoutMs = 120_000 }: { timeoutMs?: number } = {}): Promise<SiteState> {
+  await raiseEpoch(site, epoch)
+  const before = await inspectSite(site)
+  if (before.role === 'down') {
+    // A server that runs but does not answer is shutting down. A shutdown cannot be cancelled, so kill the server and start it again.
+    if ((await listSitePids(site)).length > 0) await killSiteProcesses(site, epoch)
+    await unblockStart(site, epoch)
+  }
+  await runSupervisorCommand(site, epoch, 'unmask')
+  await runSupervisorCommand(site, epoch, 'start')
+  return until(
+    async () => {
+      const state = await inspectSite(site)
+      return state.role !== 'down' && state
+    },
+    { timeoutMs, everyMs: 100, what: `site ${site.name} to answer`, signal: site.signal },
+  )
+}

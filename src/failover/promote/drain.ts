@@ -1,0 +1,250 @@
+/** Preserves the last WAL of the old primary: archives the remaining segments and waits for the standby to replay them. */
+import { mkdtemp, readdir, rm } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
+import type { Command } from '../../process/command.ts'
+import { run } from '../../process/run.ts'
+import { until } from '../../process/wait.ts'
+import { ifMissing } from '../../repository/stores/missing-files.ts'
+import { listUnarchivedWal, markArchived } from '../archive-status.ts'
+import { type SiteControlData, readSiteControlData, withControlFileDir } from '../control-data.ts'
+import { readTimelineBranchPoint } from './promote.ts'
+import { listSitePids, readPosition, type Site, siteUser, withSite } from '../site.ts'
+import { type ArchiveGet, collectSegments, holdsSegment, parseLsn, readSegmentBytes, segmentName, segmentStart } from '../wal-files.ts'
+
+/** A file in pg_wal to be archived. */
+export interface WalFileToArchive {
+  name: string
+  path: string
+  /** A directory that contains `global/pg_control`, for programs that read it. In the data directory, fencing may have renamed the file. */
+  pgPath: string
+}
+
+/**
+ * Builds the command that archives one file, like `archive_command` but with an absolute path. The command runs as the site's operating
+ * system user unless it names another.
+ */
+export type ArchivePush = (file: WalFileToArchive) => Command
+
+export interface DrainResult {
+  /** False if the pg_wal of the old primary cannot be read, with the reason in `why`. Only archived and streamed WAL is available then. */
+  reachable: boolean
+  why?: string
+  /** Files that this call archived, oldest first. */
+  segments: string[]
+  /**
+   * The last, partly filled segment, which is archived under its normal name. It must be removed from the archive before an abort lets the
+   * old primary continue.
+   */
+  partial?: string
+  /** Start of the old primary's last WAL record. A standby that has replayed past it has lost no data. */
+  lastRecord?: string
+  timeline?: number
+}
+
+/** Options of `drainArchive`. */
+export interface DrainOptions {
+  /**
+   * True if the promoted site has received all WAL, and so has the partly filled last segment on its own timeline. That segment is then
+   * skipped. Archiving it would make the old timeline appear to continue, and the latest state would be ambiguous.
+   */
+  arrived?: boolean | undefined
+}
+
+const SEGMENT = /^[0-9A-F]{24}$/
+
+/**
+ * Archives the remaining WAL of a stopped site: first the files that are marked ready, then the segments from the last checkpoint to the
+ * end. Safe to retry. Errors of the archive command are rethrown.
+ *
+ * @throws FENCE_UNPROVEN if the site is still running.
+ */
+export async function drainArchive(site: Site, push: ArchivePush, { arrived = false }: DrainOptions = {}): Promise<DrainResult> {
+  const pids = await listSitePids(site)
+  if (pids.length > 0)
+    throw new HoldfastError('FENCE_UNPROVEN', `site ${site.name} still runs (process ${pids.join(', ')}), so its log may still grow`, {
+      object: site.dataDir,
+    })
+  const walDir = join(site.dataDir, 'pg_wal')
+  const work = await mkdtemp(join(tmpdir(), 'holdfast-drain-'))
+  try {
+    const found = await findRemainingWal(site, walDir, join(work, 'wal')).catch((error: unknown) => ({ why: messageOf(error) }))
+    if ('why' in found) return { reachable: false, why: `Cannot read ${walDir}: ${found.why}`, segments: [] }
+    const { partial, lastRecord, timeline } = found
+    const names = found.names.filter((name) => !arrived || name !== partial)
+    await archiveFiles(site, names, push)
+    return { reachable: true, segments: names, timeline, ...(partial ? { partial } : {}), ...(lastRecord ? { lastRecord } : {}) }
+  } finally {
+    await rm(work, { recursive: true, force: true })
+  }
+}
+
+/** Archives the finished files that a stopped site had not archived yet, and returns their names. Skips the partly filled last segment. */
+export async function archiveReadyFiles(site: Site, push: ArchivePush): Promise<string[]> {
+  const names = await listUnarchivedWal(join(site.dataDir, 'pg_wal')).catch(ifMissing<string[]>([]))
+  await archiveFiles(site, names, push)
+  return names
+}
+
+/** After this many failures, the archive is assumed to be at fault rather than single files. */
+const MAX_ARCHIVE_FAILURES = 3
+
+/** Archives the files in order. Continues after a rejected file, and throws the first error at the end. */
+async function archiveFiles(site: Site, names: string[], push: ArchivePush): Promise<void> {
+  const walDir = join(site.dataDir, 'pg_wal')
+  const errors: unknown[] = []
+  await withControlFileDir(site, async (pgPath) => {
+    for (const name of names) {
+      const command = { user: siteUser(site), cwd: '/', ...push({ name, path: join(walDir, name), pgPath }) }
+      try {
+        await run(command, { signal: site.signal, timeoutMs: 120_000 })
+        await markArchived(walDir, name)
+      } catch (error) {
+        errors.push(error)
+        const { code } = error as { code?: string }
+        if (code !== 'PROCESS_FAILED' || errors.length === MAX_ARCHIVE_FAILURES) break
+      }
+    }
+  })
+  if (errors.length > 0) throw errors[0]
+}
+
+interface RemainingWal {
+  names: string[]
+  partial?: string
+  lastRecord?: string
+  timeline: number
+}
+
+async function findRemainingWal(site: Site, walDir: string, links: string): Promise<RemainingWal> {
+  const control = await readSiteControlData(site)
+  const segmentBytes = await readSegmentBytes(walDir)
+  if (segmentBytes === undefined) throw new Error('it has no WAL')
+  const ready = await listUnarchivedWal(walDir)
+  const done = new Set(await readdir(join(walDir, 'archive_status')))
+  await collectSegments({ walDir, timeline: control.timeline }, parseLsn(control.redoLsn), segmentBytes, links)
+  const written = (await readdir(links)).sort()
+  const lastRecord = await findLastRecordLsn(site, links, written, control)
+  const unsent = written.filter((name) => !done.has(`${name}.done`) && !ready.includes(name))
+  // Archive history files first. They would otherwise sort after the segments, and a standby requests them first.
+  const names = [...ready.filter((name) => !SEGMENT.test(name)), ...ready.filter((name) => SEGMENT.test(name)), ...unsent]
+  const last = written.at(-1)
+  return { names, timeline: control.timeline, lastRecord, ...(last && unsent.includes(last) ? { partial: last } : {}) }
+}
+
+/**
+ * Returns the LSN of the last record. At the end of the WAL, pg_waldump exits with 1 and names the last readable record. It does not if the
+ * WAL ends with a full segment, so the fallback reads the last line of its output.
+ */
+async function findLastRecordLsn(site: Site, folder: string, written: string[], control: SiteControlData): Promise<string> {
+  const waldump = [join(site.binDir, 'pg_waldump'), '-p', folder, '-t', String(control.timeline)]
+  const dump = (script: string, words: string[]) =>
+    run({ program: 'sh', args: ['-c', script, 'sh', ...waldump, ...words], env: { LC_ALL: 'C' } }, { signal: site.signal })
+  const quiet = await dump('"$@" 2>&1 || true', ['-q', '-s', control.redoLsn])
+  const stopped = /error in WAL record at ([0-9A-F]+\/[0-9A-F]+)/.exec(quiet.stdout)?.[1]
+  if (stopped) return stopped
+  const lines = await dump('"$@" 2>/dev/null | tail -n 1', [written.at(-1) ?? ''])
+  const last = /lsn: ([0-9A-F]+\/[0-9A-F]+)/.exec(lines.stdout)?.[1]
+  if (!last) throw new Error(`Cannot find the end of the log: ${quiet.stdout.trim()}`)
+  return last
+}
+
+export interface ReplayEnd {
+  replayedLsn: string
+  receivedLsn?: string
+  reached: boolean
+}
+
+/**
+ * Waits until the standby has replayed past the LSN `mustPass`. Without `mustPass`, waits until no WAL has arrived or been replayed for
+ * `quietMs`, which must exceed the standby's `wal_retrieve_retry_interval`.
+ *
+ * @returns The last position, with `reached: false` after `timeoutMs` (default: 2 minutes).
+ * @throws STANDBY_UNHEALTHY if the site is not a standby or its replay is paused.
+ */
+export async function awaitReplayEnd(
+  standby: Site,
+  options: { quietMs: number; mustPass?: string; timeoutMs?: number },
+): Promise<ReplayEnd> {
+  const { quietMs, mustPass } = options
+  let last: ReplayEnd | undefined
+  let since = Date.now()
+  const poll = async (): Promise<ReplayEnd | false> => {
+    const now = await readReplayPosition(standby)
+    if (mustPass !== undefined && parseLsn(now.replayedLsn) > parseLsn(mustPass)) return { ...now, reached: true }
+    if (last?.replayedLsn !== now.replayedLsn || last.receivedLsn !== now.receivedLsn) since = Date.now()
+    last = now
+    return mustPass === undefined && Date.now() - since >= quietMs && { ...now, reached: true }
+  }
+  try {
+    return await until(poll, {
+      timeoutMs: options.timeoutMs ?? 120_000,
+      everyMs: 50,
+      what: `site ${standby.name} to replay all there is`,
+      signal: standby.signal,
+    })
+  } catch (error) {
+    // After the timeout, the operator decides whether the missing WAL may be lost.
+    if (last && error instanceof HoldfastError && error.code === 'PROCESS_TIMEOUT') return last
+    throw error
+  }
+}
+
+async function readReplayPosition(standby: Site): Promise<ReplayEnd> {
+  const row = await withSite(
+    standby,
+    async (client) =>
+      (
+        await client.query<{ standby: boolean; paused: string; received: string | null; replayed: string | null }>(
+          `select pg_is_in_recovery() as standby, case when pg_is_in_recovery() then pg_get_wal_replay_pause_state() else '' end as paused,
+       pg_last_wal_receive_lsn()::text as received, pg_last_wal_replay_lsn()::text as replayed`,
+        )
+      ).rows[0],
+  )
+  const unhealthy = (why: string, next: string) =>
+    new HoldfastError('STANDBY_UNHEALTHY', `site ${standby.name}: ${why}`, { object: standby.name, next })
+  if (!row?.standby || !row.replayed)
+    throw unhealthy('it is not a standby', 'read its log; if it was promoted by hand, rebuild it: holdfast rebuild-standby <group>')
+  if (row.paused !== 'not paused')
+    throw unhealthy(`its replay is ${row.paused}`, `run select pg_wal_replay_resume() on ${standby.address}:${standby.port}`)
+  return { replayedLsn: row.replayed, reached: false, ...(row.received ? { receivedLsn: row.received } : {}) }
+}
+
+/**
+ * The search stops after finding this many archived segments. One is not enough, because pgBackRest archives in parallel and a crash can
+ * leave gaps.
+ */
+const ARCHIVED_SEGMENTS_TO_FIND = 4
+
+/**
+ * Archives the segments that the promoted site received from the failed primary and that are missing from the archive. Without them,
+ * point-in-time recovery cannot cross the failover. The server never archives them, because a standby marks all received segments as
+ * archived.
+ *
+ * @returns The names of the segments, oldest first.
+ */
+export async function archiveInheritedWal(site: Site, archive: { push: ArchivePush; get: ArchiveGet }): Promise<string[]> {
+  const walDir = join(site.dataDir, 'pg_wal')
+  const fork = await readTimelineBranchPoint(site, (await withSite(site, readPosition)).timeline)
+  const bytes = (await readSegmentBytes(walDir)) ?? 0
+  const work = await mkdtemp(join(tmpdir(), 'holdfast-inherited-'))
+  const missing: string[] = []
+  try {
+    let found = 0
+    for (let at = segmentStart(parseLsn(fork.lsn), bytes) - BigInt(bytes); found < ARCHIVED_SEGMENTS_TO_FIND; at -= BigInt(bytes)) {
+      const name = segmentName(fork.timeline, at, bytes)
+      if (at <= 0n || !(await holdsSegment(join(walDir, name), at))) break
+      if (await archive.get(name, join(work, name))) found++
+      else missing.unshift(name)
+    }
+  } finally {
+    await rm(work, { recursive: true, force: true })
+  }
+  for (const name of missing) {
+    const command = archive.push({ name, path: join(walDir, name), pgPath: site.dataDir })
+    await run({ user: siteUser(site), cwd: '/', ...command }, { signal: site.signal, timeoutMs: 120_000 })
+    await markArchived(walDir, name)
+  }
+  return missing
+}

@@ -1,0 +1,207 @@
+/**
+ * Promotes a standby with a single command under the epoch lock.
+ *
+ * The epoch is checked immediately before the command is sent. A stale attempt that resumes before that check fails, and a stale attempt
+ * that resumes after it has no further effect.
+ */
+import { lstat, readdir, readFile, rm } from 'node:fs/promises'
+import { join } from 'node:path'
+import { HoldfastError } from '../../core/errors.ts'
+import { until } from '../../process/wait.ts'
+import { ifMissing } from '../../repository/stores/missing-files.ts'
+import { writeCanary } from '../checks/canary.ts'
+import { epochFolder, raiseEpoch, readEpochFolderFile, runUnderEpoch, writeEpochFolderFile } from '../epoch.ts'
+import { sitePsqlEnvironment, listSitePids, readPosition, type Site, withSite } from '../site.ts'
+import { historyFileName, findParentTimeline, parseLsn } from '../wal-files.ts'
+
+export interface PromoteOptions {
+  epoch: number
+  /** Records the point of no return. The promotion is sent only after this resolves. */
+  recordNoReturn(): Promise<void>
+  /** For a planned switchover, the old primary's shutdown checkpoint. The standby must replay past it. */
+  mustReach?: { lsn: string; timeline: number }
+  timeoutMs?: number
+  canary?: boolean
+}
+
+export interface PromoteReport {
+  timeline: number
+  previousTimeline: number
+  /** Position at which the new timeline branches off. Later writes on the old primary are lost unless they are exported and reapplied. */
+  forkLsn: string
+  alreadyPromoted: boolean
+  replayedLsn?: string
+  canary?: { at: string; lsn: string }
+  seconds: number
+}
+
+/** Name of the intent file, which is written before the promotion is sent. It lets a retry recognize its own promotion. */
+const intentFileName = (epoch: number) => `promote-${epoch}.json`
+
+/** Lists the intent files in the site's epoch directory. */
+export async function listPromotionIntents(site: Site): Promise<string[]> {
+  return (await readdir(epochFolder(site))).filter((name) => /^promote-\d+\.json$/.test(name))
+}
+
+/**
+ * Removes the intent files of epochs lower than `before`, once their outcome is known. The intent of the current epoch stays for retries.
+ */
+export async function removePromotionIntents(site: Site, before: number): Promise<void> {
+  for (const name of await listPromotionIntents(site))
+    if (Number(/\d+/.exec(name)) < before) await rm(join(epochFolder(site), name), { force: true })
+}
+
+interface PromotionIntent {
+  fromTimeline: number
+  replayedLsn: string
+}
+
+/**
+ * Promotes the standby and, unless `canary` is false, writes a canary row. Idempotent within an epoch.
+ *
+ * @throws EPOCH_STALE if a newer run owns the site.
+ * @throws LAG_TOO_LARGE if the standby does not replay past `mustReach` within `timeoutMs` (default: 60 s).
+ * @throws STANDBY_UNHEALTHY if the site is on the wrong timeline or was promoted outside this run.
+ */
+export async function promoteStandby(site: Site, options: PromoteOptions): Promise<PromoteReport> {
+  const { epoch } = options
+  const begun = performance.now()
+  const timeoutMs = options.timeoutMs ?? 60_000
+  await raiseEpoch(site, epoch)
+  const before = await withSite(site, readPosition)
+  let intent = await readIntent(site, epoch)
+  const alreadyPromoted = !before.standby
+  if (alreadyPromoted && !intent)
+    throw standbyUnhealthyError(
+      site,
+      `is already a primary on timeline ${before.timeline}, and this run did not promote it`,
+      'find out who promoted it before you do anything else',
+    )
+  if (!alreadyPromoted) {
+    const replayedLsn = options.mustReach ? await awaitReplayPast(site, options.mustReach, timeoutMs) : (before.lsn ?? '0/0')
+    await options.recordNoReturn()
+    intent = { fromTimeline: before.timeline, replayedLsn }
+    await writeEpochFolderFile(site, intentFileName(epoch), JSON.stringify(intent))
+    await sendPromotion(site, epoch, timeoutMs)
+  }
+  const after = await until(
+    async () => {
+      const position = await withSite(site, readPosition)
+      return !position.standby && position
+    },
+    { timeoutMs, what: `site ${site.name} to leave recovery`, signal: site.signal },
+  )
+  const { fromTimeline, replayedLsn } = intent as PromotionIntent
+  if (after.timeline <= fromTimeline)
+    throw standbyUnhealthyError(
+      site,
+      `was promoted, but is on timeline ${after.timeline}, which is not newer than ${fromTimeline}`,
+      'read its log',
+    )
+  await removePromotionIntents(site, epoch)
+  const fork = await readTimelineBranchPoint(site, after.timeline)
+  const canary = options.canary === false ? undefined : await writeCanary(site, { epoch, note: 'promoted' })
+  return {
+    timeline: after.timeline,
+    previousTimeline: fork.timeline,
+    forkLsn: fork.lsn,
+    alreadyPromoted,
+    replayedLsn,
+    ...(canary ? { canary: { at: canary.at, lsn: canary.lsn } } : {}),
+    seconds: Math.round(performance.now() - begun) / 1000,
+  }
+}
+
+/**
+ * Returns true if the site has left recovery.
+ * @throws STANDBY_UNHEALTHY if the server runs but does not answer, because it may have been promoted.
+ */
+export async function isPromoted(site: Site): Promise<boolean> {
+  const position = await withSite(site, readPosition).catch(() => undefined)
+  if (position) return !position.standby
+  if ((await listSitePids(site)).length > 0) {
+    throw new HoldfastError('STANDBY_UNHEALTHY', `Cannot tell whether site ${site.name} was promoted: it runs, but does not answer`, {
+      object: site.name,
+      retryable: true,
+    })
+  }
+  // A promotion removes standby.signal before the server accepts writes.
+  return !(await fileExists(join(site.dataDir, 'standby.signal')))
+}
+
+export const fileExists = (path: string): Promise<boolean> => lstat(path).then(() => true, ifMissing(false))
+
+async function sendPromotion(site: Site, epoch: number, timeoutMs: number): Promise<void> {
+  const sql = `select case when pg_is_in_recovery() then pg_promote(true, ${Math.ceil(timeoutMs / 1000)}) end`
+  const psql = {
+    program: join(site.binDir, 'psql'),
+    args: ['-X', '-A', '-t', '-q', '-v', 'ON_ERROR_STOP=1', '-c', sql],
+    env: sitePsqlEnvironment(site),
+  }
+  await runUnderEpoch(site, epoch, psql, { timeoutMs: timeoutMs + 15_000 })
+}
+
+/**
+ * Waits until the standby has replayed past the record at `lsn`, and returns its replay position.
+ *
+ * @throws STANDBY_UNHEALTHY if the standby is on another timeline.
+ * @throws LAG_TOO_LARGE after `timeoutMs`.
+ */
+export async function awaitReplayPast(
+  site: Site,
+  { lsn, timeline }: { lsn: string; timeline: number },
+  timeoutMs: number,
+): Promise<string> {
+  let seen = await withSite(site, readPosition)
+  if (seen.timeline !== timeline) {
+    // A standby records a timeline switch only at its next restartpoint, which may be hours away. Force one.
+    await withSite(site, (client) => client.query('checkpoint'))
+    seen = await withSite(site, readPosition)
+  }
+  if (seen.timeline !== timeline)
+    throw standbyUnhealthyError(
+      site,
+      `is on timeline ${seen.timeline}, but the old primary stopped on ${timeline}`,
+      'rebuild it: holdfast rebuild-standby <group>',
+    )
+  const reached = () => parseLsn(seen.lsn ?? '0/0') > parseLsn(lsn)
+  await until(
+    async () => {
+      seen = await withSite(site, readPosition)
+      return reached()
+    },
+    { timeoutMs, what: `site ${site.name} to replay past ${lsn}`, signal: site.signal },
+  ).catch((error: unknown) => {
+    if (site.signal?.aborted) throw error
+    throw new HoldfastError(
+      'LAG_TOO_LARGE',
+      `site ${site.name} has replayed the log up to ${seen.lsn}, but the old primary stopped at ${lsn}`,
+      {
+        object: site.name,
+        cause: error,
+        details: { replayed: seen.lsn, mustReach: lsn },
+        next: 'wait for the standby, then run: holdfast retry-step <run> <step> --reason <text>; or abort, and fail over again with --accept-loss',
+      },
+    )
+  })
+  return seen.lsn as string
+}
+
+async function readIntent(site: Site, epoch: number): Promise<PromotionIntent | undefined> {
+  const text = await readEpochFolderFile(site, intentFileName(epoch))
+  return text ? (JSON.parse(text) as PromotionIntent) : undefined
+}
+
+/**
+ * Returns the parent timeline and the branch position from the history file. The timeline that a standby reports can lag behind its replay.
+ */
+export async function readTimelineBranchPoint(site: Site, timeline: number): Promise<{ timeline: number; lsn: string }> {
+  const path = join(site.dataDir, 'pg_wal', historyFileName(timeline))
+  const fork = findParentTimeline(await readFile(path, 'utf8'))
+  if (!fork) throw standbyUnhealthyError(site, `has no history of timeline ${timeline}`, `check ${path}`)
+  return fork
+}
+
+function standbyUnhealthyError(site: Site, why: string, next: string): HoldfastError {
+  return new HoldfastError('STANDBY_UNHEALTHY', `site ${site.name} ${why}`, { object: site.name, next })
+}

@@ -1,0 +1,300 @@
+/** Configures a data directory as a standby, starts it, and verifies that it streams from the primary. */
+import { appendFile, mkdir, readdir, readFile, rm } from 'node:fs/promises'
+import { join } from 'node:path'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { formatConnection } from '../../postgres/client.ts'
+import { changeOwner } from '../../postgres/instance.ts'
+import { run } from '../../process/run.ts'
+import { until } from '../../process/wait.ts'
+import { writeDurably } from '../../repository/stores/durable-files.ts'
+import { ifMissing } from '../../repository/stores/missing-files.ts'
+import { expandCommandTemplate, markInheritedWalArchived, readSiteSetting } from '../archive-status.ts'
+import { hasCanary, writeCanary } from '../checks/canary.ts'
+import { controlFile, isStartBlocked, readSiteControlData, withControlFileDir } from '../control-data.ts'
+import { raiseEpoch } from '../epoch.ts'
+import { runSupervisorCommand, unblockStart } from '../fence/fence.ts'
+import { findDivergence, hasDiverged } from './divergence.ts'
+import { exists, findUnexportedCopy, standbySignalPath, syncTree } from './old-data-dir.ts'
+import { removePromotionIntents } from '../promote/promote.ts'
+import { getRebuildPaths } from './state.ts'
+import { ensureSlot, removeObsoleteSlots } from '../replication.ts'
+import { listSitePids, readPosition, type Site, siteUser, withSite } from '../site.ts'
+import { historyFileName, parseLsn } from '../wal-files.ts'
+
+/** Unmasks and starts a site that is already configured as a standby. Idempotent. */
+export async function startStandby(site: Site, epoch: number): Promise<void> {
+  // Remove the intents of earlier promotions, so that a later abort does not mistake them for a pending promotion.
+  await removePromotionIntents(site, epoch)
+  for (const verb of ['unmask', 'start'] as const) {
+    await runSupervisorCommand(site, epoch, verb).catch((cause: unknown) => {
+      if (!(cause instanceof HoldfastError) || cause.code !== 'PROCESS_FAILED') throw cause
+      throw new HoldfastError('STANDBY_UNHEALTHY', `site ${site.name}: ${verb} failed: ${messageOf(cause)}`, {
+        object: site.name,
+        cause,
+        retryable: true,
+        next: `read the log of PostgreSQL on ${site.host}`,
+      })
+    })
+  }
+}
+
+/**
+ * The data on a site: `nothing`, a `standby` on the primary's timeline, or its `own` data, which may include writes that exist nowhere
+ * else.
+ */
+export type SiteDataKind = 'nothing' | 'standby' | 'own'
+
+/**
+ * Classifies the data of a stopped site. Also compares the timelines, because standby.signal may have been added to a former primary by
+ * hand.
+ *
+ * @throws SOURCE_UNREACHABLE if the primary does not answer.
+ */
+export async function classifySiteData(site: Site, primary: Site): Promise<SiteDataKind> {
+  const folders = getRebuildPaths(site.dataDir)
+  if (await hasCluster(site))
+    return (await exists(standbySignalPath(site.dataDir))) && !(await hasDiverged(site, primary)) ? 'standby' : 'own'
+  return (await findUnexportedCopy(folders)) ? 'own' : 'nothing'
+}
+
+/** Returns true if the data directory has a control file, including a file that fencing has renamed. */
+export async function hasCluster(site: Pick<Site, 'dataDir'>): Promise<boolean> {
+  return (await exists(controlFile(site))) || isStartBlocked(site)
+}
+
+/** Creates an empty data directory for a site on a new host, owned by the PostgreSQL user. */
+export async function createDataDirectory(site: Site): Promise<void> {
+  await mkdir(site.dataDir, { recursive: true, mode: 0o700 })
+  const user = siteUser(site)
+  if (user) await changeOwner(user, site.dataDir)
+}
+
+/** Returns true if the data directory holds a standby that is ready to start. */
+export async function isStandby(dataDir: string): Promise<boolean> {
+  return (await exists(standbySignalPath(dataDir))) && (await exists(join(dataDir, 'global', 'pg_control')))
+}
+
+export interface RejoinRequest {
+  site: Site
+  primary: Site
+  epoch: number
+}
+
+/**
+ * Starts the old primary of a planned switchover as a standby, without a rewind. The configuration is written while starts are still
+ * blocked. Idempotent.
+ *
+ * @throws STANDBY_UNHEALTHY if the site runs as a primary, or has writes that the new primary lacks and must be rewound.
+ */
+export async function rejoinAsStandby({ site, primary, epoch }: RejoinRequest): Promise<void> {
+  await raiseEpoch(site, epoch)
+  if ((await listSitePids(site)).length === 0) {
+    if (!(await isStandby(site.dataDir))) await requireCleanStopBeforeDivergence(site, primary)
+    await configureStandby({ site, primary, dir: site.dataDir, configFrom: site.dataDir })
+    await unblockStart(site, epoch)
+  } else if (!(await exists(join(site.dataDir, 'standby.signal')))) {
+    throw new HoldfastError('STANDBY_UNHEALTHY', `Cannot start site ${site.name} as a standby: it runs as a primary`, {
+      object: site.name,
+      next: 'fence it first',
+    })
+  }
+  await startStandby(site, epoch)
+}
+
+async function requireCleanStopBeforeDivergence(site: Site, primary: Site): Promise<void> {
+  const [control, fork] = [await readSiteControlData(site), await findDivergence(site, primary)]
+  if (control.state === 'shut down' && parseLsn(control.checkpointLsn) < parseLsn(fork.lsn)) return
+  throw new HoldfastError(
+    'STANDBY_UNHEALTHY',
+    `site ${site.name} (${control.state}, checkpoint at ${control.checkpointLsn}) has writes after ${fork.lsn}, where ${primary.name} left timeline ${fork.timeline}`,
+    {
+      object: site.name,
+      next: 'holdfast failback <group> --reason <text>: it exports the writes that only this site has, then rewinds it',
+    },
+  )
+}
+
+/** Top-level entries of a data directory that PostgreSQL or Holdfast manages. All other entries are the site's own configuration. */
+const MANAGED_ENTRY =
+  /^(base|global|log|pg_log|PG_VERSION|postgresql\.auto\.conf|postmaster\.(pid|opts)|(backup_label|tablespace_map)(\.old)?|(standby|recovery)\.(signal|conf|done)|backup_manifest|current_logfiles|holdfast.*)$/
+const PG_FOLDER = /^pg_(?!hba|ident)/
+/** Settings from an earlier role or recovery, which are removed from postgresql.auto.conf. */
+const OBSOLETE_SETTING = /^\s*(primary_conninfo|primary_slot_name|recovery_target\w*)\b/
+
+export interface StandbyConfigRequest {
+  site: Site
+  primary: Site
+  /** The data directory to configure. Its server must be stopped. */
+  dir: string
+  /** Directory with the site's own configuration, or undefined if that was lost with the disk. */
+  configFrom: string | undefined
+}
+
+/**
+ * Configures a complete data directory as a standby: the site's own configuration, standby.signal, the connection to the primary and the
+ * slot. Syncs the directory to disk.
+ */
+export async function configureStandby({ site, primary, dir, configFrom }: StandbyConfigRequest): Promise<void> {
+  if (configFrom && configFrom !== dir) await restoreSiteConfig(configFrom, dir)
+  const passfile = await writePassfile(site, primary)
+  const own = configFrom ? await readFile(join(configFrom, 'postgresql.auto.conf'), 'utf8').catch(ifMissing('')) : addressLines(site)
+  const kept = own.split('\n').filter((line) => line !== '' && !OBSOLETE_SETTING.test(line))
+  const lines = [
+    ...kept,
+    formatSetting('primary_conninfo', primaryConninfo(site, primary, passfile)),
+    formatSetting('primary_slot_name', primary.database.slot),
+  ]
+  const settings = join(dir, 'postgresql.auto.conf')
+  await writeDurably(settings, `${lines.join('\n')}\n`)
+  for (const name of ['recovery.signal', 'postmaster.pid', 'postmaster.opts', 'backup_manifest']) await rm(join(dir, name), { force: true })
+  await writeDurably(join(dir, 'standby.signal'), '')
+  const user = siteUser(site)
+  if (user) for (const name of ['postgresql.auto.conf', 'standby.signal']) await changeOwner(user, join(dir, name))
+  const { timeline } = await withSite(primary, readPosition)
+  if (await hasStrayTimeline({ ...site, dataDir: dir }, timeline))
+    await appendFile(settings, `${formatSetting('recovery_target_timeline', String(timeline))}\n`)
+  await markInheritedWalArchived({ dir, before: configFrom, timeline })
+  await removeObsoleteSlots(dir, site.database.slot)
+  await ensureSlot(primary)
+  await syncTree(site, dir)
+}
+
+/**
+ * Restores the site's configuration files. pg_rewind and pg_basebackup copy the primary's port, addresses, archive command and access
+ * rules.
+ */
+async function restoreSiteConfig(from: string, dir: string): Promise<void> {
+  for (const name of (await readdir(from)).filter((entry) => !MANAGED_ENTRY.test(entry) && !PG_FOLDER.test(entry))) {
+    await rm(join(dir, name), { recursive: true, force: true })
+    await run({ program: 'cp', args: ['-a', '--', join(from, name), join(dir, name)], cwd: dir })
+  }
+}
+
+function primaryConninfo(site: Site, primary: Site, passfile: string | undefined): string {
+  const { replicationUser, dbname, sslmode } = primary.database
+  return formatConnection({
+    host: primary.address,
+    port: String(primary.port),
+    user: replicationUser,
+    // Streaming replication ignores `dbname`, but PostgreSQL 17 needs it to synchronize slots.
+    dbname,
+    sslmode,
+    application_name: site.name,
+    ...(passfile ? { passfile } : {}),
+  })
+}
+
+/** Writes the password file next to the data directory, so that neither pg_rewind nor a backup copies it to the other site. */
+async function writePassfile(site: Site, primary: Site): Promise<string | undefined> {
+  const { replicationPassword, replicationUser } = primary.database
+  if (!replicationPassword) return undefined
+  const { passfile } = getRebuildPaths(site.dataDir)
+  const field = (text: string) => text.replace(/[\\:]/g, '\\$&')
+  await writeDurably(passfile, `${field(primary.address)}:${primary.port}:*:${field(replicationUser)}:${field(replicationPassword)}\n`)
+  const user = siteUser(site)
+  if (user) await changeOwner(user, passfile)
+  return passfile
+}
+
+function addressLines(site: Site): string {
+  return [formatSetting('listen_addresses', site.address), formatSetting('port', String(site.port))].join('\n')
+}
+
+function formatSetting(name: string, value: string): string {
+  return `${name} = '${value.replaceAll("'", "''")}'`
+}
+
+const HISTORY_PROBE_FILE = 'holdfast.history'
+
+/**
+ * Returns true if the archive has the timeline after the primary's, as left by a site that was promoted by hand and abandoned. By default a
+ * standby follows the newest timeline, so it would fail to start.
+ *
+ * `site.dataDir` is the stopped standby. A failed fetch counts as a missing file, as it does for PostgreSQL.
+ */
+async function hasStrayTimeline(site: Site, timeline: number): Promise<boolean> {
+  const template = await readSiteSetting(site, 'restore_command')
+  if (template === '') return false
+  const into = join(site.dataDir, HISTORY_PROBE_FILE)
+  const command = expandCommandTemplate(template, { f: historyFileName(timeline + 1), p: HISTORY_PROBE_FILE })
+  await withControlFileDir(site, (pgPath) =>
+    run(
+      { program: 'sh', args: ['-c', command], user: siteUser(site), cwd: site.dataDir, env: { PGBACKREST_PG1_PATH: pgPath } },
+      { signal: site.signal, timeoutMs: 60_000 },
+    ),
+  ).catch(() => site.signal?.throwIfAborted())
+  const found = await exists(into)
+  await rm(into, { force: true })
+  return found
+}
+
+export interface StreamingReport {
+  streaming: true
+  slot: string
+  canaryAt: string
+  seconds: number
+}
+
+export interface StreamingOptions {
+  timeoutMs: number
+  epoch: number
+}
+
+/**
+ * Waits until the standby streams through the group's slot and a new canary row has reached it.
+ *
+ * @throws STANDBY_UNHEALTHY after `timeoutMs`, with the condition that was not met.
+ */
+export async function awaitStreaming(primary: Site, standby: Site, { timeoutMs, epoch }: StreamingOptions): Promise<StreamingReport> {
+  const began = performance.now()
+  const remainingMs = () => Math.max(1_000, timeoutMs - (performance.now() - began))
+  const { slot } = primary.database
+  await awaitStandbyCondition(
+    () => checkStreaming(primary, standby),
+    remainingMs(),
+    primary,
+    (why) => `site ${standby.name} does not stream from ${primary.name} through slot ${slot}: ${why}`,
+    standby,
+  )
+  const written = await writeCanary(primary, { epoch, note: `site ${standby.name} streams` })
+  const arrives = async () => (await hasCanary(standby, written)) || 'it has not arrived yet'
+  await awaitStandbyCondition(
+    arrives,
+    remainingMs(),
+    primary,
+    (why) => `a row that was written on ${primary.name} at ${written.at} does not arrive on ${standby.name}: ${why}`,
+    standby,
+  )
+  return { streaming: true, slot, canaryAt: written.at, seconds: (performance.now() - began) / 1000 }
+}
+
+/** Polls until `check` returns true. After a timeout, its last message or error becomes the reason in a STANDBY_UNHEALTHY error. */
+async function awaitStandbyCondition(
+  check: () => Promise<true | string>,
+  timeoutMs: number,
+  primary: Site,
+  describe: (why: string) => string,
+  standby: Site,
+): Promise<void> {
+  let why = 'no answer yet'
+  const poll = async () => {
+    const answer = await check().catch((error: unknown) => messageOf(error))
+    if (answer !== true) why = answer
+    return answer === true
+  }
+  await until(poll, { timeoutMs, everyMs: 100, what: 'the standby', signal: primary.signal }).catch((cause: unknown) => {
+    if (cause instanceof HoldfastError && cause.code === 'CANCELLED') throw cause
+    throw new HoldfastError('STANDBY_UNHEALTHY', describe(why), { object: standby.name, cause })
+  })
+}
+
+const WAL_SENDERS_SQL = `select s.state, exists (select from pg_replication_slots where slot_name = $2 and active_pid = s.pid) as "ours"
+  from pg_stat_replication s where s.application_name = $1`
+
+async function checkStreaming(primary: Site, standby: Site): Promise<true | string> {
+  const { rows } = await withSite(primary, (client) =>
+    client.query<{ state: string; ours: boolean }>(WAL_SENDERS_SQL, [standby.name, primary.database.slot]),
+  )
+  if (rows.some(({ state, ours }) => state === 'streaming' && ours)) return true
+  return rows.map(({ state, ours }) => `${state}${ours ? '' : ', not through the slot'}`).join('; ') || 'it is not connected'
+}

@@ -1,0 +1,87 @@
+/** The directories and the progress file that exist next to a data directory while its site is rebuilt as a standby. */
+import { randomUUID } from 'node:crypto'
+import { rm } from 'node:fs/promises'
+import { join, resolve } from 'node:path'
+import { HoldfastError } from '../../core/errors.ts'
+import { readJson, removeDurably, renameDurably, writeDurably } from '../../repository/stores/durable-files.ts'
+import { controlFile, isStartBlocked, blockedControlFile } from '../control-data.ts'
+
+export interface RebuildPaths {
+  data: string
+  /** Copy of the data directory as it was after fencing. It is kept at least until the standby is streaming. */
+  kept: string
+  /** The `OldDataRecord` of that copy. */
+  keptNote: string
+  /** A copy that is being created or removed. It must never be read. */
+  partial: string
+  /** The new data directory while it is incomplete. The supervisor cannot start it under this name. */
+  rebuild: string
+  /** The `RebuildProgress` file. */
+  mark: string
+  /** Password file of the replication user, for `primary_conninfo`. */
+  passfile: string
+}
+
+/** Returns the absolute paths that a rebuild of `dataDir` uses. */
+export function getRebuildPaths(dataDir: string): RebuildPaths {
+  const data = resolve(dataDir)
+  return {
+    data,
+    kept: `${data}.before-rewind`,
+    keptNote: `${data}.before-rewind.json`,
+    partial: `${data}.before-rewind.partial`,
+    rebuild: `${data}.rebuild`,
+    mark: `${data}.rebuild.json`,
+    passfile: `${data}.pgpass`,
+  }
+}
+
+/**
+ * Progress of a rebuild. At stage `begun` the rebuild directory is incomplete. At stage `copied` it is complete but not yet in place.
+ * `token` identifies the attempt, so that a stale attempt cannot continue.
+ */
+export interface RebuildProgress {
+  method: 'rewind' | 'reclone'
+  stage: 'begun' | 'copied'
+  token: string
+}
+
+export async function readRebuildProgress(folders: RebuildPaths): Promise<RebuildProgress | undefined> {
+  return readJson<RebuildProgress>(folders.mark)
+}
+
+export async function markRebuildBegun(folders: RebuildPaths, method: RebuildProgress['method']): Promise<RebuildProgress> {
+  const mark: RebuildProgress = { method, stage: 'begun', token: randomUUID() }
+  await writeDurably(folders.mark, JSON.stringify(mark))
+  return mark
+}
+
+/**
+ * Records that the rebuild directory is complete.
+ * @throws EPOCH_STALE if another attempt has started in the meantime.
+ */
+export async function markRebuildCopied(folders: RebuildPaths, mine: RebuildProgress): Promise<RebuildProgress> {
+  const now = await readRebuildProgress(folders)
+  if (now?.token !== mine.token) {
+    throw new HoldfastError('EPOCH_STALE', `this attempt is stale: a newer one rebuilds ${folders.data}`, {
+      object: folders.mark,
+      details: { now, mine },
+    })
+  }
+  const mark: RebuildProgress = { ...mine, stage: 'copied' }
+  await writeDurably(folders.mark, JSON.stringify(mark))
+  return mark
+}
+
+export async function clearRebuildProgress(folders: RebuildPaths): Promise<void> {
+  await removeDurably(folders.mark)
+}
+
+/**
+ * Makes a stopped data directory startable as a primary. Undoes the rename of the control file, and removes the PID file and recovery
+ * signal files.
+ */
+export async function makeStartableAsPrimary(site: { dataDir: string }): Promise<void> {
+  if (await isStartBlocked(site)) await renameDurably(blockedControlFile(site), controlFile(site))
+  for (const name of ['postmaster.pid', 'standby.signal', 'recovery.signal']) await rm(join(site.dataDir, name), { force: true })
+}

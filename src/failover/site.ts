@@ -1,0 +1,125 @@
+/** Connects to one site of a failover group and inspects its processes, role and WAL position. Read-only. */
+import type { FailoverGroupConfig, SiteConfig } from '../config/schema.ts'
+import { messageOf } from '../core/errors.ts'
+import { type Client, formatConnection, withClient } from '../postgres/client.ts'
+import { resolvePostgresUser } from '../postgres/instance.ts'
+import { findBinDir, readDataDirVersion, type WithPrograms } from '../postgres/programs.ts'
+import { psqlEnvironment } from '../postgres/session.ts'
+import { processesIn } from '../process/find-processes.ts'
+import { type SiteControlData, isStartBlocked, readSiteControlData } from './control-data.ts'
+import { readEpoch } from './epoch.ts'
+
+/** A configured site with its name, the group's database settings with resolved secrets, and a cancellation signal. */
+export interface Site extends WithPrograms<SiteConfig> {
+  name: string
+  database: FailoverGroupConfig['database']
+  signal?: AbortSignal
+}
+
+/**
+ * Returns the directory of the PostgreSQL programs that match the site's data directory, or its preserved copy during a rebuild. A worker
+ * on another host has neither and can use any client version. Missing programs fail only when they are run.
+ */
+export async function resolveSiteBinDir({ binDir, dataDir }: Pick<SiteConfig, 'binDir' | 'dataDir'>): Promise<string> {
+  if (binDir !== undefined) return binDir
+  const version = (await readDataDirVersion(dataDir)) ?? (await readDataDirVersion(`${dataDir}.before-rewind`))
+  const fitting = findBinDir({ version, server: version !== undefined })
+  return fitting.catch(() => `/usr/lib/postgresql/${version ?? 15}/bin`)
+}
+
+export interface SiteState {
+  /** True if any process uses the data directory, regardless of the PID file. */
+  running: boolean
+  pids: number[]
+  /** Also `down` if processes run but the server does not answer. `answer` then holds the error message. */
+  role: 'primary' | 'standby' | 'down'
+  answer?: string
+  timeline?: number
+  /** The end of WAL on a primary, the replay position on a standby, or the latest checkpoint of a stopped cluster. */
+  lsn?: string
+  /** The value of `synchronous_standby_names`, if set. Once this site is the primary, commits wait for those standbys. */
+  waitsFor?: string
+  controlState?: string
+  walLevel?: string
+  systemId?: string
+  pinned: boolean
+  epoch: number
+}
+
+/** Returns the libpq connection string of the group's user. It may contain the password, so never pass it as a command-line argument. */
+export function siteConnectionString(site: Site, options: { dbname?: string; timeoutSeconds?: number } = {}): string {
+  const { user, password, dbname, sslmode } = site.database
+  return formatConnection({
+    host: site.address,
+    port: String(site.port),
+    user,
+    dbname: options.dbname ?? dbname,
+    sslmode,
+    application_name: 'holdfast',
+    connect_timeout: String(options.timeoutSeconds ?? 5),
+    ...(password ? { password } : {}),
+  })
+}
+
+/** Returns the environment for psql. Sets `role` to `none`, which overrides any default role that the database owner has configured. */
+export const sitePsqlEnvironment = (site: Site): Record<string, string> => psqlEnvironment(siteConnectionString(site), { role: 'none' })
+
+/**
+ * Runs `use` in a session on the site.
+ * @throws SOURCE_UNREACHABLE if the connection fails.
+ */
+export function withSite<T>(site: Site, use: (client: Client) => Promise<T>): Promise<T> {
+  return withClient(siteConnectionString(site), {}, use)
+}
+
+/** Returns the operating system user for running PostgreSQL programs on the site. */
+export const siteUser = (site: Site): string | undefined => resolvePostgresUser(site.osUser)
+
+/** Lists the PIDs of the processes that use the site's data directory, in ascending order. */
+export async function listSitePids(site: { dataDir: string }): Promise<number[]> {
+  return (await processesIn(site.dataDir)).map(({ pid }) => pid).sort((a, b) => a - b)
+}
+
+/** Returns the state of a site. Must run on the site's host. A server that does not answer is reported as `down`. */
+export async function inspectSite(site: Site): Promise<SiteState> {
+  const [pids, pinned, epoch, answer] = await Promise.all([listSitePids(site), isStartBlocked(site), readEpoch(site), queryRole(site)])
+  const control = await readSiteControlData(site).catch(() => undefined)
+  return { running: pids.length > 0, pids, pinned, epoch, ...stateFromControlData(control), ...answer }
+}
+
+function stateFromControlData(control: SiteControlData | undefined): Partial<SiteState> {
+  if (!control) return {}
+  const { state, systemId, timeline, checkpointLsn, raw } = control
+  return { controlState: state, systemId, timeline, lsn: checkpointLsn, walLevel: raw['wal_level setting'] }
+}
+
+const POSITION_SQL = `select pg_is_in_recovery() as standby, nullif(current_setting('synchronous_standby_names'), '') as "waitsFor",
+  case when pg_is_in_recovery() then pg_last_wal_replay_lsn() else pg_current_wal_lsn() end::text as lsn,
+  case when pg_is_in_recovery()
+    then (select greatest(min_recovery_end_timeline, (select timeline_id from pg_control_checkpoint()),
+      (select received_tli from pg_stat_wal_receiver)) from pg_control_recovery())
+    else ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int end as timeline`
+
+type RoleQueryResult = Pick<SiteState, 'role' | 'answer' | 'waitsFor'> & { lsn?: string; timeline?: number }
+
+async function queryRole(site: Site): Promise<RoleQueryResult> {
+  try {
+    const { standby, lsn, timeline, waitsFor } = await withSite(site, readPosition)
+    return { role: standby ? 'standby' : 'primary', lsn: lsn ?? undefined, timeline, ...(waitsFor && { waitsFor }) }
+  } catch (error) {
+    return { role: 'down', answer: messageOf(error) }
+  }
+}
+
+export interface SitePosition {
+  standby: boolean
+  waitsFor: string | null
+  lsn: string | null
+  timeline: number
+}
+
+/** Reads the role, WAL position and timeline in one statement. A standby that is not streaming may report an outdated timeline. */
+export async function readPosition(client: Client): Promise<SitePosition> {
+  const { rows } = await client.query<SitePosition>(POSITION_SQL)
+  return rows[0] as SitePosition
+}

@@ -1,0 +1,108 @@
+/** Formats a notification as plain text and as the request body for each channel type. Performs no I/O. */
+import type { NotificationMessage } from '../contract/notify.ts'
+import { formatLocalTime, formatDuration, getLocalTimeZone } from '../core/format.ts'
+
+/** Control and format characters, which could move a cursor, hide text or inject a header. */
+const CONTROL_CHARACTERS = /[\p{Cc}\p{Cf}\u2028\u2029]+/gu
+/** Replaces control characters and runs of whitespace with single spaces. */
+export const toSingleLine = (text: string): string => text.replace(CONTROL_CHARACTERS, ' ').replace(/\s+/g, ' ').trim()
+/** Longer paragraphs are truncated. The web UI has the details. */
+const MAX_PARAGRAPH_CHARS = 1_000
+const formatParagraph = (text: string): string => {
+  const line = toSingleLine(text)
+  return line.length > MAX_PARAGRAPH_CHARS ? `${line.slice(0, MAX_PARAGRAPH_CHARS)}…` : line
+}
+
+const EVENT_PREFIXES = { opened: '', changed: 'Update: ', ended: 'Over: ' } as const
+
+/** Returns the subject without an event prefix, so that mail clients group the messages of a thread. */
+export const formatSubject = ({ severity, title, customers }: NotificationMessage): string =>
+  customers ? toSingleLine(title) : `[${severity}] ${toSingleLine(title)}`
+
+/** Returns the subject with a prefix that marks updates and resolved incidents. */
+const formatHeadline = (message: NotificationMessage): string => `${EVENT_PREFIXES[message.event]}${formatSubject(message)}`
+
+/** Returns the text of a message: the event, its impact, the commands to run, the contacts and the times. */
+export function formatBody(message: NotificationMessage): string {
+  const { what, meaning, commands = [], link, owner, contacts = [], customers } = message
+  const parts = [
+    `${customers ? '' : EVENT_PREFIXES[message.event]}${formatParagraph(what)}`,
+    meaning && formatParagraph(meaning),
+    commands.length > 0 && ['What to do:', ...commands.map((command) => `  ${toSingleLine(command)}`)].join('\n'),
+    [link, owner && `Owner: ${toSingleLine(owner)}`, ...contacts.map((contact) => `Emergency contact: ${toSingleLine(contact)}`)]
+      .filter(Boolean)
+      .join('\n'),
+    formatIncidentTimes(message),
+  ]
+  return parts.filter(Boolean).join('\n\n')
+}
+
+function formatIncidentTimes({ openedAt, endedAt, customers, id, key }: NotificationMessage): string {
+  const since = `${formatLocalTime(openedAt)} (${getLocalTimeZone()})`
+  const lasted =
+    endedAt !== undefined && endedAt !== openedAt ? `, lasted ${formatDuration((Date.parse(endedAt) - Date.parse(openedAt)) / 1000)}` : ''
+  return customers ? `${since}${lasted}` : `Since ${since}${lasted}. Incident ${toSingleLine(id)} ${key}`
+}
+
+/** Escapes the three characters that Slack needs to interpret `<!channel>` and `<http://…|text>`. */
+const escapeSlackText = (text: string): string => text.replaceAll('&', '&amp;').replaceAll('<', '&lt;').replaceAll('>', '&gt;')
+/** Slack-compatible services treat a bare `@channel` as a mention. A word joiner after the `@` prevents that. */
+const disableMentions = (text: string): string => text.replace(/@(?=(channel|here|everyone|all)\b)/gi, '@\u2060')
+
+/** Returns the request body for a Slack-compatible webhook. */
+export const slackBody = (message: NotificationMessage): object => ({
+  text: disableMentions(escapeSlackText(`${formatHeadline(message)}\n\n${formatBody(message)}`)),
+  mrkdwn: false,
+})
+
+/** Returns the request body for a generic webhook, as documented in docs/notifications.md. */
+export function webhookBody(message: NotificationMessage): object {
+  const { event, key, title, what, openedAt, endedAt, customers } = message
+  const common = {
+    event,
+    thread: key,
+    title: toSingleLine(title),
+    what: toSingleLine(what),
+    openedAt,
+    ...(endedAt !== undefined && { endedAt }),
+  }
+  if (customers) return common
+  const { id, severity, meaning, commands, link, owner, contacts } = message
+  return { ...common, incident: id, severity, meaning, commands, link, owner, contacts }
+}
+
+const PAGERDUTY_SEVERITY = { P1: 'critical', P2: 'error', P3: 'warning', P4: 'info' } as const
+
+/** Returns a PagerDuty event. The thread key is the `dedup_key`, which links later events to the same incident. */
+export function pagerdutyBody(message: NotificationMessage, routingKey: string): object {
+  const { event, key, severity, link, id } = message
+  const about = { routing_key: routingKey, dedup_key: key }
+  if (event === 'ended') return { ...about, event_action: 'resolve' }
+  return {
+    ...about,
+    event_action: 'trigger',
+    client: 'Holdfast',
+    ...(link !== undefined && { links: [{ href: link, text: 'Holdfast' }] }),
+    payload: {
+      summary: formatHeadline(message).slice(0, 1024),
+      source: id,
+      severity: PAGERDUTY_SEVERITY[severity],
+      custom_details: { message: formatBody(message) },
+    },
+  }
+}
+
+const NTFY_PRIORITY = { P1: 5, P2: 4, P3: 3, P4: 2 } as const
+
+/** Returns an ntfy message. It uses JSON because ntfy's headers allow only one line. The thread key becomes a tag. */
+export function ntfyBody(message: NotificationMessage, topic: string): object {
+  const { event, key, severity, link } = message
+  return {
+    topic,
+    title: formatHeadline(message),
+    message: formatBody(message),
+    priority: event === 'ended' ? 3 : NTFY_PRIORITY[severity],
+    tags: [key],
+    ...(link !== undefined && { click: link }),
+  }
+}

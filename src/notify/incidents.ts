@@ -1,0 +1,208 @@
+/** Derives incidents from the health verdict, failovers, runs and delivery failures. Performs no I/O. */
+import type { Config } from '../config/schema.ts'
+import type { IncidentKind, IncidentText } from '../contract/notify.ts'
+import { formatLocalTime, getLocalTimeZone, plural } from '../core/format.ts'
+import { quoteShellArg } from '../core/shell.ts'
+import { runName } from '../temporal/runs/format.ts'
+import { type GroupOverview, SWITCH_WORKFLOWS } from '../status/failover-groups.ts'
+import { REASONS, type HealthReason, formatReasonTitle } from '../status/health.ts'
+import { failedRuns, getRunSeriesKey, isManualRun, type Overview, type RunListing, type SourceOverview } from '../status/overview.ts'
+
+/** A condition that operators or customers must be notified of. */
+export interface Incident {
+  /** A stable identifier of the topic and subject, such as `source/orders`. */
+  id: string
+  kind: IncidentKind
+  /** A change of this value triggers an update message. */
+  state: string
+  title: string
+  text: IncidentText
+  customers?: true
+  /** If set, the incident is reported once, and no message is sent when it ends. */
+  once?: true
+  /** The time when the incident ended (ISO 8601). The outcome is reported even if the start never was. */
+  over?: string
+  /** With `over`: reports the end only if the start was reported. */
+  quiet?: true
+}
+
+/** Returns the incidents for the latest failover or failback of each group, for operators and for customers. */
+export function groupIncidents(overview: Overview, { failoverGroups }: Config, reasons: RunSummaries): Incident[] {
+  return overview.groups.flatMap((seen) => {
+    const { ownedBy: owner, service = 'Our service' } = failoverGroups[seen.group] ?? {}
+    const last = overview.runs.find(({ type, about }) => about === seen.group && SWITCH_WORKFLOWS.includes(type))
+    const incidents = last
+      ? [...operatorSwitchIncidents(last, seen, overview, reasons), ...customerSwitchIncidents(last, seen, service)]
+      : []
+    return incidents.map((one) => (one.customers || owner === undefined ? one : { ...one, text: { ...one.text, owner } }))
+  })
+}
+
+/** Phases in which clients may be unable to write. */
+const INTERRUPTING_PHASES: Record<string, readonly string[]> = {
+  failover: ['fence', 'drain', 'promote', 'traffic', 'first good write'],
+  // A failback fences and rebuilds the old primary site while the current primary keeps serving.
+  failback: ['drain', 'promote', 'traffic', 'first good write'],
+}
+const CHECK_PHASES = ['starting', 'readiness']
+const PREPARATION_PHASES = [...CHECK_PHASES, 'approval']
+
+const isInterrupting = ({ type, phase = '' }: RunListing): boolean => INTERRUPTING_PHASES[type]?.includes(phase) ?? false
+/** True if the run stopped in an interrupting phase and no readiness check has completed since. */
+const isStuck = (run: RunListing, { checked }: GroupOverview): boolean =>
+  run.endedAt !== undefined && !hasSucceeded(run) && isInterrupting(run) && !(checked && checked.at > run.endedAt)
+const hasSucceeded = ({ outcome }: RunListing): boolean => outcome === 'success' || outcome === 'degraded'
+
+function operatorSwitchIncidents(run: RunListing, seen: GroupOverview, { waiting }: Overview, reasons: RunSummaries): Incident[] {
+  const { workflowId, endedAt } = run
+  const name = runName(run)
+  const id = quoteShellArg(workflowId)
+  const base = { id: `switch/${seen.group}`, kind: 'switch', title: name } as const
+  const reason = reasons.get(workflowId)
+  const details = `holdfast status --run ${id}`
+  if (isStuck(run, seen)) {
+    const what = `${name} stopped half-way${reason === undefined ? '.' : `: ${reason}`}`
+    const meaning = 'It may be that no site takes writes now.'
+    return [{ ...base, state: 'failed', text: { what, meaning, commands: [details, `holdfast readiness ${seen.group}`] } }]
+  }
+  if (endedAt !== undefined) {
+    const what = `${name} ${hasSucceeded(run) ? 'is done' : 'did not succeed'}${reason === undefined ? '.' : `: ${reason}`}`
+    return [{ ...base, state: 'ended', over: endedAt, ...(!hasSucceeded(run) && { quiet: true }), text: { what, commands: [details] } }]
+  }
+  const waitingRun = waiting.find((one) => one.run.workflowId === workflowId)
+  if (waitingRun) {
+    const what = `${name} waits for a person: ${waitingRun.text.join('; ') || 'see its details'}`
+    return [
+      { ...base, state: 'waiting', text: { what, meaning: 'It goes on only once somebody has decided.', commands: waitingRun.commands } },
+    ]
+  }
+  // Too early to report: the run may still be refused, or wait for approval.
+  if (run.phase === undefined || CHECK_PHASES.includes(run.phase)) return []
+  const text = {
+    what: `${name} has begun.`,
+    meaning: 'The database may take no writes for a short time.',
+    commands: [`holdfast follow ${id}`],
+  }
+  return [{ ...base, state: 'running', text }]
+}
+
+/** Customers are notified only of interruptions, not of plans, approvals or standby sites. */
+function customerSwitchIncidents(run: RunListing, seen: GroupOverview, service: string): Incident[] {
+  const base = { id: `customers/${seen.group}`, kind: 'switch', customers: true, title: `${service}: short interruption` } as const
+  if (isStuck(run, seen) || (run.endedAt === undefined && isInterrupting(run))) {
+    const what = `${service} is being moved to another site. Requests may fail until that is done. You do not have to do anything.`
+    return [{ ...base, state: 'interrupted', text: { what } }]
+  }
+  const isOver =
+    hasSucceeded(run) ||
+    (run.endedAt === undefined && run.phase !== undefined && !PREPARATION_PHASES.includes(run.phase) && run.type === 'failover')
+  if (!isOver) return []
+  const what = `${service} runs normally. It was moved to another site, and requests may have failed for a short time.`
+  return [{ ...base, state: 'ended', over: run.startedAt, text: { what } }]
+}
+
+/** The consequence of a reason, where its text does not make that obvious. */
+const IMPACT_BY_REASON: Partial<Record<HealthReason['code'], string>> = {
+  logGap: 'Moments in a gap cannot be restored. Backups taken after it are not affected.',
+  repositoryUnreachable: 'Backups that go there fail, and nothing can be restored from there.',
+  recordsUntrusted: 'They are damaged, or somebody without the signing key wrote them. Holdfast does not use them.',
+  groupNotReady: 'If the primary site failed now, moving to the other one could fail or lose data.',
+}
+
+/** The text of these reasons changes over time, which must not trigger a new message. */
+const TIME_DEPENDENT_REASONS: readonly HealthReason['code'][] = ['backupStale', 'dataOutdated']
+
+const incidentId = ({ code, subject }: HealthReason): string => [REASONS[code].topic, subject ?? []].flat().join('/')
+
+/**
+ * Returns one incident per topic and subject. Its worst reason decides the title and the severity.
+ *
+ * @param errors - Error messages of failed runs, by workflow ID.
+ */
+export function healthIncidents({ reasons, sources }: Overview, config: Config, errors: RunSummaries): Incident[] {
+  const sentenceOf = (reason: HealthReason) =>
+    `${[formatReasonTitle(reason), reason.detail ?? [], errors.get(reason.run ?? '') ?? []].flat().join(': ').replace(/\.$/, '')}.`
+  return [...Map.groupBy(reasons, incidentId)].map(([id, group]) => {
+    const [worst] = group as [HealthReason]
+    const { code, subject = '', isAboutSource } = worst
+    const source = isAboutSource && sources.find((one) => one.source === subject)
+    const meaning = IMPACT_BY_REASON[code] ?? (source ? describeSourceImpact(source) : undefined)
+    const owner = (source ? config.sources[subject] : config.failoverGroups[subject])?.ownedBy
+    return {
+      id,
+      kind: REASONS[code].kind,
+      state: group.map(getReasonState).join(' ').slice(0, 500),
+      title: formatReasonTitle(worst),
+      text: {
+        what: group.map(sentenceOf).join(' '),
+        ...(meaning !== undefined && { meaning }),
+        commands: [...new Set(group.map(({ command }) => command))],
+        ...(source && { path: `sources/${encodeURIComponent(subject)}` }),
+        ...(owner !== undefined && { owner }),
+      },
+    }
+  })
+}
+
+const getReasonState = ({ code, text }: HealthReason): string => (TIME_DEPENDENT_REASONS.includes(code) ? code : text)
+
+function describeSourceImpact({ verified, points, shrink }: SourceOverview): string {
+  // The newest verified recovery point may be a backup of the emptied source.
+  if (shrink) return `Backups since ${shrink.id} may lack the lost data. If the loss was an accident, restore ${shrink.heldId}.`
+  if (verified)
+    return `If it were lost now, it could be restored as it was on ${formatLocalTime(verified.at)} (${getLocalTimeZone()}); that is verified. Later changes may be gone.`
+  return points === 0 ? 'If it were lost now, nothing of it could be restored.' : 'Nobody knows whether it can be restored.'
+}
+
+/** The error message or result summary of each finished run, by workflow ID. */
+export type RunSummaries = ReadonlyMap<string, string>
+
+/** Returns an incident for each run that waits for an operator, except failovers and failbacks. */
+export function waitingIncidents({ waiting }: Pick<Overview, 'waiting'>): Incident[] {
+  return waiting
+    .filter(({ run }) => !SWITCH_WORKFLOWS.includes(run.type))
+    .map(({ run, text, commands }) => ({
+      id: `waiting/${run.workflowId}`,
+      kind: 'waiting',
+      state: 'waiting',
+      title: `${runName(run)} waits for a person`,
+      text: { what: text.join('; ') || `${runName(run)} goes on only once somebody has decided.`, commands },
+    }))
+}
+
+/** Failed runs that a person started. They do not affect health, and each is reported once. */
+export function runIncidents(overview: Overview, reasons: RunSummaries): Incident[] {
+  return failedRuns(overview)
+    .filter(isManualRun)
+    .map((run) => ({
+      id: `run/${getRunSeriesKey(run)}`,
+      kind: 'run',
+      state: 'failed',
+      title: `${runName(run)} failed`,
+      text: {
+        what: reasons.get(run.workflowId) ?? `${runName(run)} failed.`,
+        commands: [`holdfast status --run ${quoteShellArg(run.workflowId)}`],
+      },
+      once: true,
+    }))
+}
+
+/** Returns an incident for each channel with undelivered messages, so that other channels report the failure. */
+export function channelIncidents(unsent: readonly { to: string; why: string }[], channels: readonly string[]): Incident[] {
+  const byChannel = Map.groupBy(unsent, ({ to }) => to)
+  return [...byChannel].flatMap(([channel, failures]) =>
+    channels.includes(channel)
+      ? {
+          id: `channel/${channel}`,
+          kind: 'channel',
+          state: 'silent',
+          title: `Messages do not reach ${channel}`,
+          text: {
+            what: `${plural(failures.length, 'message')} could not be sent to ${channel}: ${failures[0]?.why}`,
+            meaning: 'Who relies on this channel does not hear of incidents. Holdfast tries again every minute.',
+            commands: [`holdfast notify --test --channel ${channel}`],
+          },
+        }
+      : [],
+  )
+}

@@ -1,0 +1,257 @@
+/**
+ * Summarizes a database so that two copies can be compared: a row count and an order-independent digest per table, sequence values, large
+ * objects and a schema hash.
+ */
+import type { DatabaseContent } from '../core/records.ts'
+import type { Client } from './client.ts'
+import { listRelations, type Relation, selectionCondition, type TableSelection } from './relations.ts'
+import { hashSchema, type SchemaHashOptions } from './schema-hash.ts'
+
+export interface ContentOptions {
+  /** Defaults to the whole database. */
+  selection?: TableSelection
+  /** `logical` includes unlogged tables. `physical`, the default, skips them because they are empty after recovery. */
+  carried?: 'logical' | 'physical'
+  /** Additional filter on the selected tables. */
+  tables?: (relation: Relation) => boolean
+  /** `counts` leaves the row digests empty. */
+  depth?: 'counts' | 'digests'
+  /** If false, sequences are skipped. */
+  sequences?: boolean
+  /** Options for `pg_dump --schema-only`. If omitted, the schema hash is empty. */
+  schema?: Omit<SchemaHashOptions, 'selection' | 'signal'>
+  /** Called for each selected table that is skipped because it is unlogged. */
+  onLeftOut?(name: string, why: string): void
+  onTable?(done: number, of: number): void
+  signal?: AbortSignal
+}
+
+/** Settings that make equal values print identically, regardless of server, role and database settings. */
+const DIGEST_SETTINGS: Record<string, string> = {
+  extra_float_digits: '1',
+  DateStyle: 'ISO, YMD',
+  TimeZone: 'UTC',
+  IntervalStyle: 'postgres',
+  bytea_output: 'hex',
+  lc_monetary: 'C',
+  xmloption: 'content',
+  xmlbinary: 'base64',
+  search_path: 'pg_catalog',
+  row_security: 'off',
+  statement_timeout: '0',
+  idle_in_transaction_session_timeout: '0',
+}
+
+/** Applies `DIGEST_SETTINGS` for the rest of the current transaction. */
+export async function applyDigestSettings(client: Client): Promise<void> {
+  const entries = Object.entries(DIGEST_SETTINGS)
+  await client.query(
+    `select ${entries.map((_, index) => `pg_catalog.set_config($${index * 2 + 1}, $${index * 2 + 2}, true)`).join(', ')}`,
+    entries.flat(),
+  )
+}
+
+/** Returns the settings that digests need as `set local` statements for a psql script. */
+export function digestSettingsSql(): string {
+  return Object.entries(DIGEST_SETTINGS)
+    .map(([name, value]) => `set local ${name} = ${name === 'search_path' ? value : `'${value}'`}`)
+    .join('; ')
+}
+
+/**
+ * Reads the content summary of a database, distributing the tables over the given sessions. Read-only.
+ *
+ * @param clients - Sessions that are each inside a transaction. For a consistent result they must share a snapshot (see `withReaders`).
+ */
+export async function measureContent(clients: Client | readonly Client[], options: ContentOptions = {}): Promise<DatabaseContent> {
+  const readers = Array.isArray(clients) ? (clients as readonly Client[]) : [clients as Client]
+  const [first] = readers as readonly [Client, ...Client[]]
+  // Resolve the selection first, because unqualified names refer to the user's search path.
+  const selectedRelations = await listRelations(first, options.selection)
+  const sequences = options.sequences === false ? [] : await listSequences(first, options.selection)
+  for (const reader of readers) await applyDigestSettings(reader)
+  const relations = selectedRelations.filter((relation) => isInBackup(relation, options) && (options.tables?.(relation) ?? true))
+  const [tables, schema] = await Promise.all([
+    measureTables(readers, relations, options),
+    options.schema
+      ? hashSchema({
+          ...options.schema,
+          selection: options.selection ?? {},
+          ...(options.signal ? { signal: options.signal } : {}),
+        })
+      : '',
+  ])
+  // pg_dump omits large objects when tables or schemas are selected.
+  const whole = !options.selection?.tables?.length && !options.selection?.schemas?.length
+  return {
+    measure: 'sql-2',
+    tables,
+    sequences: await readSequenceValues(first, sequences),
+    largeObjects: whole ? await measureLargeObjects(first, options.depth) : { count: 0, digest: '' },
+    schema,
+  }
+}
+
+function isInBackup(relation: Relation, { carried = 'physical', onLeftOut }: ContentOptions): boolean {
+  if (!relation.populated) return false
+  if (carried === 'logical' || !relation.unlogged) return true
+  onLeftOut?.(relation.name, 'an unlogged table is empty after a recovery')
+  return false
+}
+
+async function measureTables(
+  readers: readonly Client[],
+  relations: Relation[],
+  options: ContentOptions,
+): Promise<DatabaseContent['tables']> {
+  const found: DatabaseContent['tables'] = {}
+  const queue = [...relations]
+  const read = async (client: Client): Promise<void> => {
+    for (let relation = queue.shift(); relation; relation = queue.shift()) {
+      options.signal?.throwIfAborted()
+      found[relation.name] = await measureTable(client, relation, options.depth)
+      options.onTable?.(relations.length - queue.length, relations.length)
+    }
+  }
+  await Promise.all(readers.map(read))
+  return Object.fromEntries(Object.entries(found).sort(([a], [b]) => (a < b ? -1 : 1)))
+}
+
+type TableContent = DatabaseContent['tables'][string]
+
+/** Avoids `::text`, because the table owner may have defined a cast for the row type, whose function would run in this session. */
+const TABLE_DIGEST_SQL = `coalesce(sum(hashtextextended(textin(record_out(holdfast_row.*)) collate "C", 0)), 0)::text`
+
+async function measureTable(client: Client, { kind, name }: Relation, depth: ContentOptions['depth'] = 'digests'): Promise<TableContent> {
+  const digest = depth === 'digests' ? TABLE_DIGEST_SQL : `''`
+  const { rows } = await client.query<{ rows: string; digest: string }>(
+    `select count(*)::text as rows, ${digest} as digest from ${kind === 'table' ? 'only ' : ''}${name} as holdfast_row`,
+  )
+  return { rows: Number(rows[0]?.rows), digest: rows[0]?.digest ?? '' }
+}
+
+/** Bytes of a large object to read at a time. */
+const LARGE_OBJECT_CHUNK_BYTES = 1_048_576
+const LARGE_OBJECTS_PER_QUERY = 10_000
+
+const CHUNK_DIGEST_SQL =
+  "pg_catalog.hashtextextended(oid::text || ':' || at::text || ':' || pg_catalog.encode(chunk, 'hex') collate \"C\", 0)"
+
+/**
+ * Returns the count and a combined digest of all large objects.
+ *
+ * Uses the large-object functions instead of `pg_largeobject`: only a superuser may read that catalog, and its pages can differ between
+ * equal objects (a hole is restored as zeros). Only objects that fill their first chunk are opened to get their length, because each open
+ * object makes opening the next one slower.
+ */
+export async function measureLargeObjects(
+  client: Client,
+  depth: 'counts' | 'digests' = 'digests',
+): Promise<DatabaseContent['largeObjects']> {
+  const {
+    rows: [counted],
+  } = await client.query<{ count: string }>('select count(*)::text as count from pg_catalog.pg_largeobject_metadata')
+  const count = Number(counted?.count)
+  if (count === 0 || depth === 'counts') return { count, digest: '' }
+  let sum = 0n
+  for (let after = '0'; ; ) {
+    const {
+      rows: [found],
+    } = await client.query<{ digest: string | null; last: string | null; long: string[] }>(
+      `with next as materialized (select oid from pg_catalog.pg_largeobject_metadata where oid > $1::oid order by oid limit ${LARGE_OBJECTS_PER_QUERY})
+       select sum(${CHUNK_DIGEST_SQL})::text as digest, max(oid::int8)::text as last,
+         coalesce(pg_catalog.array_agg(oid::text) filter (where pg_catalog.length(chunk) = ${LARGE_OBJECT_CHUNK_BYTES}), '{}') as long
+       from (select oid, 0 as at, pg_catalog.lo_get(oid, 0, ${LARGE_OBJECT_CHUNK_BYTES}) as chunk from next offset 0) as first`,
+      [after],
+    )
+    if (!found?.last) return { count, digest: String(sum) }
+    sum += BigInt(found.digest ?? 0)
+    for (const oid of found.long) sum += await digestRemainingChunks(client, oid)
+    after = found.last
+  }
+}
+
+async function digestRemainingChunks(client: Client, oid: string): Promise<bigint> {
+  const { rows } = await client.query<{ digest: string }>(
+    `with opened as materialized (select pg_catalog.lo_open($1::oid, 262144) as handle),
+       sized as materialized (select pg_catalog.lo_lseek64(handle, 0, 2) as bytes, handle from opened),
+       closed as materialized (select bytes, pg_catalog.lo_close(handle) from sized),
+       chunks as (select $1::oid as oid, at, pg_catalog.lo_get($1::oid, at, ${LARGE_OBJECT_CHUNK_BYTES}) as chunk
+                  from closed, pg_catalog.generate_series(${LARGE_OBJECT_CHUNK_BYTES}::int8, bytes - 1, ${LARGE_OBJECT_CHUNK_BYTES}) as at)
+     select coalesce(sum(${CHUNK_DIGEST_SQL}), 0)::text as digest from chunks`,
+    [oid],
+  )
+  return BigInt(rows[0]?.digest ?? 0)
+}
+
+export interface SequenceDefinition {
+  name: string
+  increment: string
+}
+
+/** Lists the selected sequences. As in pg_dump, a sequence that a column owns is selected with its table. */
+async function listSequences(client: Client, selection: TableSelection = {}): Promise<SequenceDefinition[]> {
+  const values: string[] = []
+  const { rows } = await client.query<SequenceDefinition>(
+    `select format('%I.%I', qn.nspname, q.relname) as name, s.seqincrement::text as increment
+     from pg_catalog.pg_sequence s
+       join pg_catalog.pg_class q on q.oid = s.seqrelid
+       join pg_catalog.pg_namespace qn on qn.oid = q.relnamespace
+       left join pg_catalog.pg_depend owned on owned.classid = 'pg_catalog.pg_class'::regclass and owned.objid = q.oid and owned.objsubid = 0
+         and owned.refclassid = 'pg_catalog.pg_class'::regclass and owned.refobjsubid > 0 and owned.deptype in ('a', 'i')
+       join pg_catalog.pg_class c on c.oid = coalesce(owned.refobjid, q.oid)
+       join pg_catalog.pg_namespace n on n.oid = c.relnamespace
+     where q.relpersistence <> 't' and qn.nspname !~ '^pg_' and qn.nspname <> 'information_schema'
+       and not exists (select from pg_catalog.pg_depend d where d.classid = 'pg_catalog.pg_class'::regclass and d.objid in (q.oid, c.oid) and d.deptype = 'e')
+       and ${selectionCondition(selection, values)}
+     order by 1`,
+    values,
+  )
+  return rows
+}
+
+/**
+ * Returns the next value and increment of each selected sequence, by qualified name. Sequences are not transactional, so these are the
+ * current values even inside a snapshot.
+ */
+export async function readSequences(client: Client, selection: TableSelection = {}): Promise<DatabaseContent['sequences']> {
+  return readSequenceValues(client, await listSequences(client, selection))
+}
+
+const SEQUENCES_PER_QUERY = 200
+
+/** Returns for each sequence the value that the next `nextval` call would return. */
+async function readSequenceValues(client: Client, sequences: readonly SequenceDefinition[]): Promise<DatabaseContent['sequences']> {
+  const found: DatabaseContent['sequences'] = {}
+  for (let at = 0; at < sequences.length; at += SEQUENCES_PER_QUERY) {
+    const some = sequences.slice(at, at + SEQUENCES_PER_QUERY)
+    const { rows } = await client.query<{ index: number; next: string }>(
+      some
+        .map(
+          ({ name, increment }, index) =>
+            `select ${index} as index, (last_value::numeric + case when is_called then ${increment} else 0 end)::text as next from ${name}`,
+        )
+        .join(' union all '),
+    )
+    for (const { index, next } of rows) {
+      const sequence = some[index]
+      if (sequence) found[sequence.name] = { value: next, increment: sequence.increment }
+    }
+  }
+  return found
+}
+
+/**
+ * Combines two readings of the sequences into ranges. Returns `before`, with `until` set to the later value for each sequence that changed.
+ */
+export function mergeSequenceReadings(
+  before: DatabaseContent['sequences'],
+  after: DatabaseContent['sequences'],
+): DatabaseContent['sequences'] {
+  return Object.fromEntries(
+    Object.entries(before).map(([name, sequence]) => {
+      const until = after[name]?.value
+      return [name, until === undefined || until === sequence.value ? sequence : { ...sequence, until }]
+    }),
+  )
+}

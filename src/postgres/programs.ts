@@ -1,0 +1,120 @@
+/** Finds the installed PostgreSQL programs that match a server or data directory version, so that `binDir` is optional. */
+import { glob, readFile, realpath, stat } from 'node:fs/promises'
+import { delimiter, join } from 'node:path'
+import { HoldfastError } from '../core/errors.ts'
+import { findProgram } from '../process/command.ts'
+import { run } from '../process/run.ts'
+
+/** A source or site configuration whose `binDir` has been resolved. */
+export type WithPrograms<C> = C & { binDir: string }
+
+export interface PostgresInstallation {
+  folder: string
+  /** For example `15.18`. */
+  version: string
+  /** True if the installation includes the server, and not only client programs. */
+  server: boolean
+}
+
+export interface ProgramRequirements {
+  /** A server version such as `15.18 (Debian …)` or `15`. If omitted, the newest installation is used. */
+  version?: string | undefined
+  /** Also accepts newer major versions. This is safe for dumps, but a data directory needs its own major version. */
+  newer?: boolean
+  /** Requires the server programs, to start an instance or read a data directory. */
+  server?: boolean
+}
+
+const BIN_DIR_PATTERNS = ['/usr/lib/postgresql/*/bin', '/usr/pgsql-*/bin']
+
+/**
+ * Returns the bin directory of the best matching installation.
+ *
+ * @throws VERSION_UNFIT if no installation matches. The hint has the install command.
+ */
+export async function findBinDir(requirements: ProgramRequirements): Promise<string> {
+  const all = await listInstallations()
+  const found = selectInstallation(all, requirements)
+  if (found) return found.folder
+  const major = requirements.version === undefined ? '' : `-${parseMajorVersion(requirements.version)}`
+  const wanted = `PostgreSQL${major.replace('-', ' ')}`
+  const here = all.map(({ version, folder, server }) => `${version}${server ? '' : ' (client programs only)'} in ${folder}`)
+  throw new HoldfastError(
+    'VERSION_UNFIT',
+    `The programs of ${wanted} are not installed on this machine${here.length > 0 ? `; it has ${here.join(', ')}` : ''}`,
+    {
+      object: wanted,
+      next: `apt-get install --no-install-recommends postgresql${requirements.server ? '' : '-client'}${major}; if Debian has no such package, see "Versions of PostgreSQL" in docs/sources.md`,
+    },
+  )
+}
+
+/** Selects the closest matching major version, and its newest minor release if several are installed. */
+export function selectInstallation(
+  all: readonly PostgresInstallation[],
+  { version, newer = false, server = false }: ProgramRequirements,
+): PostgresInstallation | undefined {
+  const wanted = version === undefined ? undefined : parseMajorVersion(version)
+  const fits = (one: PostgresInstallation) => {
+    const major = parseMajorVersion(one.version)
+    return (one.server || !server) && (wanted === undefined || major === wanted || (newer && major > wanted))
+  }
+  const nearest = wanted === undefined ? -1 : 1
+  return all
+    .filter(fits)
+    .toSorted(
+      (a, b) =>
+        nearest * (parseMajorVersion(a.version) - parseMajorVersion(b.version)) ||
+        parseMinorVersion(b.version) - parseMinorVersion(a.version),
+    )[0]
+}
+
+/** Lists the installations in the per-version directories of Debian and Red Hat, and on PATH. */
+export async function listInstallations(folders = BIN_DIR_PATTERNS, path = process.env['PATH'] ?? ''): Promise<PostgresInstallation[]> {
+  const places: string[] = []
+  for await (const place of glob(folders)) places.push(place)
+  const onPath = path.split(delimiter).filter((folder) => folder.startsWith('/'))
+  const probed = await Promise.all([...new Set([...places.sort(), ...onPath])].map(probeInstallation))
+  return probed.filter((one) => one !== undefined)
+}
+
+async function probeInstallation(folder: string): Promise<PostgresInstallation | undefined> {
+  const dump = findProgram({ program: join(folder, 'pg_dump') })
+  // Skip Debian's pg_wrapper, which selects a version by cluster and may find none.
+  if (!dump || (await realpath(dump)).endsWith('/pg_wrapper')) return undefined
+  const version = await readCachedVersion(dump).catch(() => undefined)
+  return version === undefined ? undefined : { folder, version, server: findProgram({ program: join(folder, 'postgres') }) !== undefined }
+}
+
+const versionCache = new Map<string, string>()
+
+/** Cached per file, because failover sites are probed every second. A package update changes the inode or mtime and so the cache key. */
+async function readCachedVersion(program: string): Promise<string> {
+  const { mtimeMs, ino } = await stat(program)
+  const file = `${program} ${ino} ${mtimeMs}`
+  const version = versionCache.get(file) ?? (await readProgramVersion(program))
+  versionCache.set(file, version)
+  return version
+}
+
+/**
+ * Returns the version that `program --version` prints, for example `15.18`.
+ *
+ * @throws VERSION_UNFIT if the output contains no version.
+ */
+export async function readProgramVersion(program: string, signal?: AbortSignal): Promise<string> {
+  const { stdout } = await run({ program, args: ['--version'] }, signal ? { signal } : {})
+  const found = /(\d+(?:\.\d+)*)/.exec(stdout.replace(/^\S+ /, ''))?.[1]
+  if (found) return found
+  throw new HoldfastError('VERSION_UNFIT', `Cannot read the version of ${program}: it printed ${stdout.trim()}`, { object: program })
+}
+
+/** Returns the major version in a data directory's `PG_VERSION` file, or undefined if the file cannot be read. */
+export async function readDataDirVersion(dataDir: string): Promise<string | undefined> {
+  return (await readFile(join(dataDir, 'PG_VERSION'), 'utf8').catch(() => undefined))?.trim()
+}
+
+/** Returns 15 for `15.18`. */
+export const parseMajorVersion = (version: string): number => Number.parseInt(version, 10)
+/** Returns 18 for `15.18`, and 0 if the version has no minor part. */
+export const parseMinorVersion = (version: string): number => Number(/^\d+\.(\d+)/.exec(version)?.[1] ?? 0)

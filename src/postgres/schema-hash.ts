@@ -1,0 +1,70 @@
+/** Computes a hash of a database's DDL that is stable across a dump and restore. */
+import { createHash } from 'node:crypto'
+import { join } from 'node:path'
+import { HoldfastError } from '../core/errors.ts'
+import { run } from '../process/run.ts'
+import { blankAttverOptions } from './attribute-options.ts'
+import { programEnvironment } from './session.ts'
+import { type TableSelection, selectionArguments } from './relations.ts'
+
+export interface SchemaHashOptions {
+  connection: string
+  binDir: string
+  /** An exported snapshot, so that the definitions are consistent with the rows. */
+  snapshot?: string | undefined
+  selection?: TableSelection
+  lockWaitMs?: number
+  signal?: AbortSignal
+}
+
+const MAX_DDL_BYTES = 256 * 1024 * 1024
+
+/** Returns the SHA-256 of the normalised output of `pg_dump --schema-only`. */
+export async function hashSchema(options: SchemaHashOptions): Promise<string> {
+  const { stdout, truncated } = await run(
+    {
+      program: join(options.binDir, 'pg_dump'),
+      env: { ...programEnvironment(options.connection), PGTZ: 'UTC' },
+      args: [
+        '--schema-only',
+        `--lock-wait-timeout=${options.lockWaitMs ?? 60_000}`,
+        ...(options.snapshot ? [`--snapshot=${options.snapshot}`] : []),
+        ...selectionArguments(options.selection ?? {}),
+      ],
+    },
+    { maxOutputBytes: MAX_DDL_BYTES, ...(options.signal ? { signal: options.signal } : {}) },
+  )
+  if (truncated) throw new HoldfastError('SOURCE_UNFIT', `the DDL of the database is larger than ${MAX_DDL_BYTES / 1024 / 1024} MiB`)
+  const ddl = Buffer.from(stdout)
+  blankAttverOptions(ddl)
+  return createHash('sha256')
+    .update(normaliseSchema(ddl.toString('utf8')))
+    .digest('hex')
+}
+
+/**
+ * Removes the differences between dumps of equal databases: comments, session settings, the random `\restrict` key, the order of objects,
+ * and the form of array casts.
+ */
+export function normaliseSchema(ddl: string): string {
+  const statements = ddl.split(/^--\n-- (?:Name|Data for Name): .*\n--$/m)
+  return statements
+    .map((statement) => statement.split('\n').filter(isDefinitionLine).map(normaliseArrayCasts).join('\n'))
+    .filter((text) => text !== '')
+    .sort()
+    .join('\n;\n')
+}
+
+function isDefinitionLine(line: string): boolean {
+  return line.trim() !== '' && !/^(--|SET |SELECT pg_catalog\.set_config\('search_path'|\\)/.test(line)
+}
+
+const CAST = /::("[^"]+"|[a-z_]\w*)(\."[^"]+"|\.\w+)?( varying| precision)?(\(\d+(,\d+)?\))?( with(out)? time zone)?(\[\])*/g
+
+/**
+ * Removes casts and parentheses from a DDL line that contains `ARRAY[`. After a restore, PostgreSQL prints `(ARRAY['a'::varchar])::text[]`
+ * as `ARRAY[('a'::varchar)::text]`.
+ */
+export function normaliseArrayCasts(line: string): string {
+  return line.includes('ARRAY[') ? line.replace(CAST, '').replace(/[()]/g, '') : line
+}

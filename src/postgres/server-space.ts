@@ -1,0 +1,88 @@
+/** Checks free disk space on a PostgreSQL server. The server runs `df` itself, because it may be on another machine. */
+import { HoldfastError } from '../core/errors.ts'
+import type { Client } from './client.ts'
+import { NO_EVENT_TRIGGERS } from './session.ts'
+
+interface SpaceRequirement {
+  /** Path of the tablespace, relative to the data directory. */
+  folder: string
+  name: string
+  bytes: number
+}
+
+/**
+ * Checks that the server has space for a second copy of the database plus 10 %, and for `max_wal_size` of WAL. Relations in other
+ * tablespaces count against the disks of those tablespaces.
+ *
+ * @throws SPACE_SHORT if a disk is too small, or if the role lacks `pg_execute_server_program`.
+ */
+export async function requireServerSpace(client: Client, databaseBytes: number): Promise<void> {
+  const {
+    rows: [server],
+  } = await client.query<{ place: string; wal: string; may: boolean }>(
+    `select current_setting('data_directory') as place, pg_size_bytes(current_setting('max_wal_size'))::text as wal, pg_has_role('pg_execute_server_program', 'usage') as may`,
+  )
+  const dataDir = server?.place ?? 'the data directory'
+  if (!server?.may) {
+    throw new HoldfastError('SPACE_SHORT', `Cannot read the free space of ${dataDir}`, {
+      object: dataDir,
+      next: 'grant pg_execute_server_program to the role of the source, or restore to a new instance',
+    })
+  }
+  const requirements = [...(await listSpaceRequirements(client, databaseBytes)), { folder: '.', name: dataDir, bytes: Number(server.wal) }]
+  for (const onDisk of await groupByDisk(client, requirements)) {
+    const need = onDisk.reduce((sum, { bytes }) => sum + bytes, 0)
+    const short = onDisk.find(({ free }) => free < need)
+    if (!short) continue
+    throw new HoldfastError(
+      'SPACE_SHORT',
+      `Cannot restore in place: ${short.name} has ${short.free} bytes free, and the second copy of the database needs about ${need}`,
+      { object: short.name, details: { free: short.free, need } },
+    )
+  }
+}
+
+/** Returns the path and free bytes of the current database's tablespace. Needs a superuser, and resets `session_replication_role`. */
+export async function readTablespaceFreeSpace(client: Client): Promise<{ name: string; free: number } | undefined> {
+  return (await groupByDisk(client, (await listSpaceRequirements(client, 0)).slice(0, 1)))[0]?.[0]
+}
+
+/**
+ * Returns the bytes needed per tablespace, with the database's default tablespace first. Sizes in other tablespaces come from statistics,
+ * because measuring them would take locks.
+ */
+async function listSpaceRequirements(client: Client, databaseBytes: number): Promise<SpaceRequirement[]> {
+  const { rows } = await client.query<SpaceRequirement>(
+    `with elsewhere as (
+       select reltablespace as space, sum(relpages::int8 * current_setting('block_size')::int8) as bytes
+       from pg_class where reltablespace <> 0 and not relisshared group by 1),
+     places as (
+       select 1 as rank, dattablespace as space, greatest(0, $1::int8 - (select coalesce(sum(bytes), 0) from elsewhere)) as bytes
+       from pg_database where datname = current_database()
+       union all select 2, space, bytes from elsewhere)
+     select case space when 1663 then '.' else 'pg_tblspc/' || space || '/' end as folder,
+       case space when 1663 then current_setting('data_directory') else pg_tablespace_location(space) end as name, ceil(bytes * 1.1)::float8 as bytes
+     from places order by rank`,
+    [Math.ceil(databaseBytes)],
+  )
+  return rows
+}
+
+/** Adds the free bytes to each requirement and groups them by mount point. `COPY FROM PROGRAM` runs in the data directory. */
+async function groupByDisk(client: Client, requirements: readonly SpaceRequirement[]): Promise<(SpaceRequirement & { free: number })[][]> {
+  await client.query(`${NO_EVENT_TRIGGERS}; begin read write`)
+  try {
+    await client.query('create temporary table holdfast_space (line text) on commit drop')
+    await client.query(
+      `copy holdfast_space from program 'LC_ALL=C df -Pk ${requirements.map(({ folder }) => folder).join(' ')} | tail -n +2'`,
+    )
+    const { rows } = await client.query<{ line: string }>('select line from holdfast_space')
+    const found = requirements.map((place, index) => {
+      const [, , , free, , ...disk] = rows[index]?.line.trim().split(/\s+/) ?? []
+      return { ...place, free: Number(free) * 1024, disk: disk.join(' ') }
+    })
+    return [...Map.groupBy(found, ({ disk }) => disk).values()]
+  } finally {
+    await client.query('rollback; reset session_replication_role')
+  }
+}

@@ -1,0 +1,206 @@
+/**
+ * Settings, search path and name of every Holdfast session, and the watchdog's monitoring of those sessions.
+ *
+ * A database owner can set a search path with functions and operators that shadow the built-in ones, which a superuser's session would then
+ * run. The owner can also set timeouts that abort a backup, a missing library that blocks all connections, or unexpected date and quoting
+ * styles. These settings override all of that.
+ */
+import type { Client } from 'pg'
+import { messageOf } from '../core/errors.ts'
+import { currentWatchdog, progressWatchdog, watchRequest } from '../process/watchdog.ts'
+import { type ConnectionParams, describeConnection, formatConnection, parseConnection, pgEnvironment, withDatabase } from './conninfo.ts'
+
+/**
+ * Settings in the startup packet override database and role settings. `default_transaction_read_only` is deliberately absent, because a
+ * canary write must fail if applications cannot write.
+ */
+const STARTUP_SETTINGS: Readonly<Record<string, string>> = {
+  statement_timeout: '0',
+  idle_in_transaction_session_timeout: '0',
+  // A session that waits for a lock blocks the sessions queued behind it.
+  lock_timeout: '60s',
+  row_security: 'off',
+  // If off, NULL in an array would be loaded as the string "NULL".
+  array_nulls: 'on',
+  standard_conforming_strings: 'on',
+  quote_all_identifiers: 'off',
+  DateStyle: 'ISO',
+  default_transaction_isolation: 'read\\ committed',
+  local_preload_libraries: '',
+}
+
+/** Makes the server drop a session and its locks if the worker loses its connection and cannot end the session after a stall. */
+function deadClientSettings(): Record<string, string> {
+  const watchdog = currentWatchdog()
+  if (!watchdog) return {}
+  // Well above the stall timeout: the setting also applies while a slow repository keeps the client from reading.
+  const timeoutMs = Math.min(Math.max(4 * watchdog.timeoutMs, 600_000), 2 ** 31 - 1)
+  return { tcp_keepalives_idle: '60', tcp_keepalives_interval: '30', tcp_user_timeout: String(timeoutMs) }
+}
+
+/** Timeouts that exist only in newer versions. An older server rejects a startup packet that names them. */
+const NEWER_TIMEOUTS = ['idle_session_timeout', 'transaction_timeout']
+
+/** Marker setting that shows whether the startup options reached the server. A connection pooler may drop them. */
+const OPTIONS_MARKER = 'holdfast.session'
+
+/** `pg_temp` must be listed last. If it is not listed, temporary tables take precedence over system catalogs. */
+const SEARCH_PATH = 'pg_catalog,pg_temp'
+
+/**
+ * SQL `from` item `path (schema, at)` that lists the search path of the database and role, in order. Use it to resolve names that a user
+ * wrote.
+ */
+export const USER_SEARCH_PATH = `unnest(current_setting('holdfast.schemas')::name[]) with ordinality path (schema, at)`
+
+/** Only superusers are reset to their login role. Other roles may get their privileges from `alter role … set role`. */
+const IS_SUPERUSER = `(select r.rolsuper from pg_catalog.pg_roles r where r.rolname operator(pg_catalog.=) session_user)`
+
+/**
+ * Sets the search path after connecting, as PostgreSQL's own programs do, so that `reset search_path` restores the user's path. All names
+ * and operators are qualified, because this statement still runs with the user's path.
+ */
+const BEGIN_SESSION_SQL = `select pg_catalog.set_config('holdfast.schemas', pg_catalog.current_schemas(true)::pg_catalog.text, false),
+  pg_catalog.set_config('search_path', '${SEARCH_PATH}', false),
+  case when ${IS_SUPERUSER} then pg_catalog.set_config('role', 'none', false) end,
+  ${NEWER_TIMEOUTS.map((name) => `case when pg_catalog.current_setting('${name}', true) is not null then pg_catalog.set_config('${name}', '0', false) end`).join(', ')}
+  where pg_catalog.current_setting('${OPTIONS_MARKER}', true) operator(pg_catalog.=) 'own'`
+
+/** Statement that disables triggers, including event triggers, which could reject or audit Holdfast's own DDL. Needs a superuser. */
+export const NO_EVENT_TRIGGERS = 'set session_replication_role = replica'
+
+/** Returns the connection's `options` value with `settings` appended, so that they override the user's. */
+export function appendSettings({ options }: ConnectionParams, settings: Readonly<Record<string, string>>): string {
+  return [...(options ? [options] : []), ...Object.entries(settings).map(([name, value]) => `-c ${name}=${value}`)].join(' ')
+}
+
+/** Returns the startup `options` that `beginSession` expects. */
+export const startupOptions = (params: ConnectionParams): string =>
+  appendSettings(params, { ...STARTUP_SETTINGS, ...deadClientSettings(), [OPTIONS_MARKER]: 'own' })
+
+/** Runs the first statement of a session. Returns false without changing any setting if a pooler dropped the startup options. */
+export async function beginSession(client: Client, timeoutMs: number): Promise<boolean> {
+  const first = { text: BEGIN_SESSION_SQL, query_timeout: timeoutMs }
+  return (await client.query(first)).rowCount === 1
+}
+
+/**
+ * Wraps a statement so that it runs with the user's search path. Safe only for statements that run with the privileges of the object's
+ * owner.
+ */
+export const withUserSearchPath = (statement: string): string => `reset search_path; ${statement}; set search_path = ${SEARCH_PATH}`
+
+/**
+ * Forbids reading views and foreign tables while `use` runs, because the functions in a view run with the reader's privileges. Has no
+ * effect on servers older than the August 2024 releases (15.8, 16.4), which lack the setting.
+ */
+export async function withTablesOnly<T>(client: Client, use: () => Promise<T>): Promise<T> {
+  const restrict = (kinds: string) =>
+    client.query("select set_config(name, $1, false) from pg_settings where name = 'restrict_nonsystem_relation_kind'", [kinds])
+  await restrict('view, foreign-table')
+  const result = await use()
+  await restrict('')
+  return result
+}
+
+/**
+ * Returns the environment for programs such as pg_dump that clear the search path themselves. The user's path is kept, because they resolve
+ * table patterns with it.
+ *
+ * @param more - Additional server settings.
+ */
+export function programEnvironment(connection: string, more: Readonly<Record<string, string>> = {}): Record<string, string> {
+  const options = appendSettings(parseConnection(connection), { ...STARTUP_SETTINGS, ...deadClientSettings(), ...more })
+  return { ...pgEnvironment(connection), PGAPPNAME: sessionName(connection), PGOPTIONS: options }
+}
+
+/** Returns `programEnvironment` with the safe search path added, for psql. */
+export const psqlEnvironment = (connection: string, more: Readonly<Record<string, string>> = {}): Record<string, string> =>
+  programEnvironment(connection, { search_path: SEARCH_PATH, ...more })
+
+/**
+ * Returns `psqlEnvironment` for long-running work, with all session timeouts that the server supports disabled.
+ *
+ * @param client - Used to read the server's settings and the role's privileges.
+ * @param options - `writes` overrides a read-only default and, for a superuser, disables triggers and event triggers.
+ */
+export async function longRunningEnvironment(client: Client, connection: string, { writes = false } = {}): Promise<Record<string, string>> {
+  const { rows } = await client.query<{ known: string[]; superuser: boolean }>(
+    `select array(select name from pg_settings where name = any($1)) as known, ${IS_SUPERUSER} as superuser`,
+    [NEWER_TIMEOUTS],
+  )
+  const [{ known, superuser }] = rows as [(typeof rows)[number]]
+  return psqlEnvironment(connection, {
+    ...Object.fromEntries(known.map((name) => [name, '0'])),
+    ...(superuser && { role: 'none' }),
+    ...(writes && { default_transaction_read_only: 'off' }),
+    ...(writes && superuser && { session_replication_role: 'replica' }),
+  })
+}
+
+/** Runs the statement with `name` as $1 in a new session, and returns the number of rows. */
+type SessionQuery = (connection: string, sql: string, name: string) => Promise<number>
+
+let countRows: SessionQuery = async () => 0
+
+export function setSessionQuery(query: SessionQuery): void {
+  countRows = query
+}
+
+const SESSIONS = `from pg_stat_activity where starts_with(application_name || ' ', $1 || ' ')`
+
+/**
+ * Finds sessions whose statement is running and is not waiting for its client or another session. Excludes pg_dump's COPY, whose output is
+ * a better sign of progress, and statements younger than 100 ms, which may be polls.
+ *
+ * @see https://www.postgresql.org/docs/current/monitoring-stats.html#WAIT-EVENT-TABLE
+ */
+const WORKING_SESSIONS_SQL = `select ${SESSIONS} and state = 'active'
+  and coalesce(wait_event_type, '') not in ('Client', 'Lock', 'Activity') and wait_event is distinct from 'SyncRep'
+  and query !~ '^COPY .* TO stdout;$' and coalesce(query_start, backend_start) < clock_timestamp() - interval '100 ms'`
+
+/** Matches the names that a backup assigns to the sessions of one attempt: `holdfast <run name> <attempt>`. */
+const UNIQUE_NAME = /^holdfast \S+-[0-9a-f]{8} \d+/
+/** PostgreSQL truncates names to 63 bytes, and the watchdog id needs 9 of them. */
+const NAME_LENGTH = 54
+
+/**
+ * Returns the `application_name` for a new session. Under a watchdog the name is unique to the attempt, so that the watchdog can detect the
+ * session's activity and terminate it after a stall.
+ */
+export function sessionName(connection: string, options: { applicationName?: string; database?: string } = {}): string {
+  const wanted = options.applicationName ?? parseConnection(connection)['application_name'] ?? 'holdfast'
+  const watchdog = currentWatchdog()
+  if (!watchdog) return wanted
+  const name = UNIQUE_NAME.test(wanted) ? wanted : `${wanted.replace(/[^ -~]/g, '?').slice(0, NAME_LENGTH)} ${watchdog.id}`
+  if (!progressWatchdog()) return name
+  // Override `application_name`, so that the probe does not match its own session.
+  const server = formatConnection({
+    ...parseConnection(options.database === undefined ? connection : withDatabase(connection, options.database)),
+    application_name: 'holdfast watchdog',
+  })
+  const resource = { isWorking: () => isWorking(server, name), stop: () => terminateSessions(server, name) }
+  watchdog.watch(resource, `${name} ${server}`)
+  return name
+}
+
+/**
+ * Counts activity of the sessions called `name` as progress until `request` settles. For programs that set their own `application_name`.
+ */
+export function watchSessions<T>(connection: string, name: string, request: Promise<T>): Promise<T> {
+  return watchRequest({ isWorking: () => isWorking(connection, name) }, request)
+}
+
+const isWorking = async (connection: string, name: string): Promise<boolean> =>
+  (await countRows(connection, WORKING_SESSIONS_SQL, name)) > 0
+
+async function terminateSessions(connection: string, name: string): Promise<void> {
+  await countRows(connection, `select pg_terminate_backend(pid) ${SESSIONS}`, name).catch((error: unknown) => {
+    // A scratch instance or staging database may already have been removed, along with its sessions.
+    if (/ENOENT|does not exist|shutting down/.test(messageOf(error))) return
+    throw new Error(
+      `Its sessions on ${describeConnection(connection)} could not be ended and may still hold locks. End them there with: ` +
+        `select pg_terminate_backend(pid) from pg_stat_activity where application_name like '${name}%'`,
+    )
+  })
+}

@@ -1,0 +1,106 @@
+/** Opens read-only sessions that share one exported snapshot, and reports their lock timeouts. */
+import { HoldfastError, messageOf } from '../core/errors.ts'
+import { type Client, closeSession, connect } from './client.ts'
+
+/** Open sessions that all see the same snapshot. */
+export interface SnapshotReaders {
+  /** The first session exported the snapshot, unless an existing snapshot was given. */
+  clients: readonly [Client, ...Client[]]
+  snapshot: string
+  /** The server's time (ISO 8601, UTC) and WAL position, read right after the snapshot was exported or imported. */
+  time: string
+  lsn: string
+}
+
+const BEGIN = 'begin transaction isolation level repeatable read read only'
+
+/**
+ * Opens `count` sessions (default 1) in read-only transactions on one snapshot, runs `use`, and closes the sessions afterwards. If
+ * `snapshot` is given, they import it instead of exporting a new one. `lockWaitMs` defaults to 60 seconds. Aborting cancels running
+ * queries.
+ */
+export async function withReaders<T>(
+  connection: string,
+  options: {
+    count?: number
+    snapshot?: string | undefined
+    database?: string
+    signal?: AbortSignal
+    applicationName?: string
+    lockWaitMs?: number
+  },
+  use: (readers: SnapshotReaders) => Promise<T>,
+): Promise<T> {
+  const clients: Client[] = []
+  const end = () => Promise.all(clients.map(closeSession))
+  // Closing the socket stops the query. The transactions are read-only, so no clean shutdown is needed.
+  const onAbort = () => {
+    for (const client of clients) client.connection.stream.destroy()
+  }
+  options.signal?.addEventListener('abort', onAbort, { once: true })
+  try {
+    const open = async (): Promise<Client> => {
+      options.signal?.throwIfAborted()
+      const client = await connect(connection, {
+        ...(options.database ? { database: options.database } : {}),
+        ...(options.applicationName ? { applicationName: options.applicationName } : {}),
+      })
+      clients.push(client)
+      // A snapshot can be imported only before the first query, and SHOW does not count as a query.
+      const { rows } = await client.query<{ server_version_num: string }>('show server_version_num')
+      const settings = readerSettings(Number(rows[0]?.server_version_num), options.lockWaitMs ?? 60_000)
+      await client.query([BEGIN, ...settings.map((setting) => `set local ${setting}`)].join('; '))
+      return client
+    }
+    const first = await open()
+    const snapshot = options.snapshot ?? (await exportSnapshot(first))
+    if (options.snapshot) await importSnapshot(first, snapshot)
+    const {
+      rows: [at],
+    } = await first.query<{ time: string; lsn: string }>(
+      `select pg_catalog.to_char(pg_catalog.timezone('UTC', pg_catalog.clock_timestamp()), 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as time,
+         (case when pg_catalog.pg_is_in_recovery() then pg_catalog.pg_last_wal_replay_lsn() else pg_catalog.pg_current_wal_insert_lsn() end)::text as lsn`,
+    )
+    while (clients.length < (options.count ?? 1)) await importSnapshot(await open(), snapshot)
+    return await use({ clients: clients as [Client, ...Client[]], snapshot, time: at?.time ?? '', lsn: at?.lsn ?? '' })
+  } finally {
+    options.signal?.removeEventListener('abort', onAbort)
+    await end()
+  }
+}
+
+/** Disables the timeouts that the server, role or database may set, and sets the lock timeout. */
+function readerSettings(version: number, lockWaitMs: number): string[] {
+  return [
+    'statement_timeout = 0',
+    'idle_in_transaction_session_timeout = 0',
+    `lock_timeout = ${lockWaitMs}`,
+    // Makes the server cancel a query when its client has disconnected.
+    ...(version >= 140_000 ? ['client_connection_check_interval = 2000'] : []),
+    ...(version >= 170_000 ? ['transaction_timeout = 0'] : []),
+  ]
+}
+
+async function exportSnapshot(client: Client): Promise<string> {
+  const { rows } = await client.query<{ snapshot: string }>('select pg_catalog.pg_export_snapshot() as snapshot')
+  return rows[0]?.snapshot ?? ''
+}
+
+async function importSnapshot(client: Client, snapshot: string): Promise<void> {
+  await client.query(`set transaction snapshot '${snapshot.replaceAll("'", '')}'`)
+}
+
+/** Converts a lock timeout in a Holdfast session or in pg_dump to a SOURCE_LOCKED error. Returns any other error unchanged. */
+export function translateLockTimeout(error: unknown, server: string): unknown {
+  // 55P03 is lock_not_available. pg_dump's error quotes the LOCK TABLE statement that failed.
+  const table = /LOCK TABLE (.+) IN ACCESS SHARE MODE/.exec(messageOf(error))?.[1]
+  if ((error as { code?: string }).code !== '55P03' && table === undefined) return error
+  return new HoldfastError(
+    'SOURCE_LOCKED',
+    `Cannot read ${table ?? 'a table'} of ${server}: another session keeps it locked: ${messageOf(error)}`,
+    {
+      object: table ?? server,
+      cause: error,
+    },
+  )
+}

@@ -1,0 +1,184 @@
+/** Finds and stops processes by their working directory or by a marker in their environment, even if their parent has exited. */
+import { readFile, readlink, realpath, stat } from 'node:fs/promises'
+import { join } from 'node:path'
+import { setTimeout as delay } from 'node:timers/promises'
+import { HoldfastError } from '../core/errors.ts'
+import { ifMissing } from '../repository/stores/missing-files.ts'
+import { DENIED, listPids, readAsOwners, readOwner, readProc, readStatus } from './proc.ts'
+import { until } from './wait.ts'
+
+/** A process that was found by its working directory. */
+export interface FolderProcess {
+  pid: number
+  cwd: string
+  name: string
+}
+
+/** A process is unreadable for a moment while it changes its user or exits, so a scan with a hidden process is repeated. */
+const SCANS = 10
+const SCAN_PAUSE_MS = 200
+
+/**
+ * Lists the live processes whose working directory is `folder` or inside it. Zombies are not live: they hold nothing.
+ *
+ * @throws PROCESS_HIDDEN if a process may be a server of this folder, and the worker is not allowed to inspect it.
+ */
+export async function processesIn(folder: string): Promise<FolderProcess[]> {
+  const root = await realpath(folder).catch(ifMissing(folder))
+  for (let scan = 1; ; scan++) {
+    const { directories, denied, uids } = await readWorkingDirectories()
+    const hidden = await findHiddenServer(root, denied, uids)
+    if (hidden === undefined) return selectInside(root, directories)
+    if (scan === SCANS)
+      throw new HoldfastError(
+        'PROCESS_HIDDEN',
+        `Cannot tell whether a server uses ${folder}: the worker may not inspect process ${hidden}`,
+        {
+          object: folder,
+        },
+      )
+    await delay(SCAN_PAUSE_MS)
+  }
+}
+
+/** `denied` lists the processes that stayed unreadable. `uids` lists the users whose ordinary processes were readable. */
+async function readWorkingDirectories(): Promise<{ directories: Map<number, string>; denied: number[]; uids: number[] }> {
+  const directories = new Map<number, string>()
+  const denied: number[] = []
+  for (const pid of await listPids()) {
+    const cwd = await readProc(readlink(`/proc/${pid}/cwd`))
+    if (cwd === DENIED) denied.push(pid)
+    else if (cwd !== undefined) directories.set(pid, cwd)
+  }
+  const argsOf = (pids: number[]) => [...pids.map((pid) => `/proc/${pid}/cwd`), '-maxdepth', '0', '-printf', '%h %l\\0']
+  const { records, uids } = await readAsOwners(denied, 'find', argsOf)
+  for (const record of records) {
+    const [, pid, cwd] = /^\/proc\/(\d+) (.+)$/s.exec(record) ?? []
+    if (cwd !== undefined) directories.set(Number(pid), cwd)
+  }
+  return { directories, denied: denied.filter((pid) => !directories.has(pid)), uids: [...uids, process.getuid?.() ?? 0] }
+}
+
+async function selectInside(root: string, directories: Map<number, string>): Promise<FolderProcess[]> {
+  const found: FolderProcess[] = []
+  for (const [pid, link] of directories) {
+    // A removed folder reads as `/path (deleted)`.
+    const cwd = link.replace(/ \(deleted\)$/, '')
+    if (cwd !== root && !cwd.startsWith(`${root}/`)) continue
+    const status = await readStatus(pid)
+    if (status) found.push({ pid, cwd, name: status === DENIED ? 'unknown' : status.name })
+  }
+  return found
+}
+
+/**
+ * Returns an unreadable process that may be a server of the folder. Every machine has unreadable processes, such as sshd, so only the
+ * processes of the folder's owner count. All of them count if the worker cannot act as that user. Otherwise a process counts if its command
+ * line or PostgreSQL's pid file connects it with the folder.
+ */
+async function findHiddenServer(root: string, denied: number[], readableUids: number[]): Promise<number | undefined> {
+  const folder = await stat(root).catch(ifMissing(undefined))
+  if (!folder) return undefined
+  // If the pid file is unreadable, the folder belongs to another user, and the rule for owners applies.
+  const postmaster = Number.parseInt(await readFile(join(root, 'postmaster.pid'), 'utf8').catch(() => ''), 10)
+  if (postmaster > 0 && (await isUnlisted(postmaster))) return postmaster
+  for (const pid of denied) {
+    if ((await readOwner(pid))?.uid !== folder.uid || !(await readStatus(pid))) continue
+    if (pid === postmaster || !readableUids.includes(folder.uid) || (await hasArgumentIn(root, pid))) return pid
+  }
+  return undefined
+}
+
+/** True if the process exists although /proc omits it, as with the mount option `hidepid=invisible`. */
+async function isUnlisted(pid: number): Promise<boolean> {
+  if (await readOwner(pid)) return false
+  try {
+    return process.kill(pid, 0)
+  } catch (error) {
+    return (error as NodeJS.ErrnoException).code === 'EPERM'
+  }
+}
+
+async function hasArgumentIn(root: string, pid: number): Promise<boolean> {
+  const line = await readProc(readFile(`/proc/${pid}/cmdline`, 'utf8'))
+  return typeof line === 'string' && ['\0', '/', ' '].some((end) => line.includes(`${root}${end}`))
+}
+
+/** Sends a signal to each process, and ignores processes that have already exited. */
+export function signalAll(processes: readonly FolderProcess[], signal: NodeJS.Signals): void {
+  for (const { pid } of processes) {
+    try {
+      process.kill(pid, signal)
+    } catch (error) {
+      if ((error as NodeJS.ErrnoException).code !== 'ESRCH') throw error
+    }
+  }
+}
+
+/**
+ * Stops all processes whose working directory is in the folder: with SIGTERM, and with SIGKILL after `graceMs`.
+ *
+ * @throws PROCESS_HIDDEN if a possible server of this folder cannot be inspected.
+ * @throws PROCESS_TIMEOUT if a process is still running 30 s after SIGKILL.
+ */
+export async function stopProcessesIn(folder: string, graceMs = 5_000): Promise<void> {
+  signalAll(await processesIn(folder), 'SIGTERM')
+  const haveExited = async () => (await processesIn(folder)).length === 0
+  try {
+    await until(haveExited, { timeoutMs: graceMs, everyMs: 50, what: `the processes in ${folder} to end` })
+  } catch {
+    await until(
+      async () => {
+        signalAll(await processesIn(folder), 'SIGKILL')
+        return haveExited()
+      },
+      { timeoutMs: 30_000, everyMs: 50, what: `the killed processes in ${folder} to end` },
+    )
+  }
+}
+
+/** Returns the environment that marks a command and all its descendants, so that `stopMarked` can find them. */
+export const markerEnv = (mark: string): Record<string, string> => ({ HOLDFAST_MARK: mark })
+
+/**
+ * Stops all processes with the marker: with SIGTERM, and with SIGKILL after `graceMs`.
+ *
+ * @throws PROCESS_TIMEOUT if a process is still running 30 s after SIGKILL.
+ */
+export async function stopMarked(mark: string, graceMs = 5_000): Promise<void> {
+  await signalMarked(mark, 'SIGTERM')
+  const haveExited = async () => (await listMarkedPids(mark)).length === 0
+  const waiting = { timeoutMs: graceMs, everyMs: 50, what: `the processes of ${mark} to end` }
+  await until(haveExited, waiting).catch(async () => {
+    // Signal on every poll, because a process may fork between the scan and the signal.
+    const forced = async () => {
+      await signalMarked(mark, 'SIGKILL')
+      return haveExited()
+    }
+    await until(forced, { ...waiting, timeoutMs: 30_000 })
+  })
+}
+
+async function signalMarked(mark: string, signal: NodeJS.Signals): Promise<void> {
+  for (const pid of await listMarkedPids(mark)) {
+    try {
+      process.kill(pid, signal)
+    } catch (error) {
+      if ((error as NodeJS.ErrnoException).code !== 'ESRCH') throw error
+    }
+  }
+}
+
+/** Zombies have no environment, so they are not listed. */
+async function listMarkedPids(mark: string): Promise<number[]> {
+  const wanted = `HOLDFAST_MARK=${mark}`
+  const found: number[] = []
+  const denied: number[] = []
+  for (const pid of await listPids()) {
+    const environment = await readProc(readFile(`/proc/${pid}/environ`, 'utf8'))
+    if (environment === DENIED) denied.push(pid)
+    else if (environment?.split('\0').includes(wanted)) found.push(pid)
+  }
+  const { records } = await readAsOwners(denied, 'grep', (pids) => ['-lZzxF', '--', wanted, ...pids.map((pid) => `/proc/${pid}/environ`)])
+  return [...found, ...records.map((path) => Number(path.split('/')[2]))]
+}

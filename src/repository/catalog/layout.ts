@@ -1,0 +1,91 @@
+/** Builds and parses the object keys of a repository, as specified in FORMAT.md. */
+import { HoldfastError } from '../../core/errors.ts'
+import { parsePointId, formatKeyTimestamp } from '../../core/ids.ts'
+
+export const CATALOG_ROOT = 'holdfast/v1/'
+/** Top-level folders whose names cannot be used for sources. */
+export const RESERVED_NAMES = ['sets', 'index', 'evidence', 'heads'] as const
+
+const NAME_PATTERN = /^[a-z0-9][a-z0-9_-]{0,62}$/
+const NUMBER_WIDTH = 12
+
+export function sourcePrefix(source: string): string {
+  if (!NAME_PATTERN.test(source) || RESERVED_NAMES.includes(source as 'sets')) {
+    throw new HoldfastError(
+      'INPUT_INVALID',
+      `"${source}" cannot be the name of a source: use lower case letters, digits, "-" and "_", and none of ${RESERVED_NAMES.join(', ')}`,
+      { object: source },
+    )
+  }
+  return `${CATALOG_ROOT}${source}/`
+}
+
+/** Returns the key prefix of all objects of a recovery point. */
+export function pointPrefix(source: string, id: string): string {
+  const prefix = sourcePrefix(source)
+  if (!parsePointId(id))
+    throw new HoldfastError('INPUT_INVALID', `"${id}" is not the id of a recovery point, like 20251018_214530_manual`, { object: id })
+  return `${prefix}${id}/`
+}
+
+export const manifestKey = (source: string, id: string): string => `${pointPrefix(source, id)}manifest.json`
+/** Returns the key of the marker that reserves a recovery point ID during a backup. */
+export const reservationKey = (source: string, id: string): string => `${pointPrefix(source, id)}reserved.json`
+/**
+ * Returns the key prefix of a recovery point's artifacts. Each attempt uses different keys below it, so a stale attempt cannot overwrite
+ * data.
+ */
+export const dataPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}data/`
+export const verificationsPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}proofs/`
+export const holdsPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}holds/`
+/** Returns the key prefix of the age headers that key rotations added to a recovery point. */
+export const rotationsPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}keys/`
+
+/** Returns the key of an annotation: its timestamp, with a numeric suffix if `attempt` is greater than 1 to resolve a collision. */
+export function timestampedKey(prefix: string, at: string, attempt = 1): string {
+  return `${prefix}${formatKeyTimestamp(new Date(at))}${attempt > 1 ? `-${attempt}` : ''}.json`
+}
+
+export const indexPrefix = `${CATALOG_ROOT}index/`
+export const auditLogPrefix = (writer: string): string => `${CATALOG_ROOT}evidence/${requireWriterName(writer)}/`
+export const auditHeadsPrefix = (writer: string): string => `${CATALOG_ROOT}heads/${requireWriterName(writer)}/`
+/** Pads the number with zeros so that keys sort in numeric order. */
+export const numberedKey = (prefix: string, number: number): string => `${prefix}${String(number).padStart(NUMBER_WIDTH, '0')}.json`
+
+/** Returns the number in a key built by `numberedKey`, or undefined for any other key. */
+export function parseKeyNumber(prefix: string, key: string): number | undefined {
+  const found = /^(\d{12})\.json$/.exec(key.slice(prefix.length))
+  return found ? Number(found[1]) : undefined
+}
+
+export interface PointKey {
+  source: string
+  id: string
+  kind: 'manifest' | 'reservation' | 'data' | 'proof' | 'hold' | 'keys' | 'other'
+}
+
+/** Returns the recovery point that a key belongs to and the kind of object, or undefined if the key is outside all recovery points. */
+export function parsePointKey(key: string): PointKey | undefined {
+  if (!key.startsWith(CATALOG_ROOT)) return undefined
+  const [source = '', id = '', folder = '', ...rest] = key.slice(CATALOG_ROOT.length).split('/')
+  if (RESERVED_NAMES.includes(source as 'sets') || !NAME_PATTERN.test(source) || !parsePointId(id)) return undefined
+  return { source, id, kind: classifyEntry(folder, rest.length > 0) }
+}
+
+const KIND_BY_FOLDER: Readonly<Record<string, PointKey['kind']>> = { data: 'data', proofs: 'proof', holds: 'hold', keys: 'keys' }
+
+function classifyEntry(folder: string, isFolder: boolean): PointKey['kind'] {
+  if (!isFolder) return folder === 'manifest.json' ? 'manifest' : folder === 'reserved.json' ? 'reservation' : 'other'
+  return KIND_BY_FOLDER[folder] ?? 'other'
+}
+
+function requireWriterName(writer: string): string {
+  if (NAME_PATTERN.test(writer)) return writer
+  throw new HoldfastError(
+    'INPUT_INVALID',
+    `"${writer}" cannot be the name of a writer of records: use lower case letters, digits, "-" and "_"`,
+    {
+      object: writer,
+    },
+  )
+}

@@ -1,0 +1,45 @@
+/** Reads and writes recovery set records, which are stored in every repository that has a member of the set. */
+import { HoldfastError } from '../../core/errors.ts'
+import { type SetRecord, setRecordSchema } from '../../core/sets.ts'
+import { CATALOG_ROOT } from './layout.ts'
+import { type CatalogContext, misplacedRecordError, readRecord, signRecord } from './signed-records.ts'
+
+export const SETS_PREFIX = `${CATALOG_ROOT}sets/`
+const SET_ID_PATTERN = /^\d{8}_\d{6}_[a-z0-9][a-z0-9_-]*$/
+
+/** Returns a recovery set ID such as `20251018_214530_everything`. The time is UTC, so IDs sort chronologically. */
+export const formatSetId = (set: string, at: Date): string =>
+  `${at.toISOString().replace(/[-:]/g, '').replace('T', '_').slice(0, 15)}_${set}`
+
+function setRecordKey(id: string): string {
+  if (SET_ID_PATTERN.test(id)) return `${SETS_PREFIX}${id}.json`
+  throw new HoldfastError('INPUT_INVALID', `"${id}" is not the id of a recovery set, like 20251018_214530_everything`, { object: id })
+}
+
+/** Stores a recovery set record. Idempotent within a run. Throws STORE_CONFLICT if another run has used the ID. */
+export async function publishSet(context: CatalogContext, record: SetRecord): Promise<void> {
+  const key = setRecordKey(record.id)
+  const { bytes } = signRecord(context, setRecordSchema, record)
+  if ((await context.store.put(key, bytes, { ifAbsent: true })) === 'created') return
+  if ((await readSet(context, record.id)).runId === record.runId) return
+  throw new HoldfastError('STORE_CONFLICT', `Cannot write ${key}: another recovery set began in the same second`, {
+    object: key,
+    next: 'start it again',
+  })
+}
+
+/** Reads a recovery set record. Throws NOT_FOUND, SIGNATURE_INVALID or INTEGRITY. */
+export async function readSet(context: Pick<CatalogContext, 'store' | 'verifier'>, id: string): Promise<SetRecord> {
+  const key = setRecordKey(id)
+  const { record } = await readRecord(context, setRecordSchema, key)
+  if (record.id !== id) throw misplacedRecordError(key, `it is the record of ${record.id}`)
+  return record
+}
+
+/** Lists recovery sets, newest first, optionally filtered by set name. */
+export async function listSets(context: Pick<CatalogContext, 'store' | 'verifier'>, set?: string): Promise<SetRecord[]> {
+  const ids: string[] = []
+  for await (const { key } of context.store.list(SETS_PREFIX)) ids.push(key.slice(SETS_PREFIX.length).replace(/\.json$/, ''))
+  const records = await Promise.all(ids.sort().map((id) => readSet(context, id)))
+  return records.filter((record) => set === undefined || record.set === set).reverse()
+}

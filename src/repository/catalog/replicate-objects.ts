@@ -1,0 +1,132 @@
+/** Copies stored objects unchanged between repositories and checks them against the manifest in transit. */
+import { HoldfastError } from '../../core/errors.ts'
+import type { Artifact } from '../../core/records.ts'
+import type { Progress } from '../../drivers/driver.ts'
+import { type BandwidthLimiter, uploadStream } from '../stream/upload.ts'
+import { downloadArtifact, requireStoredObject } from '../stream/download.ts'
+import type { StoreReader, Store } from '../stores/store.ts'
+import { mapConcurrently } from './map-concurrently.ts'
+
+/** Options for replicating objects. */
+export interface ReplicateObjectsOptions {
+  signal?: AbortSignal
+  /** Bandwidth limit of the destination repository. */
+  bandwidth?: BandwidthLimiter | undefined
+  onProgress?(progress: Progress): void
+  /**
+   * If true, reads objects that already exist at the destination. A damaged object can have the right size, and even the right stored
+   * checksum.
+   */
+  again?: boolean
+  /** Returns true if the object belongs to an already published replica. This avoids reading a shared object for every recovery point. */
+  isPublished?(key: string): boolean
+}
+
+export interface ReplicationTotals {
+  objects: number
+  bytes: number
+}
+
+/** Objects up to this size are copied concurrently, because request latency dominates. One larger object saturates the network alone. */
+const SMALL_OBJECT_BYTES = 1024 * 1024
+
+/**
+ * Copies the artifacts that the destination lacks, and replaces damaged ones.
+ *
+ * @returns The number of objects and bytes that were transferred.
+ * @throws INTEGRITY if an object in `from` does not match its artifact entry.
+ * @throws OBJECT_LOCKED if the destination has a different, locked object at the key.
+ */
+export async function replicateObjects(
+  from: StoreReader,
+  to: Store,
+  artifacts: readonly Artifact[],
+  options: ReplicateObjectsOptions,
+): Promise<ReplicationTotals> {
+  const sent: ReplicationTotals = { objects: 0, bytes: 0 }
+  const totalBytes = artifacts.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
+  let done = 0
+  const reportProgress = (bytes: number) => options.onProgress?.({ phase: 'copy', bytes: done + bytes, totalBytes })
+  const send = async (artifact: Artifact) => {
+    if (await replicateObject(from, to, artifact, { ...options, onStored: ({ bytes }) => reportProgress(bytes) })) {
+      sent.objects += 1
+      sent.bytes += artifact.storedBytes
+    }
+    done += artifact.storedBytes
+    reportProgress(0)
+  }
+  await mapConcurrently(
+    artifacts.filter(({ storedBytes }) => storedBytes <= SMALL_OBJECT_BYTES),
+    send,
+  )
+  for (const artifact of artifacts.filter(({ storedBytes }) => storedBytes > SMALL_OBJECT_BYTES)) await send(artifact)
+  return sent
+}
+
+type ObjectOptions = ReplicateObjectsOptions & { onStored(stored: { bytes: number }): void }
+
+/** Returns false if the destination already had the object. The upload completes only after the digest was checked. */
+async function replicateObject(
+  from: StoreReader,
+  to: Store,
+  artifact: Artifact,
+  options: ObjectOptions,
+  attemptsLeft = 2,
+): Promise<boolean> {
+  const { signal, bandwidth, onStored } = options
+  if (await keepIfIntact(to, artifact, options)) return false
+  await requireStoredObject(from, artifact)
+  const { stream } = downloadArtifact(from, artifact, { ...(signal && { signal }) })
+  try {
+    const { storeCrc32 } = await uploadStream(to, artifact.key, stream, { ...(signal && { signal }), bandwidth, onStored })
+    const { storeChecksum } = artifact
+    if (storeChecksum && storeCrc32 && storeChecksum.value !== storeCrc32)
+      throw new HoldfastError(
+        'INTEGRITY',
+        `${to.name} has ${artifact.key} with the checksum ${storeCrc32}, but its manifest says ${storeChecksum.value}`,
+        {
+          object: artifact.key,
+        },
+      )
+    return true
+  } catch (error) {
+    // A stale attempt has uploaded the object in the meantime.
+    if (attemptsLeft > 1 && error instanceof HoldfastError && error.code === 'STORE_CONFLICT')
+      return replicateObject(from, to, artifact, options, attemptsLeft - 1)
+    throw error
+  }
+}
+
+/**
+ * Returns true if the destination has an intact copy, and deletes a damaged one. Damaged copies are expected only in unpublished replicas
+ * and after a failed verification.
+ */
+async function keepIfIntact(to: Store, artifact: Artifact, options: ReplicateObjectsOptions): Promise<boolean> {
+  const found = await to.head(artifact.key)
+  if (!found) return false
+  if (await matchesArtifact(to, artifact, found, options)) return true
+  if ((await to.delete(artifact.key)) !== 'locked') return false
+  throw new HoldfastError('OBJECT_LOCKED', `Cannot copy ${artifact.key} to ${to.name}: a different object is there, and it is locked`, {
+    object: artifact.key,
+    next: 'wait until its lock ends; until then, restore from another repository',
+  })
+}
+
+async function matchesArtifact(
+  to: Store,
+  artifact: Artifact,
+  found: { size: number; crc32?: string },
+  { signal, again = false, isPublished }: ReplicateObjectsOptions,
+): Promise<boolean> {
+  if (found.size !== artifact.storedBytes) return false
+  const canCompareCrc = found.crc32 !== undefined && artifact.storeChecksum !== undefined
+  if (canCompareCrc && found.crc32 !== artifact.storeChecksum?.value) return false
+  if (!again && (canCompareCrc || isPublished?.(artifact.key))) return true
+  try {
+    for await (const chunk of downloadArtifact(to, artifact, { ...(signal && { signal }) }).stream) void chunk
+    return true
+  } catch (error) {
+    if (error instanceof HoldfastError && error.code === 'INTEGRITY') return false
+    throw error
+  }
+}

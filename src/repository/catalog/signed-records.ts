@@ -1,0 +1,104 @@
+/** Serializes signed JSON records, and validates their signature and schema when they are read. */
+import type { z } from 'zod'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { readObject, type StoreReader, type Store } from '../stores/store.ts'
+import { blake3Hex, canonicalBytes, type Signer, type Verifier } from './signing.ts'
+
+export interface CatalogContext {
+  store: Store
+  /** If absent, every operation that signs a record throws. */
+  signer?: Signer | undefined
+  /** Why the configured signing key could not be loaded. Thrown by every write that needs a signature. */
+  signerError?: HoldfastError | undefined
+  verifier: Verifier
+}
+
+export interface VerifiedRecord<T> {
+  record: T
+  digest: string
+}
+
+/** Returns the signer. Throws KEY_MISSING if there is none, or CONFIG_INVALID if the configured key is unusable. */
+export function requireSigner({ signer, signerError }: CatalogContext): Signer {
+  if (signer) return signer
+  const next = 'set signing.privateKeyFile in holdfast.yaml'
+  throw signerError ?? new HoldfastError('KEY_MISSING', 'Cannot sign a record: this worker has no signing key', { next })
+}
+
+/**
+ * Validates and signs a record.
+ *
+ * @returns The bytes to store, their BLAKE3 digest and the signed record.
+ * @throws KEY_MISSING if this worker has no signing key.
+ */
+export function signRecord<T extends object>(
+  context: CatalogContext,
+  schema: z.ZodType<T>,
+  record: T,
+): { bytes: Buffer; digest: string; signed: T } {
+  // Validate the JSON form that readers will see, so that a bad record fails now and not during a restore.
+  const signed = requireSigner(context).sign(schema.parse(JSON.parse(JSON.stringify(record))) as T & object)
+  const bytes = canonicalBytes(signed)
+  return { bytes, digest: blake3Hex(bytes), signed }
+}
+
+/**
+ * Runs a write that must not fail a restore, a verification or a listing, because those need only read access.
+ *
+ * @returns The result of the write, or its error: a full disk, a read-only repository, a missing signing key.
+ * @throws Any error that is not a HoldfastError.
+ */
+export async function writeIfPossible<T>(write: () => Promise<T>): Promise<{ written?: T; error?: HoldfastError }> {
+  try {
+    return { written: await write() }
+  } catch (error) {
+    if (error instanceof HoldfastError) return { error }
+    throw error
+  }
+}
+
+/**
+ * Reads a record and validates its signature and schema.
+ *
+ * @throws NOT_FOUND, SIGNATURE_INVALID or INTEGRITY.
+ */
+export async function readRecord<T>(
+  context: { store: StoreReader; verifier: Verifier },
+  schema: z.ZodType<T>,
+  key: string,
+): Promise<VerifiedRecord<T>> {
+  return parseSignedRecord(context.verifier, schema, key, await readObject(context.store, key))
+}
+
+/** Like `readRecord`, for bytes that were already read. `key` is used in error messages. */
+export function parseSignedRecord<T>(verifier: Verifier, schema: z.ZodType<T>, key: string, bytes: Buffer): VerifiedRecord<T> {
+  const json = parseJsonObject(key, bytes)
+  verifier.verify(json, key)
+  const parsed = schema.safeParse(json)
+  if (!parsed.success) {
+    const where = parsed.error.issues.map(({ path, message }) => `${path.join('.')}: ${message}`).join('; ')
+    throw new HoldfastError('INTEGRITY', `Cannot read ${key}: its signature is valid, but it is not a record of this kind: ${where}`, {
+      object: key,
+      next: 'use the version of Holdfast that wrote it',
+    })
+  }
+  return { record: parsed.data, digest: blake3Hex(bytes) }
+}
+
+/** Returns true for a NOT_FOUND error, for example if an object was deleted after it was listed. */
+export const isNotFoundError = (error: unknown): error is HoldfastError => error instanceof HoldfastError && error.code === 'NOT_FOUND'
+
+/** Creates the INTEGRITY error for a record whose content does not match its key. */
+export function misplacedRecordError(key: string, why: string): HoldfastError {
+  return new HoldfastError('INTEGRITY', `${key} is in the wrong place: ${why}`, { object: key })
+}
+
+function parseJsonObject(key: string, bytes: Buffer): object {
+  try {
+    const json: unknown = JSON.parse(bytes.toString('utf8'))
+    if (json !== null && typeof json === 'object' && !Array.isArray(json)) return json
+  } catch (error) {
+    throw new HoldfastError('INTEGRITY', `${key} is not JSON: ${messageOf(error)}`, { object: key, cause: error })
+  }
+  throw new HoldfastError('INTEGRITY', `${key} is not a JSON object`, { object: key })
+}

@@ -1,0 +1,94 @@
+/** Opens and initializes the store of a configured repository, with secrets resolved and retries enabled. */
+import { randomUUID } from 'node:crypto'
+import { chmod, mkdir } from 'node:fs/promises'
+import { join } from 'node:path'
+import type { RepositoryConfig } from '../../config/schema.ts'
+import { resolveSecret } from '../../config/secrets.ts'
+import { HoldfastError } from '../../core/errors.ts'
+import { syncFolder, writeSynced } from './durable-files.ts'
+import { createFolderStore, hasErrnoCode, toFolderStoreError } from './folder.ts'
+import { encodeRepositoryId, guardWrites, readRepositoryId, REPOSITORY_ID_KEY } from './repository-id.ts'
+import { createRetryingStore } from './retrying.ts'
+import type { Store } from './store.ts'
+import type { BackoffOptions } from './backoff.ts'
+
+/**
+ * Opens a repository. Reads always work; writes throw REPOSITORY_MISMATCH unless the store has the ID `config.id`.
+ *
+ * @param name - The name of the repository in the configuration, for error messages.
+ */
+export async function openStore(name: string, config: RepositoryConfig, retryOptions?: BackoffOptions): Promise<Store> {
+  return guardWrites(await openUnguardedStore(config, retryOptions), { name, id: config.id, canBeUnmounted: config.type !== 's3' })
+}
+
+/** Opens a repository without checking its ID. Use it only to create or read that ID. */
+async function openUnguardedStore(config: RepositoryConfig, retryOptions?: BackoffOptions): Promise<Store> {
+  return createRetryingStore(await openBackend(config), retryOptions)
+}
+
+async function openBackend(config: RepositoryConfig): Promise<Store> {
+  if (config.type === 'folder') return createFolderStore(config.path)
+  if (config.type === 'ssh') return (await import('./ssh.ts')).createSshStore(config)
+  // Loaded lazily, because loading the AWS SDK takes longer than storing a small object.
+  const { createS3Store } = await import('./s3.ts')
+  return createS3Store({ ...config, credentials: await resolveS3Credentials(config) })
+}
+
+async function resolveS3Credentials({
+  bucket,
+  accessKeyId,
+  secretAccessKey,
+}: Extract<RepositoryConfig, { type: 's3' }>): Promise<{ accessKeyId: string; secretAccessKey: string } | undefined> {
+  if (!accessKeyId && !secretAccessKey) return undefined
+  if (!accessKeyId || !secretAccessKey) {
+    throw new HoldfastError('CONFIG_INVALID', `the repository with the bucket ${bucket} has only one of accessKeyId and secretAccessKey`, {
+      object: bucket,
+      next: 'set both; or set neither, to use the environment variables of AWS',
+    })
+  }
+  return { accessKeyId: await resolveSecret(accessKeyId), secretAccessKey: await resolveSecret(secretAccessKey) }
+}
+
+/**
+ * Stores an ID in the repository unless it already has one. Creates the folder of a `folder` repository if it is missing.
+ *
+ * @param id - A UUID; random by default.
+ * @returns The ID that was read back. It differs from `id` if the repository already had one.
+ */
+export async function initRepository(config: RepositoryConfig, id: string = randomUUID()): Promise<string> {
+  if (config.type === 'folder') await initFolder(config.path, id)
+  const store = await openUnguardedStore(config)
+  try {
+    if ((await readRepositoryId(store)) === undefined) await store.put(REPOSITORY_ID_KEY, encodeRepositoryId(id), { ifAbsent: true })
+    const stored = await readRepositoryId(store)
+    if (stored !== undefined) return stored
+    throw new HoldfastError(
+      'STORE_UNSUPPORTED',
+      `Cannot initialize ${store.name}: it accepted ${REPOSITORY_ID_KEY}, but does not return it`,
+    )
+  } finally {
+    store.close()
+  }
+}
+
+/** Returns the ID stored in the repository, or undefined if the ID or the folder is missing. */
+export async function findRepositoryId(config: RepositoryConfig): Promise<string | undefined> {
+  const store = await openUnguardedStore(config).catch((error: unknown) => {
+    if (error instanceof HoldfastError && error.code === 'NOT_FOUND') return undefined
+    throw error
+  })
+  return store && readRepositoryId(store).finally(() => store.close())
+}
+
+/** Bypasses the store, which would create a staging directory and a file that only the current user can use. `wal-push` runs as another user. */
+async function initFolder(path: string, id: string): Promise<void> {
+  const file = join(path, REPOSITORY_ID_KEY)
+  try {
+    await mkdir(path, { recursive: true })
+    await writeSynced(file, encodeRepositoryId(id), 0o644, 'wx')
+    await chmod(file, 0o644)
+    await syncFolder(path)
+  } catch (error) {
+    if (!hasErrnoCode(error, 'EEXIST')) throw toFolderStoreError(error, 'initialize', path)
+  }
+}

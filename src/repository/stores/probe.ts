@@ -1,0 +1,164 @@
+/** Tests the store behavior that Holdfast relies on, for `holdfast doctor`. */
+import { randomBytes } from 'node:crypto'
+import { type ErrorCode, HoldfastError, messageOf } from '../../core/errors.ts'
+import type { HealthCheckResult } from '../../drivers/driver.ts'
+import { computeCrc32, readObject, type Store } from './store.ts'
+
+interface Probe {
+  name: string
+  next: string
+  run(store: Store, key: string): Promise<ProbeOutcome>
+}
+interface ProbeOutcome {
+  ok: boolean
+  detail: string
+  /** Overrides the probe's default hint. */
+  next?: string
+}
+
+const pass = (detail: string): ProbeOutcome => ({ ok: true, detail })
+const fail = (detail: string): ProbeOutcome => ({ ok: false, detail })
+
+const PROBES: Probe[] = [
+  {
+    name: 'write and read',
+    next: 'give the worker permission to read and write the repository',
+    async run(store, key) {
+      const body = randomBytes(1000)
+      await store.put(key, body, { ifAbsent: true })
+      return (await readObject(store, key)).equals(body)
+        ? pass('1000 bytes were written and read')
+        : fail('the store returned other data than was written')
+    },
+  },
+  {
+    name: 'nothing is overwritten',
+    next: 'use a store that honours If-None-Match on PutObject, or set "conditionalWrites: emulated" to accept a weaker check',
+    async run(store, key) {
+      const first = Buffer.from('first')
+      await store.put(key, first, { ifAbsent: true })
+      const second = await store.put(key, Buffer.from('second'), { ifAbsent: true })
+      if (second !== 'exists') return fail('the store accepted a second conditional write, so two runs could overwrite each other')
+      return (await readObject(store, key)).equals(first)
+        ? pass('the second write was refused')
+        : fail('the store refused the second write, but changed the object anyway')
+    },
+  },
+  {
+    name: 'listing is current',
+    next: 'use a store that lists every object as soon as it is written',
+    async run(store, key) {
+      if (await isListed(store, key)) return fail('the store lists an object that was never written')
+      await store.put(key, Buffer.from('x'), { ifAbsent: true })
+      if (!(await isListed(store, key))) return fail('the store does not list an object that was just written')
+      if ((await store.delete(key)) === 'locked')
+        return pass('writes are listed at once; deletes were not tested, because objects are locked')
+      return (await isListed(store, key)) ? fail('a deleted object is still listed') : pass('writes and deletes are listed at once')
+    },
+  },
+  {
+    name: 'upload in parts',
+    next: 'use a store that honours If-None-Match on CompleteMultipartUpload, or set "conditionalWrites: emulated" to accept a weaker check',
+    async run(store, key) {
+      const sent = await uploadTwoParts(store, key)
+      if (!(await readObject(store, key)).equals(sent)) return fail('the store returned other data than was uploaded')
+      return (await isRefused(uploadTwoParts(store, key), 'STORE_CONFLICT'))
+        ? pass('two parts became one object; a second upload to its key was refused')
+        : fail('a second upload to the same key was completed over the first')
+    },
+  },
+  {
+    name: 'damaged uploads are refused',
+    next: 'use a store that checks the CRC32 of whole objects',
+    async run(store, key) {
+      if (!(await isRefused(uploadTwoParts(store, key, computeCrc32(Buffer.from('other'))), 'INTEGRITY')))
+        return fail('the store accepted an upload with a wrong checksum')
+      return (await store.head(key))
+        ? fail('the store refused an upload with a wrong checksum, but kept the object')
+        : pass('an upload with a wrong checksum was refused')
+    },
+  },
+  {
+    name: 'checksums are kept',
+    next: 'without checksums, --depth list compares only sizes: verify with --depth read',
+    async run(store, key) {
+      const sent = await uploadTwoParts(store, key)
+      const kept = (await store.head(key))?.crc32
+      if (kept === undefined)
+        return /^(folder|ssh):/.test(store.name)
+          ? pass('a folder has no checksums, so --depth list compares only sizes')
+          : fail('the store keeps no CRC32 of whole objects')
+      return kept === computeCrc32(sent) ? pass('the store keeps the CRC32 of whole objects') : fail('the store returns a wrong CRC32')
+    },
+  },
+  {
+    name: 'delete',
+    next: 'give the worker permission to delete, or prune from another worker',
+    async run(store, key) {
+      await store.put(key, Buffer.from('x'), { ifAbsent: true })
+      const outcome = await store.delete(key)
+      if (outcome === 'locked') return pass('objects are locked until their lock ends')
+      return outcome === 'deleted' && !(await store.head(key))
+        ? pass('an object was deleted')
+        : fail(`delete answered "${outcome}"; recovery points could not expire`)
+    },
+  },
+]
+
+/**
+ * Runs every probe with temporary objects below `holdfast/probe/`, and deletes them afterwards. An error in a probe is returned as a failed
+ * check.
+ */
+export async function probeStore(store: Store): Promise<HealthCheckResult[]> {
+  const folder = `holdfast/probe/${Date.now()}-${randomBytes(4).toString('hex')}`
+  const findings: HealthCheckResult[] = []
+  for (const [number, { name, next, run }] of PROBES.entries()) {
+    const outcome = await run(store, `${folder}/${number}`).catch(errorToOutcome)
+    findings.push({ name: `store: ${name}`, ...outcome, ...(outcome.ok ? {} : { next: outcome.next ?? next }) })
+  }
+  await deleteProbeObjects(store, folder).catch((error: unknown) =>
+    findings.push({ name: 'store: tidy up', ok: false, detail: messageOf(error), next: `delete what is below ${folder}` }),
+  )
+  return findings
+}
+
+function errorToOutcome(error: unknown): ProbeOutcome {
+  const isUnsupported = error instanceof HoldfastError && error.code === 'STORE_UNSUPPORTED'
+  return { ...fail(messageOf(error)), ...(isUnsupported && { next: error.next }) }
+}
+
+/** Returns true if `work` fails with the given code and false if it succeeds. Rethrows other errors. */
+async function isRefused(work: Promise<unknown>, code: ErrorCode): Promise<boolean> {
+  try {
+    await work
+    return false
+  } catch (error) {
+    if (error instanceof HoldfastError && error.code === code) return true
+    throw error
+  }
+}
+
+async function isListed(store: Store, key: string): Promise<boolean> {
+  for await (const found of store.list(key)) if (found.key === key) return true
+  return false
+}
+
+/** Uploads two small random parts and returns their bytes. Aborts the upload on failure. */
+async function uploadTwoParts(store: Store, key: string, crc32?: string): Promise<Buffer> {
+  const parts = [randomBytes(Math.max(store.minPartBytes, 1000)), randomBytes(1000)]
+  const whole = Buffer.concat(parts)
+  const pending = await store.startUpload(key)
+  try {
+    for (const [index, part] of parts.entries()) await pending.part(index + 1, part)
+    await pending.complete({ size: whole.length, crc32: crc32 ?? computeCrc32(whole) })
+    return whole
+  } catch (error) {
+    await pending.abort()
+    throw error
+  }
+}
+
+async function deleteProbeObjects(store: Store, folder: string): Promise<void> {
+  for await (const { key } of store.list(`${folder}/`)) await store.delete(key)
+  for await (const pending of store.pendingUploads(`${folder}/`)) await store.abortUpload(pending)
+}

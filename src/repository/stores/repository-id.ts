@@ -1,0 +1,109 @@
+/**
+ * Guards writes with the repository ID, a random value that is stored in both the repository and the configuration.
+ *
+ * Writers compare the two, so that an empty mount point, another disk or a mistyped bucket is never mistaken for the repository. Readers
+ * ignore the ID.
+ */
+import { HoldfastError } from '../../core/errors.ts'
+import { type StoreReader, readObject, type Store, type MultipartUpload } from './store.ts'
+
+/** The key is at the top level, so that writing it creates no directory that another user could not write to. */
+export const REPOSITORY_ID_KEY = 'holdfast-repository.json'
+
+/** The repository that a writer expects to find in a store. */
+export interface ExpectedRepository {
+  /** Its name under `repositories` in the configuration. */
+  name: string
+  /** Undefined if the configuration has no ID. Every write is then refused. */
+  id: string | undefined
+  /** True for a file system, which can be unmounted between the check and the write. Completed writes are then checked too. */
+  canBeUnmounted: boolean
+}
+
+/** Returns the content of the object at {@link REPOSITORY_ID_KEY}. */
+export const encodeRepositoryId = (id: string): Buffer =>
+  Buffer.from(`${JSON.stringify({ format: 'holdfast/v1', type: 'repository', id, createdAt: new Date().toISOString() })}\n`)
+
+/**
+ * Returns the ID stored in the repository, or undefined if it has none.
+ *
+ * @throws REPOSITORY_MISMATCH if the object exists but contains no ID.
+ */
+export async function readRepositoryId(store: StoreReader & Pick<Store, 'name'>): Promise<string | undefined> {
+  const bytes = await readObject(store, REPOSITORY_ID_KEY).catch((error: unknown) => {
+    if (error instanceof HoldfastError && error.code === 'NOT_FOUND') return undefined
+    throw error
+  })
+  if (bytes === undefined) return undefined
+  const id = /"id":\s*"([\w-]+)"/.exec(bytes.toString())?.[1]
+  if (id) return id
+  throw new HoldfastError('REPOSITORY_MISMATCH', `Cannot read the repository ID of ${store.name}: ${REPOSITORY_ID_KEY} is damaged`, {
+    object: REPOSITORY_ID_KEY,
+    next: `delete ${REPOSITORY_ID_KEY}, then store the configured ID again: holdfast repository init <name> --id <id>`,
+  })
+}
+
+/**
+ * Wraps a store so that every change first compares the repository ID. The result is never cached, because a disk can be
+ * unmounted or swapped while a worker runs. Reads are passed through.
+ *
+ * @returns A store whose writes, deletions and `checkId` throw REPOSITORY_MISMATCH if the ID is missing or different.
+ */
+export function guardWrites(store: Store, expected: ExpectedRepository): Store {
+  const checkId = async () => {
+    const found = await readRepositoryId(store)
+    if (found === undefined || found !== expected.id) throw repositoryMismatchError(store.name, expected, found)
+  }
+  const change = async <T>(action: () => Promise<T>): Promise<T> => {
+    await checkId()
+    return action()
+  }
+  const publish = async <T>(action: () => Promise<T>): Promise<T> => {
+    const result = await change(action)
+    if (expected.canBeUnmounted) await checkId()
+    return result
+  }
+  const guardUpload = (upload: MultipartUpload): MultipartUpload => ({
+    ...upload,
+    complete: (whole) => publish(() => upload.complete(whole)),
+  })
+  const { classes } = store
+  return {
+    ...store,
+    checkId,
+    put: (key, body, options) => publish(() => store.put(key, body, options)),
+    startUpload: async (key) => guardUpload(await change(() => store.startUpload(key))),
+    abortUpload: (upload) => change(() => store.abortUpload(upload)),
+    delete: (key) => change(() => store.delete(key)),
+    // On a file system, this listing also deletes stale temporary files.
+    async *pendingUploads(prefix) {
+      await checkId()
+      yield* store.pendingUploads(prefix)
+    },
+    // A retrieval from an archive storage class is part of a restore, so `thaw` is not guarded.
+    ...(classes && { classes: { ...classes, moveTo: (...args) => change(() => classes.moveTo(...args)) } }),
+  }
+}
+
+function repositoryMismatchError(location: string, { name, id }: ExpectedRepository, found: string | undefined): HoldfastError {
+  const refuse = (why: string, next: string) =>
+    new HoldfastError('REPOSITORY_MISMATCH', `Cannot write to the repository ${name}: ${why}`, { object: name, next })
+  const checkLocation = `mount its disk, or correct repositories.${name}`
+  const attach = `holdfast repository attach ${name}`
+  if (id === undefined && found === undefined)
+    return refuse(`${location} is not initialized`, `${checkLocation}. To create a new repository: holdfast repository init ${name}`)
+  if (id === undefined)
+    return refuse(
+      `the configuration has no repositories.${name}.id, and ${location} has the ID ${found}`,
+      `${attach}, then restart the workers`,
+    )
+  if (found === undefined)
+    return refuse(
+      `${location} has no repository ID, but ${id} is expected`,
+      `${checkLocation}. To create a new repository there, remove repositories.${name}.id and run: holdfast repository init ${name}`,
+    )
+  return refuse(
+    `${location} has the repository ID ${found}, but ${id} is expected`,
+    `${checkLocation}. To use this other repository: ${attach}. After a change of the ID, restart the workers`,
+  )
+}

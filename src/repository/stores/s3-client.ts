@@ -1,0 +1,228 @@
+/** Configures the AWS S3 client, adapts its requests to the features of S3-compatible stores, and translates its errors. */
+import { readFileSync } from 'node:fs'
+import { S3Client } from '@aws-sdk/client-s3'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { objectNotFoundError } from './store.ts'
+
+export interface S3Options {
+  bucket: string
+  region: string
+  endpoint?: string
+  prefix: string
+  caFile?: string
+  /** If absent, the SDK uses its default chain: environment, profile, instance role. */
+  credentials?: { accessKeyId: string; secretAccessKey: string }
+  storageClass?: string
+  /** If false, no checksum headers are sent, and the request signature covers the data instead. True by default. */
+  checksums?: boolean
+  /** `native` sends `If-None-Match`, `emulated` checks before and after a create-only write, and `auto`, the default, does both. */
+  conditionalWrites?: 'auto' | 'native' | 'emulated'
+  /** Number of concurrent part uploads; 4 by default. The pool has 12 more sockets for small requests. */
+  uploads?: number
+  /** Socket idle timeout; 60 s by default. */
+  idleMs?: number
+  /** Larger objects change their storage class in parts of this size; 512 MiB by default. */
+  copyPartBytes?: number
+}
+
+const CONNECT_MS = 10_000
+const IDLE_MS = 60_000
+
+/**
+ * Creates an S3 client with connection and idle timeouts. The SDK's own retries and automatic checksums are disabled.
+ *
+ * @throws CONFIG_INVALID if `caFile` cannot be read.
+ */
+export function createS3Client(options: S3Options): S3Client {
+  const agent = { keepAlive: true, maxSockets: (options.uploads ?? 4) + 12 }
+  const client = new S3Client({
+    region: options.region,
+    ...(options.endpoint ? { endpoint: options.endpoint, forcePathStyle: true } : {}),
+    ...(options.credentials ? { credentials: options.credentials } : {}),
+    maxAttempts: 1,
+    expectContinueHeader: false,
+    requestChecksumCalculation: 'WHEN_REQUIRED',
+    responseChecksumValidation: 'WHEN_REQUIRED',
+    requestHandler: {
+      connectionTimeout: CONNECT_MS,
+      socketTimeout: options.idleMs ?? IDLE_MS,
+      httpAgent: agent,
+      httpsAgent: { ...agent, ...(options.caFile ? { ca: readCa(options.caFile) } : {}) },
+    },
+  })
+  if (hasUnsignedParts(options)) leaveBodiesUnsigned(client)
+  return client
+}
+
+/** True if the signature of a part omits its data, which requires both TLS and a checksum. */
+export const hasUnsignedParts = ({ endpoint, checksums }: Pick<S3Options, 'endpoint' | 'checksums'>): boolean =>
+  checksums !== false && (!endpoint || endpoint.startsWith('https:'))
+
+/**
+ * Omits part data from request signatures. TLS and the CRC32 already protect it, and SHA-256 would cost more CPU than BLAKE3 and CRC32
+ * together.
+ */
+function leaveBodiesUnsigned(client: S3Client): void {
+  client.middlewareStack.add(
+    (next, context) => (args) => {
+      const { request } = args as { request?: { headers?: Record<string, string> } }
+      if (context.commandName === 'UploadPartCommand' && request?.headers) request.headers['x-amz-content-sha256'] = 'UNSIGNED-PAYLOAD'
+      return next(args)
+    },
+    { step: 'build', name: 'leaveBodiesUnsigned', priority: 'low' },
+  )
+}
+
+function readCa(file: string): Buffer {
+  try {
+    return readFileSync(file)
+  } catch (error) {
+    throw new HoldfastError('CONFIG_INVALID', `Cannot read caFile ${file}: ${messageOf(error)}`, { object: file, cause: error })
+  }
+}
+
+interface S3ErrorDetails {
+  name: string
+  message: string
+  status: number | undefined
+  network: string | undefined
+}
+
+const TRANSIENT_STATUSES = new Set([408, 429, 500, 502, 503, 504])
+const TLS_ERROR_CODE = /CERT|SELF_SIGNED|UNABLE_TO|ERR_SSL|EPROTO/
+const CLOCK_SKEW_ERRORS = new Set(['RequestTimeTooSkewed', 'RequestExpired'])
+
+/** Extracts the name, message, HTTP status and socket error code from an SDK error. */
+export function parseS3Error(error: unknown): S3ErrorDetails {
+  const { name = 'Error', code, $metadata } = (error ?? {}) as { name?: string; code?: unknown; $metadata?: { httpStatusCode?: number } }
+  return { name, message: messageOf(error), status: $metadata?.httpStatusCode, network: typeof code === 'string' ? code : undefined }
+}
+
+/**
+ * Converts an SDK error to a `HoldfastError` with a store error code. Returns a `HoldfastError` or `AbortError` unchanged.
+ *
+ * @param action - A verb for the message, such as `read`.
+ * @param key - The object key without the repository's prefix.
+ */
+export function toS3StoreError(error: unknown, store: string, action: string, key: string): unknown {
+  if (error instanceof HoldfastError) return error
+  const { name, message, status, network } = parseS3Error(error)
+  if (name === 'AbortError') return error
+  const what = `Cannot ${action} ${key} in ${store}: ${status ? `${status} ` : ''}${name}${message && message !== name ? `: ${message}` : ''}`
+  const options = { object: key, cause: error }
+  if (CLOCK_SKEW_ERRORS.has(name))
+    return new HoldfastError('STORE_DENIED', what, {
+      ...options,
+      next: 'correct the clock of the worker: the store rejects requests with a wrong time',
+    })
+  if (name === 'NoSuchBucket')
+    return new HoldfastError('NOT_FOUND', what, { ...options, next: 'create the bucket, or correct repositories.*.bucket' })
+  if (name === 'InvalidObjectState') return new HoldfastError('POINT_ARCHIVED', what, options)
+  if (status === 401 || status === 403) return new HoldfastError('STORE_DENIED', what, options)
+  if (status === 404) return objectNotFoundError(store, key, error)
+  if (status === 409 && name !== 'BucketNotEmpty') return new HoldfastError('STORE_UNREACHABLE', what, options)
+  if (status === 501) return new HoldfastError('STORE_UNSUPPORTED', what, options)
+  if (name === 'CredentialsProviderError')
+    return new HoldfastError('STORE_DENIED', what, {
+      ...options,
+      next: 'set accessKeyId and secretAccessKey in holdfast.yaml, or the environment variables of AWS',
+    })
+  if (network && TLS_ERROR_CODE.test(network))
+    return new HoldfastError('STORE_UNREACHABLE', what, {
+      ...options,
+      retryable: false,
+      next: 'set caFile to the certificate of the authority that signed the one of the endpoint',
+    })
+  return new HoldfastError('STORE_UNREACHABLE', what, { ...options, retryable: isTransient(status) })
+}
+
+/** Returns true if no response arrived, a 200 response failed midway, or the status asks for a retry. */
+function isTransient(status: number | undefined): boolean {
+  return status === undefined || status === 200 || TRANSIENT_STATUSES.has(status)
+}
+
+/** An optional S3 feature that compatible stores may lack. */
+interface S3Feature {
+  description: string
+  /** The setting of the repository that turns the feature off. */
+  setting: string
+  isEnabled(options: S3Options): boolean
+  /** Matches the names of the SDK's input fields that use the feature. */
+  fields: RegExp
+  /** Matches a server's error text that refers to the feature. */
+  mention: RegExp
+}
+
+const FEATURES: S3Feature[] = [
+  {
+    description: 'checksum headers (x-amz-checksum-*)',
+    setting: 'checksums: false',
+    isEnabled: ({ checksums }) => checksums !== false,
+    fields: /^Checksum|^MpuObjectSize$/,
+    mention: /checksum|crc32|mp-object-size/i,
+  },
+  {
+    description: 'conditional writes (If-None-Match)',
+    setting: 'conditionalWrites: emulated',
+    isEnabled: ({ conditionalWrites }) => conditionalWrites !== 'emulated',
+    fields: /^IfNoneMatch$/,
+    mention: /if-?none-?match|condition/i,
+  },
+]
+
+const UNSUPPORTED = /not ?(implemented|supported)|unsupported|unrecognized|unknown header/i
+/** A store that reports a wrong checksum does support checksums. */
+const WRONG_CHECKSUM = /digest|mismatch|(not|n't) match|InvalidPart/i
+const INVALID_REQUEST = /^(InvalidArgument|InvalidRequest|BadRequest)$/
+
+type CommandInput = Record<string, unknown>
+
+/** Applies `checksums` and `conditionalWrites` to every request of the client. A rejected feature throws STORE_UNSUPPORTED. */
+export function applyFeatureSettings(client: S3Client, options: S3Options, storeName: string): void {
+  const disabled = FEATURES.filter((feature) => !feature.isEnabled(options))
+  client.middlewareStack.add(
+    (next, { commandName = '' }) =>
+      async (args) => {
+        const input = omitFields(args.input as CommandInput, disabled)
+        try {
+          return await next({ ...args, input: input as typeof args.input })
+        } catch (error) {
+          const { name, message, status } = parseS3Error(error)
+          const rejected = findRejectedFeatures(error, commandName, input)
+          if (rejected.length === 0) throw error
+          const features = rejected.map(({ description }) => description).join(' or ')
+          throw new HoldfastError(
+            'STORE_UNSUPPORTED',
+            `${storeName} does not seem to support ${features}: ${commandName.replace(/Command$/, '')} failed with ${status} ${name}: ${message}`,
+            {
+              object: String(input['Key']),
+              cause: error,
+              next: `set ${rejected.map(({ setting }) => `"${setting}"`).join(' or ')} for this repository in holdfast.yaml, then run: holdfast doctor`,
+            },
+          )
+        }
+      },
+    { step: 'initialize', name: 'applyFeatureSettings' },
+  )
+}
+
+function omitFields(input: CommandInput, features: S3Feature[]): CommandInput {
+  if (features.length === 0) return input
+  const kept = Object.fromEntries(Object.entries(input).filter(([field]) => !features.some(({ fields }) => fields.test(field))))
+  const { Parts } = (kept['MultipartUpload'] ?? {}) as { Parts?: CommandInput[] }
+  return Parts ? { ...kept, MultipartUpload: { Parts: Parts.map((part) => omitFields(part, features)) } } : kept
+}
+
+/** Returns the features that the server's error names. If it rejects the request without naming one, returns all that the request used. */
+function findRejectedFeatures(error: unknown, commandName: string, input: CommandInput): S3Feature[] {
+  const { name, message, status = 0 } = parseS3Error(error)
+  const text = `${name} ${message}`
+  if (![400, 403, 405, 501].includes(status) || WRONG_CHECKSUM.test(text)) return []
+  const used = FEATURES.filter(({ fields }) => Object.keys(input).some((field) => fields.test(field)))
+  // A 400 to CompleteMultipartUpload can also mean that the data is damaged.
+  const isCompletion = commandName === 'CompleteMultipartUploadCommand'
+  const isUnsupported = status === 501 || UNSUPPORTED.test(text)
+  const mentioned = used.filter(({ mention }) => mention.test(text))
+  if (mentioned.length > 0 && (isUnsupported || status === 400)) return mentioned
+  return isUnsupported || (!isCompletion && INVALID_REQUEST.test(name)) ? used : []
+}

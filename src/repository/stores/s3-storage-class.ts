@@ -1,0 +1,167 @@
+/**
+ * Changes the storage class of S3 objects and retrieves archived ones. S3 changes the class by a server-side copy of the object onto
+ * itself.
+ */
+import {
+  AbortMultipartUploadCommand,
+  CopyObjectCommand,
+  DeleteObjectCommand,
+  HeadObjectCommand,
+  type HeadObjectCommandOutput,
+  ListMultipartUploadsCommand,
+  ListObjectVersionsCommand,
+  RestoreObjectCommand,
+} from '@aws-sdk/client-s3'
+import { HoldfastError } from '../../core/errors.ts'
+import { copyInParts, formatCopySource } from './s3-copy.ts'
+import { parseS3Error } from './s3-client.ts'
+import { headS3Object, toObjectInfo, isLocked } from './s3-head.ts'
+import type { S3Context } from './s3-upload.ts'
+import type { StorageClassOperations } from './store.ts'
+
+/** S3 can copy 5 GB in one request, but smaller parts keep each request from reaching the idle timeout. */
+const PART_BYTES = 512 * 1024 * 1024
+
+interface ClassChange {
+  key: string
+  found: HeadObjectCommandOutput
+  StorageClass: 'STANDARD'
+  partBytes: number
+  signal: AbortSignal | undefined
+}
+
+export function createS3StorageClasses(context: S3Context, partBytes = PART_BYTES): StorageClassOperations {
+  const { client, bucket, full, problem } = context
+  return {
+    async moveTo(key, storageClass, signal) {
+      const found = await headS3Object(context, key)
+      if (!found) return 'absent'
+      if ((found.StorageClass ?? 'STANDARD') === storageClass) {
+        await deleteReplacedVersions(context, key, found)
+        return 'there'
+      }
+      // The locked version would remain next to the copy and still be billed.
+      if (isLocked(found)) return 'locked'
+      // The cast allows storage classes that are newer than the SDK's types.
+      const copying = { key, found, StorageClass: storageClass as 'STANDARD', partBytes, signal }
+      await ((found.ContentLength ?? 0) > partBytes ? copyParts : copyWhole)(context, copying).catch((error: unknown) => {
+        throw signal?.aborted ? signal.reason : problem(error, `move to ${storageClass}`, key)
+      })
+      const now = await headS3Object(context, key)
+      requireUnchangedContent(context, key, found, now)
+      if (now) await deleteReplacedVersions(context, key, now, found.VersionId)
+      return 'moved'
+    },
+
+    async thaw(key, { tier, days }) {
+      const found = await headS3Object(context, key)
+      if (!found || toObjectInfo(key, found).thaw !== 'none') return
+      const RestoreRequest = { Days: days, GlacierJobParameters: { Tier: tier as 'Standard' } }
+      try {
+        await client.send(new RestoreObjectCommand({ Bucket: bucket, Key: full(key), RestoreRequest }))
+      } catch (error) {
+        // Another caller may have requested the retrieval since the HEAD request.
+        if (parseS3Error(error).name !== 'RestoreAlreadyInProgress') throw problem(error, 'thaw', key)
+      }
+    },
+  }
+}
+
+async function copyWhole(context: S3Context, { key, found, StorageClass, signal }: ClassChange): Promise<void> {
+  await context.client.send(
+    new CopyObjectCommand({
+      Bucket: context.bucket,
+      Key: context.full(key),
+      CopySource: formatCopySource(context.bucket, context.full(key)),
+      CopySourceIfMatch: found.ETag,
+      MetadataDirective: 'COPY',
+      ChecksumAlgorithm: 'CRC32',
+      StorageClass,
+    }),
+    { abortSignal: signal },
+  )
+}
+
+async function copyParts(context: S3Context, { key, found, StorageClass, partBytes, signal }: ClassChange): Promise<void> {
+  const { client, bucket, full } = context
+  const { ContentType, Metadata, ContentLength: size = 0, ETag } = found
+  const { crc32 } = toObjectInfo(key, found)
+  await abortStaleUploads(context, key)
+  const kept = { ...(ContentType && { ContentType }), ...(Metadata && { Metadata }) }
+  const checksum = { ChecksumType: 'FULL_OBJECT' } as const
+  await copyInParts({
+    client,
+    create: { Bucket: bucket, Key: full(key), ...kept, ...checksum, ChecksumAlgorithm: 'CRC32', StorageClass },
+    source: { CopySource: formatCopySource(bucket, full(key)), CopySourceIfMatch: ETag },
+    size,
+    partBytes,
+    complete: { ...checksum, MpuObjectSize: size, ...(crc32 !== undefined && { ChecksumCRC32: crc32 }) },
+    signal,
+  })
+}
+
+/** Aborts the uploads of killed attempts. No other writer uploads to the key of an existing artifact. */
+async function abortStaleUploads({ client, bucket, full }: S3Context, key: string): Promise<void> {
+  const { Uploads = [] } = await client.send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: full(key) }))
+  for (const { Key, UploadId } of Uploads)
+    if (Key === full(key)) await client.send(new AbortMultipartUploadCommand({ Bucket: bucket, Key, UploadId }))
+}
+
+/** Throws INTEGRITY if the copy differs from the original. Call it before deleting the previous version. */
+function requireUnchangedContent(
+  { name }: S3Context,
+  key: string,
+  before: HeadObjectCommandOutput,
+  now: HeadObjectCommandOutput | undefined,
+): void {
+  const [was, is] = [toObjectInfo(key, before), now && toObjectInfo(key, now)]
+  const canCompareCrc = was.crc32 !== undefined && is?.crc32 !== undefined
+  if (is && is.size === was.size && (!canCompareCrc || is.crc32 === was.crc32)) return
+  const describe = (one: typeof is) => (one ? `${one.size} bytes${canCompareCrc ? `, crc32 ${one.crc32}` : ''}` : 'no object')
+  throw new HoldfastError(
+    'INTEGRITY',
+    `${key} in ${name} changed when its storage class was changed: it had ${describe(was)}, and now has ${describe(is)}`,
+    {
+      object: key,
+    },
+  )
+}
+
+/**
+ * In a versioned bucket, deletes the older versions that a class change replaced. A version is deleted only if this attempt copied it or
+ * its checksum matches, because an older version may be the intact original of an overwritten object.
+ */
+async function deleteReplacedVersions(
+  context: S3Context,
+  key: string,
+  now: HeadObjectCommandOutput,
+  copied?: HeadObjectCommandOutput['VersionId'],
+): Promise<void> {
+  if (now.VersionId === undefined) return
+  const { client, full, problem } = context
+  const object = { Bucket: context.bucket, Key: full(key) }
+  try {
+    const { Versions = [] } = await client.send(new ListObjectVersionsCommand({ Bucket: object.Bucket, Prefix: object.Key }))
+    const own = Versions.filter(({ Key }) => Key === object.Key)
+    const current = own.findIndex(({ VersionId }) => VersionId === now.VersionId)
+    // S3 lists versions newest first. Versions newer than ours belong to a concurrent attempt.
+    for (const { VersionId, Size } of current < 0 ? [] : own.slice(current + 1)) {
+      if (Size !== now.ContentLength || VersionId === undefined) continue
+      const version = { ...object, VersionId }
+      if (VersionId === copied || (await hasSameChecksum(context, key, version, now))) await client.send(new DeleteObjectCommand(version))
+    }
+  } catch (error) {
+    throw problem(error, 'remove the version that was replaced of', key)
+  }
+}
+
+/** Returns true only if both versions have a CRC32 and the values are equal. */
+async function hasSameChecksum(
+  { client }: S3Context,
+  key: string,
+  version: { Bucket: string; Key: string; VersionId: string },
+  now: HeadObjectCommandOutput,
+): Promise<boolean> {
+  const { crc32 } = toObjectInfo(key, await client.send(new HeadObjectCommand({ ...version, ChecksumMode: 'ENABLED' })))
+  return crc32 !== undefined && crc32 === toObjectInfo(key, now).crc32
+}

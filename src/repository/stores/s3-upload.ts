@@ -1,0 +1,198 @@
+/** Multipart uploads to S3, which complete only if the key is free and the object's size and CRC32 match. */
+import {
+  AbortMultipartUploadCommand,
+  CompleteMultipartUploadCommand,
+  CreateMultipartUploadCommand,
+  ListMultipartUploadsCommand,
+  ListPartsCommand,
+  type S3Client,
+  UploadPartCommand,
+} from '@aws-sdk/client-s3'
+import { Readable } from 'node:stream'
+import { setTimeout as delay } from 'node:timers/promises'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
+import {
+  computeCrc32,
+  type MultipartUpload,
+  objectExistsError,
+  type ObjectInfo,
+  uploadMismatchError,
+  uploadNotFoundError,
+  validateObjectKey,
+} from './store.ts'
+import { parseS3Error } from './s3-client.ts'
+
+const MAX_ABORT_ATTEMPTS = 5
+const ABORT_RECHECK_MS = 100
+
+/** The client and settings shared by all requests to one bucket. */
+export interface S3Context {
+  client: S3Client
+  bucket: string
+  storageClass: string | undefined
+  /** If true, the signature omits the part's data, so the part can be sent as a stream. */
+  hasUnsignedParts: boolean
+  /** If true, create-only writes do not rely on `If-None-Match` alone. */
+  checksCreateOnly: boolean
+  name: string
+  full(key: string): string
+  head(key: string): Promise<ObjectInfo | undefined>
+  problem(error: unknown, action: string, key: string): unknown
+}
+
+interface UploadedPart {
+  ETag: string | undefined
+  ChecksumCRC32: string
+}
+
+export async function startS3Upload(context: S3Context, key: string): Promise<MultipartUpload> {
+  validateObjectKey(key)
+  const { client, bucket, full, problem, storageClass } = context
+  try {
+    const { UploadId } = await client.send(
+      new CreateMultipartUploadCommand({
+        Bucket: bucket,
+        Key: full(key),
+        ChecksumAlgorithm: 'CRC32',
+        ChecksumType: 'FULL_OBJECT',
+        ...(storageClass ? { StorageClass: storageClass as 'STANDARD' } : {}),
+      }),
+    )
+    if (!UploadId)
+      throw new HoldfastError('STORE_UNSUPPORTED', `${context.name} started an upload of ${key} without an id`, { object: key })
+    return createS3Upload(context, key, UploadId)
+  } catch (error) {
+    throw problem(error, 'start an upload of', key)
+  }
+}
+
+function createS3Upload(context: S3Context, key: string, id: string): MultipartUpload {
+  const { client, bucket, full, hasUnsignedParts } = context
+  const parts = new Map<number, UploadedPart>()
+  const at = { Bucket: bucket, Key: full(key), UploadId: id }
+  /**
+   * For an unknown upload, a server may close the connection mid-part, and its response is lost. A request without a body reveals the
+   * cause.
+   */
+  const isDisconnectFromMissingUpload = async (error: unknown): Promise<boolean> => {
+    const { name, status } = parseS3Error(error)
+    if (status !== undefined || name === 'AbortError') return false
+    return client.send(new ListPartsCommand({ ...at, MaxParts: 1 })).then(() => false, isUploadMissing)
+  }
+
+  return {
+    key,
+    id,
+
+    async part(number, body, signal) {
+      const crc = computeCrc32(body)
+      try {
+        const { ETag } = await client.send(
+          new UploadPartCommand({
+            ...at,
+            PartNumber: number,
+            Body: hasUnsignedParts ? Readable.from(splitIntoSlices(body), { objectMode: false }) : body,
+            ContentLength: body.length,
+            ChecksumCRC32: crc,
+          }),
+          { abortSignal: signal },
+        )
+        parts.set(number, { ETag, ChecksumCRC32: crc })
+      } catch (error) {
+        if (isUploadMissing(error) || (await isDisconnectFromMissingUpload(error))) throw uploadNotFoundError(context.name, key, error)
+        throw context.problem(error, `write part ${number} of`, key)
+      }
+    },
+
+    async complete(whole) {
+      if (context.checksCreateOnly && (await context.head(key))) throw objectExistsError(key)
+      const Parts = [...parts].sort(([a], [b]) => a - b).map(([PartNumber, part]) => ({ PartNumber, ...part }))
+      try {
+        await client.send(
+          new CompleteMultipartUploadCommand({
+            ...at,
+            IfNoneMatch: '*',
+            ChecksumType: 'FULL_OBJECT',
+            ChecksumCRC32: whole.crc32,
+            MpuObjectSize: whole.size,
+            MultipartUpload: { Parts },
+          }),
+        )
+      } catch (error) {
+        throw toCompletionError(context, key, error)
+      }
+      const kept = await context.head(key)
+      if (!kept || kept.size !== whole.size || (kept.crc32 && kept.crc32 !== whole.crc32))
+        throw uploadMismatchError(key, { size: kept?.size ?? 0, crc32: kept?.crc32 }, whole)
+      return kept
+    },
+
+    abort: () => abortS3Upload(context, key, id),
+  }
+}
+
+const SLICE_BYTES = 256 * 1024
+
+/** TLS encrypts each write as a whole and retains the buffer. Small slices keep that extra memory low. */
+function* splitIntoSlices(body: Buffer): Generator<Buffer> {
+  for (let at = 0; at < body.length; at += SLICE_BYTES) yield body.subarray(at, at + SLICE_BYTES)
+}
+
+function isUploadMissing(error: unknown): boolean {
+  const { name, status } = parseS3Error(error)
+  return name === 'NoSuchUpload' || status === 404
+}
+
+/** Translates an error from CompleteMultipartUpload. A 409 means a concurrent write to the key, after which the parts are unusable. */
+function toCompletionError(context: S3Context, key: string, error: unknown): unknown {
+  const { name, status } = parseS3Error(error)
+  if (status === 412) return objectExistsError(key, error)
+  if (status === 409) {
+    return new HoldfastError(
+      'STORE_CONFLICT',
+      `Cannot finish the upload of ${key}: ${context.name} reports another write to it at the same time`,
+      {
+        object: key,
+        cause: error,
+        retryable: true,
+        next: 'start the run again',
+      },
+    )
+  }
+  if (isUploadMissing(error) && name !== 'NoSuchBucket') return uploadNotFoundError(context.name, key, error)
+  if (status === 400) {
+    return new HoldfastError('INTEGRITY', `${context.name} rejected ${key} after the upload: ${name}: ${messageOf(error)}`, {
+      object: key,
+      cause: error,
+      retryable: true,
+      next: 'nothing was published; start the backup again',
+    })
+  }
+  return context.problem(error, 'complete the upload of', key)
+}
+
+/** Aborts an upload repeatedly until the store no longer lists it, because a part still in flight can revive it. */
+export async function abortS3Upload({ client, bucket, full, problem }: S3Context, key: string, id: string): Promise<void> {
+  const at = { Bucket: bucket, Key: full(key), UploadId: id }
+  // SeaweedFS 4.18 answers ListParts for a missing upload with an empty list instead of an error.
+  const isListed = async () => {
+    const { Uploads = [] } = await client.send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: at.Key }))
+    return Uploads.some(({ UploadId }) => UploadId === id)
+  }
+  for (let attempt = 1; ; attempt++) {
+    await client.send(new AbortMultipartUploadCommand(at)).catch((error: unknown) => {
+      if (parseS3Error(error).status !== 404) throw problem(error, 'abort the upload of', key)
+    })
+    await delay(ABORT_RECHECK_MS * attempt)
+    // If listing is not permitted, the orphan sweep cleans up any remainder.
+    const stillExists = await client
+      .send(new ListPartsCommand({ ...at, MaxParts: 1 }))
+      .then(({ Parts = [] }) => Parts.length > 0 || isListed())
+      .catch(() => false)
+    if (!stillExists) return
+    if (attempt === MAX_ABORT_ATTEMPTS)
+      throw new HoldfastError('STORE_UNREACHABLE', `Cannot abort the upload of ${key}: it still exists after ${attempt} attempts`, {
+        object: key,
+      })
+  }
+}

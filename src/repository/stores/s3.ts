@@ -1,0 +1,185 @@
+/** A store in an S3 bucket. It relies on conditional writes and full-object checksums, which `holdfast doctor` tests. */
+import { PassThrough, type Readable, Transform } from 'node:stream'
+import {
+  DeleteObjectCommand,
+  GetObjectCommand,
+  HeadObjectCommand,
+  type HeadObjectCommandOutput,
+  ListMultipartUploadsCommand,
+  type ListMultipartUploadsCommandOutput,
+  ListObjectsV2Command,
+  PutObjectCommand,
+} from '@aws-sdk/client-s3'
+import { createS3StorageClasses } from './s3-storage-class.ts'
+import { applyFeatureSettings, createS3Client, hasUnsignedParts, parseS3Error, type S3Options, toS3StoreError } from './s3-client.ts'
+import { toStorageClassField, headS3Object, toObjectInfo, isLocked } from './s3-head.ts'
+import { abortS3Upload, type S3Context, startS3Upload } from './s3-upload.ts'
+import { computeCrc32, type ObjectInfo, type Store, validateObjectKey } from './store.ts'
+
+/** The minimum size that S3 requires of every part except the last. */
+const MIN_PART_BYTES = 5 * 1024 * 1024
+
+export function createS3Store(options: S3Options): Store {
+  const context = createS3Context(options)
+  const { client, bucket, name, full, problem } = context
+  const at = (key: string) => ({ Bucket: bucket, Key: full(key) })
+  const relative = (key: string) => key.slice(full('').length)
+
+  return {
+    name,
+    minPartBytes: MIN_PART_BYTES,
+    head: context.head,
+
+    async *list(prefix) {
+      let ContinuationToken: string | undefined
+      do {
+        const page = await client
+          .send(new ListObjectsV2Command({ Bucket: bucket, Prefix: full(prefix), ContinuationToken }))
+          .catch((error: unknown) => {
+            throw problem(error, 'list', prefix)
+          })
+        for (const { Key = '', Size = 0, LastModified, StorageClass } of page.Contents ?? [])
+          yield { key: relative(Key), size: Size, modified: LastModified ?? new Date(0), ...toStorageClassField(StorageClass) }
+        ContinuationToken = page.IsTruncated ? page.NextContinuationToken : undefined
+      } while (ContinuationToken)
+    },
+
+    async get(key, { signal, start } = {}) {
+      try {
+        const Range = start ? `bytes=${start}-` : undefined
+        const { Body, ContentLength } = await client.send(new GetObjectCommand({ ...at(key), Range }), { abortSignal: signal })
+        return enforceContentLength(Body as Readable, ContentLength, (error) =>
+          signal?.aborted ? signal.reason : problem(error, 'read', key),
+        )
+      } catch (error) {
+        // 416 means that a resumed download started at the end of the object, so no bytes remain.
+        if (parseS3Error(error).status === 416) return new PassThrough().end()
+        throw problem(error, 'read', key)
+      }
+    },
+
+    async put(key, body, { ifAbsent }) {
+      validateObjectKey(key)
+      try {
+        if (ifAbsent && (await isKeyTaken(context, key))) return 'exists'
+        const { ETag } = await client.send(
+          new PutObjectCommand({
+            ...at(key),
+            Body: body,
+            ContentLength: body.length,
+            ChecksumCRC32: computeCrc32(body),
+            ...(ifAbsent ? { IfNoneMatch: '*' } : {}),
+          }),
+        )
+        return ifAbsent && (await isOverwritten(context, key, body, ETag)) ? 'exists' : 'created'
+      } catch (error) {
+        if (ifAbsent && parseS3Error(error).status === 412) return 'exists'
+        throw problem(error, 'write', key)
+      }
+    },
+
+    startUpload: (key) => startS3Upload(context, key),
+
+    async *pendingUploads(prefix) {
+      let marker: { KeyMarker?: string; UploadIdMarker?: string } | undefined = {}
+      while (marker) {
+        const page: ListMultipartUploadsCommandOutput = await client
+          .send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: full(prefix), ...marker }))
+          .catch((error: unknown) => {
+            throw problem(error, 'list the uploads of', prefix)
+          })
+        // SeaweedFS 4.18 omits the start time. Treat such an upload as new, because it may still be running and must not be swept.
+        for (const { Key = '', UploadId = '', Initiated } of page.Uploads ?? [])
+          yield { key: relative(Key), id: UploadId, started: Initiated ?? new Date() }
+        marker =
+          page.IsTruncated && page.NextKeyMarker ? { KeyMarker: page.NextKeyMarker, UploadIdMarker: page.NextUploadIdMarker } : undefined
+      }
+    },
+
+    abortUpload: ({ key, id }) => abortS3Upload(context, key, id),
+    delete: (key) => deleteCurrentVersion(context, key),
+    classes: createS3StorageClasses(context, options.copyPartBytes),
+    close: () => client.destroy(),
+  }
+}
+
+function createS3Context(options: S3Options): S3Context {
+  const client = createS3Client(options)
+  const prefix = options.prefix.replace(/^\/+|\/+$/g, '')
+  const full = (key: string) => (prefix ? `${prefix}/${key}` : key)
+  const name = `s3://${options.bucket}${prefix ? `/${prefix}` : ''}`
+  applyFeatureSettings(client, options, name)
+  const problem: S3Context['problem'] = (error, action, key) => toS3StoreError(error, name, action, key)
+  const head = async (key: string): Promise<ObjectInfo | undefined> => {
+    const found = await headS3Object({ client, bucket: options.bucket, full, problem }, key)
+    return found && toObjectInfo(key, found)
+  }
+  const { bucket, storageClass } = options
+  const checksCreateOnly = options.conditionalWrites !== 'native'
+  return { client, bucket, storageClass, hasUnsignedParts: hasUnsignedParts(options), checksCreateOnly, name, full, head, problem }
+}
+
+/** Returns a stream that fails if the body's length differs from the announced Content-Length. */
+function enforceContentLength(body: Readable, announced: number | undefined, problem: (error: unknown) => unknown): Readable {
+  let received = 0
+  const checked = new Transform({
+    highWaterMark: 1024 * 1024,
+    transform(chunk: Buffer, _encoding, done) {
+      received += chunk.length
+      done(null, chunk)
+    },
+    flush(done) {
+      const short = announced !== undefined && received !== announced
+      done(short ? (problem(new Error(`the connection ended after ${received} of ${announced} bytes`)) as Error) : null)
+    },
+  })
+  body.once('error', (error) => checked.destroy(problem(error) as Error))
+  checked.once('close', () => body.destroy())
+  return body.pipe(checked)
+}
+
+/** Deletes the current version by its ID. Without the ID, a versioned bucket would add a delete marker and keep the data. */
+async function deleteCurrentVersion(context: S3Context, key: string): Promise<'deleted' | 'absent' | 'locked'> {
+  const found = await headS3Object(context, key)
+  if (!found) return 'absent'
+  if (isLocked(found)) return 'locked'
+  try {
+    await context.client.send(new DeleteObjectCommand({ Bucket: context.bucket, Key: context.full(key), VersionId: found.VersionId }))
+    return 'deleted'
+  } catch (error) {
+    const now = await headS3Object(context, key)
+    if (now && isLocked(now)) return 'locked'
+    throw context.problem(error, 'delete', key)
+  }
+}
+
+/**
+ * Returns true if an object exists at the key. Returns false without a request if the store is trusted to refuse the write.
+ *
+ * With `isOverwritten`, this emulates create-only writes on stores that ignore `If-None-Match`, such as Garage 2.2. Two writers that pass
+ * this check at the same moment can still both succeed.
+ */
+async function isKeyTaken(context: S3Context, key: string): Promise<boolean> {
+  return context.checksCreateOnly && (await headWithoutChecksum(context, key)) !== undefined
+}
+
+/** Returns true if another writer has replaced the object that was just written with `body`, for which the store returned `etag`. */
+async function isOverwritten(context: S3Context, key: string, body: Buffer, etag: string | undefined): Promise<boolean> {
+  if (!context.checksCreateOnly) return false
+  const found = await headWithoutChecksum(context, key)
+  if (!found || (etag !== undefined && found.ETag === etag)) return false
+  // Proxies can change the form of an ETag, so compare the content to be sure.
+  const { Body } = await context.client.send(new GetObjectCommand({ Bucket: context.bucket, Key: context.full(key) }))
+  return !body.equals((await Body?.transformToByteArray()) ?? Buffer.alloc(0))
+}
+
+/** Sends HEAD without requesting a checksum. A HEAD response has no body, so a store could not explain that it rejects the header. */
+async function headWithoutChecksum(
+  { client, bucket, full, problem }: S3Context,
+  key: string,
+): Promise<HeadObjectCommandOutput | undefined> {
+  return client.send(new HeadObjectCommand({ Bucket: bucket, Key: full(key) })).catch((error: unknown) => {
+    if (parseS3Error(error).status === 404) return undefined
+    throw problem(error, 'write', key)
+  })
+}

@@ -1,0 +1,188 @@
+/** Runs scripts on a remote host with the system's ssh, over one shared connection that opens on first use. */
+import { existsSync } from 'node:fs'
+import { mkdtemp, readFile, rm } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import type { SshRepositoryConfig } from '../../config/schema.ts'
+import { type ErrorCode, HoldfastError, messageOf } from '../../core/errors.ts'
+import { type Chain, startChain } from '../../process/chain.ts'
+import type { Command } from '../../process/command.ts'
+import { type Daemon, run, startDaemon } from '../../process/run.ts'
+import { quoteShellArg } from '../../core/shell.ts'
+import { until } from '../../process/wait.ts'
+import { withoutWatchdog } from '../../process/watchdog.ts'
+import { SCRIPT_EXIT_CODES } from './ssh-scripts.ts'
+
+export interface SshConnection {
+  /** Runs a script with the root and `args` as arguments. The codes in `SCRIPT_EXIT_CODES` are returned, except `noRoot`, which throws. */
+  call(script: string, args: readonly string[], options?: { body?: Buffer; signal?: AbortSignal | undefined }): Promise<ScriptResult>
+  /** Like `call`, but streams the output instead of buffering it. */
+  open(script: string, args: readonly string[]): Promise<Chain>
+  /** Converts the failure of a script to a store error. */
+  problem(error: unknown, action: string, key: string): unknown
+  close(): void
+}
+
+export interface ScriptResult {
+  exitCode: number
+  stdout: string
+}
+
+interface ControlMaster {
+  socket: string
+  stop(): Promise<void>
+}
+
+/** sshd allows 10 sessions per connection by default. This limit leaves some for downloads and listings. */
+const MAX_CONCURRENT_CALLS = 6
+const CONNECT_SECONDS = 15
+
+export function createSshConnection(config: SshRepositoryConfig, name: string): SshConnection {
+  const limit = createLimiter(MAX_CONCURRENT_CALLS)
+  let master: Promise<ControlMaster> | undefined
+
+  const forgetMaster = () => {
+    master = undefined
+  }
+  const connected = (): Promise<ControlMaster> => {
+    if (master) return master
+    const opening = withoutWatchdog(() => openMaster(config, name, forgetMaster))
+    opening.catch(forgetMaster)
+    master = opening
+    return opening
+  }
+
+  const command = async (script: string, args: readonly string[], stdin?: Buffer): Promise<Command> => {
+    const { socket } = await connected()
+    const remoteCommand = ['sh', '-c', script, 'holdfast', config.path, ...args].map(quoteShellArg).join(' ')
+    return { program: 'ssh', args: [...buildSshArgs(config), '-S', socket, '--', config.host, remoteCommand], ...(stdin && { stdin }) }
+  }
+
+  return {
+    call: (script, args, { body, signal } = {}) =>
+      limit(async () => {
+        const { exitCode, stdout } = await run(await command(script, args, body), {
+          accept: [0, ...Object.values(SCRIPT_EXIT_CODES)],
+          signal,
+        })
+        if (exitCode === SCRIPT_EXIT_CODES.noRoot) throw missingRootError(config, name)
+        return { exitCode, stdout }
+      }),
+    open: async (script, args) => startChain([await command(script, args)]),
+    problem: (error, action, key) => toSshStoreError(error, { config, name, action, key }),
+    close() {
+      void master?.then(({ stop }) => stop()).catch(() => {})
+    },
+  }
+}
+
+function buildSshArgs({ port, user, identityFile, knownHostsFile }: SshRepositoryConfig): string[] {
+  const options = {
+    // Never prompt, because no user is present, and reject unknown host keys.
+    BatchMode: 'yes',
+    StrictHostKeyChecking: 'yes',
+    ConnectTimeout: CONNECT_SECONDS,
+    ServerAliveInterval: 10,
+    ServerAliveCountMax: 3,
+    LogLevel: 'ERROR',
+    ...(port !== undefined && { Port: port }),
+    ...(user !== undefined && { User: user }),
+    ...(identityFile !== undefined && { IdentityFile: identityFile, IdentitiesOnly: 'yes' }),
+    ...(knownHostsFile !== undefined && { UserKnownHostsFile: knownHostsFile }),
+  }
+  return ['-T', ...Object.entries(options).flatMap(([key, value]) => ['-o', `${key}=${value}`])]
+}
+
+/** Opens the shared master connection. If it is lost, ssh connects separately for each command until it is reopened. */
+async function openMaster(config: SshRepositoryConfig, name: string, onLost: () => void): Promise<ControlMaster> {
+  const dir = await mkdtemp(join(tmpdir(), 'holdfast-ssh-'))
+  const [socket, logFile] = [join(dir, 's'), join(dir, 'log')]
+  const forget = () => rm(dir, { recursive: true, force: true })
+  let daemon: Daemon | undefined
+  let [ready, ended] = [false, false]
+  try {
+    const args = [...buildSshArgs(config), '-N', '-M', '-S', socket, '--', config.host]
+    daemon = await startDaemon({ program: 'ssh', args }, { logFile })
+    void daemon.exited.then(() => {
+      ended = true
+      onLost()
+      if (ready) return forget()
+    })
+    const what = `ssh to ${config.host}`
+    await until(() => ended || existsSync(socket), { timeoutMs: 2 * CONNECT_SECONDS * 1000, everyMs: 10, what })
+    if (ended) throw connectionError(name, (await readFile(logFile, 'utf8')).trim())
+    ready = true
+    const { stop } = daemon
+    return { socket, stop: () => stop() }
+  } catch (error) {
+    await daemon?.stop()
+    await forget()
+    throw error instanceof HoldfastError && error.code === 'PROCESS_TIMEOUT' ? connectionError(name, 'it does not answer', error) : error
+  }
+}
+
+const ACCESS_DENIED_PATTERN =
+  /Permission denied|Host key verification failed|No matching host key|REMOTE HOST IDENTIFICATION|Identity file .* not accessible/i
+
+function connectionError(name: string, reason: string, cause?: unknown): HoldfastError {
+  const denied = ACCESS_DENIED_PATTERN.test(reason)
+  return new HoldfastError(denied ? 'STORE_DENIED' : 'STORE_UNREACHABLE', `Cannot connect to ${name}: ${reason}`, {
+    object: name,
+    cause,
+    ...(denied && { next: 'add the key of the host to knownHostsFile, and the public key of identityFile to authorized_keys on the host' }),
+  })
+}
+
+function missingRootError({ path, host }: SshRepositoryConfig, name: string): HoldfastError {
+  return new HoldfastError(
+    'STORE_UNREACHABLE',
+    `Cannot open ${name}: the folder ${path} does not exist on ${host}, or may not be entered`,
+    {
+      object: path,
+      retryable: false,
+      next: 'create the folder on that host, or mount its disk',
+    },
+  )
+}
+
+interface SshErrorContext {
+  config: SshRepositoryConfig
+  name: string
+  action: string
+  key: string
+}
+
+const CODE_BY_STDERR: [RegExp, ErrorCode][] = [
+  [/No space left|Disk quota exceeded/i, 'SPACE_SHORT'],
+  [/Permission denied|Read-only file system|Operation not permitted/i, 'STORE_DENIED'],
+  [/not found|unrecognized option|invalid option|Operation not supported/i, 'STORE_UNSUPPORTED'],
+  // A path is used both as a file and as a directory.
+  [/Not a directory|File exists|Is a directory|cannot overwrite/i, 'STORE_CONFLICT'],
+]
+
+function toSshStoreError(error: unknown, { config, name, action, key }: SshErrorContext): unknown {
+  if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_FAILED') return error
+  const { exitCode, stderr } = error.details as { exitCode?: number; stderr?: string }
+  if (exitCode === SCRIPT_EXIT_CODES.noRoot) return missingRootError(config, name)
+  const reason = stderr || messageOf(error)
+  if (exitCode === 255) return connectionError(name, reason, error)
+  const [, code] = CODE_BY_STDERR.find(([words]) => words.test(reason)) ?? [undefined, 'STORE_UNREACHABLE' as const]
+  return new HoldfastError(code, `Cannot ${action} ${key} in ${name}: ${reason}`, { object: key, cause: error })
+}
+
+/** Returns a function that runs at most `limit` tasks concurrently and queues the others in arrival order. */
+function createLimiter(limit: number): <T>(task: () => Promise<T>) => Promise<T> {
+  const waiting: (() => void)[] = []
+  let running = 0
+  return async (task) => {
+    if (running >= limit) await new Promise<void>((next) => waiting.push(next))
+    else running += 1
+    try {
+      return await task()
+    } finally {
+      const next = waiting.shift()
+      if (next) next()
+      else running -= 1
+    }
+  }
+}

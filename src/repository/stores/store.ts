@@ -1,0 +1,214 @@
+/**
+ * The contract of an object store: its interfaces, key rules, checksum format and common errors.
+ *
+ * test/conformance/store.ts tests every implementation. Implementations do not retry; retrying.ts adds that.
+ */
+import type { Readable } from 'node:stream'
+import { crc32 } from 'node:zlib'
+import { HoldfastError } from '../../core/errors.ts'
+
+/** Metadata of a stored object. `size` is in bytes. */
+export interface ObjectInfo {
+  key: string
+  size: number
+  modified: Date
+  /** The store's own CRC32 of the whole object (big-endian, base64), if it keeps one. */
+  crc32?: string
+  retainUntil?: Date
+  /** Set only if the object is not in the store's default storage class. */
+  storageClass?: string
+  /** Retrieval state of an object in an archive storage class: not requested, requested, or readable. Only `head` sets it. */
+  thaw?: 'none' | 'asked' | 'readable'
+}
+
+export interface StoreLister {
+  /** Yields each object whose key starts with the prefix once, in key order. Includes every acknowledged write. */
+  list(prefix: string): AsyncIterable<ObjectInfo>
+}
+
+/** Read-only access to a store. Prefer it to `Store` in code that does not write. */
+export interface StoreReader extends StoreLister {
+  /** Returns the object's metadata, or undefined if the object is missing. */
+  head(key: string): Promise<ObjectInfo | undefined>
+  /**
+   * Streams the object from the byte offset `start`. Throws NOT_FOUND. A lost connection fails the stream and never causes a short read.
+   */
+  get(key: string, options?: { signal?: AbortSignal; start?: number }): Promise<Readable>
+}
+
+/** A multipart upload. The object is invisible until the upload completes. */
+export interface MultipartUpload {
+  readonly key: string
+  readonly id: string
+  /** Stores a part, numbered from 1. Parts may be sent in any order and repeatedly. The buffer may be reused once the promise resolves. */
+  part(number: number, body: Buffer, signal?: AbortSignal): Promise<void>
+  /**
+   * Makes the object visible atomically. `whole` has the size and base64 CRC32 of the entire object; a store that keeps checksums rejects a
+   * mismatch.
+   *
+   * @throws STORE_CONFLICT if an object exists at the key. That object is unchanged.
+   */
+  complete(whole: { size: number; crc32: string }): Promise<ObjectInfo>
+  /** Discards the parts. Idempotent, and safe after any failure. */
+  abort(): Promise<void>
+}
+
+export interface PendingUpload {
+  key: string
+  id: string
+  started: Date
+}
+
+export interface StoreWriter {
+  /**
+   * Writes a small object atomically. With `ifAbsent`, an existing object is kept and `exists` is returned. A retry that finds its own
+   * bytes after a lost response returns `created`.
+   */
+  put(key: string, body: Buffer, options: { ifAbsent: boolean }): Promise<'created' | 'exists'>
+  startUpload(key: string): Promise<MultipartUpload>
+  /** The minimum size of every part except the last. */
+  readonly minPartBytes: number
+  pendingUploads(prefix: string): AsyncIterable<PendingUpload>
+  abortUpload(upload: { key: string; id: string }): Promise<void>
+  /** Returns `locked` for an object under object lock and `absent` for a missing object, instead of throwing. */
+  delete(key: string): Promise<'deleted' | 'absent' | 'locked'>
+}
+
+export interface RetrievalRequest {
+  /** The store's retrieval tier: Expedited, Standard or Bulk. */
+  tier: string
+  /** Number of days that the retrieved object stays readable. */
+  days: number
+}
+
+/** Operations on cheaper storage classes, some of which require a retrieval before a read. */
+export interface StorageClassOperations {
+  /**
+   * Moves an object to a storage class and preserves its bytes, checksum and metadata. Idempotent. Locked objects are not moved. In a
+   * versioned store, it deletes the replaced version and identical older versions.
+   */
+  moveTo(key: string, storageClass: string, signal?: AbortSignal): Promise<'moved' | 'there' | 'locked' | 'absent'>
+  /** Requests the retrieval of an archived object. Does nothing if it was already requested or is unnecessary. */
+  thaw(key: string, how: RetrievalRequest): Promise<void>
+}
+
+/** Read and write access to the objects of one repository. Call `close` to release its connections. */
+export interface Store extends StoreReader, StoreWriter {
+  /** Present only if the store has storage classes. */
+  readonly classes?: StorageClassOperations
+  /** A name for messages, without secrets: `s3://bucket/prefix`, `folder:/path` or `memory`. */
+  readonly name: string
+  /**
+   * Throws REPOSITORY_MISMATCH unless the store has the configured repository ID. Every write does this check. Call it directly
+   * only if an operation could succeed without a write, because it found nothing to do in the wrong repository.
+   */
+  checkId?(): Promise<void>
+  close(): void
+}
+
+/**
+ * Reads a small object into memory.
+ *
+ * @throws NOT_FOUND if the object is missing.
+ */
+export async function readObject(store: StoreReader, key: string): Promise<Buffer> {
+  const chunks: Buffer[] = []
+  for await (const chunk of await store.get(key)) chunks.push(chunk as Buffer)
+  return Buffer.concat(chunks)
+}
+
+export function encodeCrc32(value: number): string {
+  const bytes = Buffer.alloc(4)
+  bytes.writeUInt32BE(value >>> 0)
+  return bytes.toString('base64')
+}
+
+/** Returns the CRC32 in the form that stores use: the big-endian value in base64. */
+export function computeCrc32(bytes: Buffer): string {
+  return encodeCrc32(crc32(bytes))
+}
+
+/** Consumes a stream and returns its size in bytes and its CRC32. */
+export async function measureStream(stream: Readable): Promise<{ size: number; crc32: string }> {
+  let size = 0
+  let value = 0
+  for await (const chunk of stream as AsyncIterable<Buffer>) {
+    size += chunk.length
+    value = crc32(chunk, value)
+  }
+  return { size, crc32: encodeCrc32(value) }
+}
+
+const MAX_KEY_LENGTH = 900
+const MAX_SEGMENT_LENGTH = 250
+
+/**
+ * Checks that a key is valid as an S3 object name, as a file path and as a line of a listing.
+ *
+ * @throws INPUT_INVALID if some store cannot hold the key, or if it would escape the repository's root.
+ */
+export function validateObjectKey(key: string): void {
+  const problem = findKeyProblem(key)
+  if (problem)
+    throw new HoldfastError('INPUT_INVALID', `the object key ${JSON.stringify(key)} ${problem}`, {
+      object: key,
+      next: 'use letters, digits, ".", "_", "-" and single "/"',
+    })
+}
+
+function findKeyProblem(key: string): string | undefined {
+  if (key === '' || key.length > MAX_KEY_LENGTH) return `has ${key.length} characters; 1 to ${MAX_KEY_LENGTH} are possible`
+  if (!/^[\x20-\x7e]+$/.test(key) || key.includes('\\')) return 'has characters other than printable ASCII'
+  const segments = key.split('/')
+  if (segments.some((segment) => segment === '')) return 'has an empty segment'
+  if (segments.some((segment) => segment.startsWith('.'))) return 'has a segment that begins with "."'
+  if (segments.some((segment) => segment.length > MAX_SEGMENT_LENGTH)) return `has a segment of more than ${MAX_SEGMENT_LENGTH} characters`
+  return undefined
+}
+
+/** Compares keys in byte order, as S3 lists them. */
+export function compareKeys(a: string, b: string): number {
+  return a < b ? -1 : a > b ? 1 : 0
+}
+
+export function objectNotFoundError(store: string, key: string, cause?: unknown): HoldfastError {
+  return new HoldfastError('NOT_FOUND', `${store} has no object ${key}`, { object: key, cause })
+}
+
+/** Creates the error for an upload that was already completed or aborted. */
+export function uploadNotFoundError(store: string, key: string, cause?: unknown): HoldfastError {
+  return new HoldfastError(
+    'NOT_FOUND',
+    `Cannot continue the upload of ${key}: ${store} no longer has it, because it was completed or aborted`,
+    {
+      object: key,
+      cause,
+      retryable: true,
+      next: 'start the run again',
+    },
+  )
+}
+
+export function objectExistsError(key: string, cause?: unknown): HoldfastError {
+  return new HoldfastError('STORE_CONFLICT', `Cannot write ${key}: the repository already has an object there; it was kept`, {
+    object: key,
+    cause,
+  })
+}
+
+/** Creates the error for an upload whose stored size or CRC32 differs from the data that was sent. */
+export function uploadMismatchError(
+  key: string,
+  arrived: { size: number; crc32: string | undefined },
+  sent: { size: number; crc32: string },
+): HoldfastError {
+  return new HoldfastError(
+    'INTEGRITY',
+    `${key} arrived damaged in the repository: ${sent.size} bytes with CRC32 ${sent.crc32} were sent, and ${arrived.size} bytes with CRC32 ${arrived.crc32 ?? '?'} arrived`,
+    {
+      object: key,
+      next: 'nothing was published; start the backup again',
+      retryable: true,
+    },
+  )
+}

@@ -1,0 +1,219 @@
+/**
+ * Parses and rewrites age file headers (C2SP age format) and the X25519 keys that they use, for key rotation.
+ *
+ * A header wraps the file key once per recipient. The payload depends only on the file key, so other recipients can decrypt the same
+ * payload with a new header.
+ */
+import {
+  createCipheriv,
+  createDecipheriv,
+  createHmac,
+  createPrivateKey,
+  createPublicKey,
+  diffieHellman,
+  generateKeyPairSync,
+  hkdfSync,
+  type KeyObject,
+  timingSafeEqual,
+} from 'node:crypto'
+import { bech32 } from '@scure/base'
+import { readKeyFile } from '../../config/keys.ts'
+import { abbreviateRecipient } from '../../core/age-recipients.ts'
+import { HoldfastError } from '../../core/errors.ts'
+import type { StoreReader } from '../stores/store.ts'
+
+const VERSION_LINE = 'age-encryption.org/v1\n'
+const X25519_HKDF_INFO = 'age-encryption.org/v1/X25519'
+const FILE_KEY_BYTES = 16
+/** Enough for several hundred recipients. A stream whose header has not ended by then is treated as having none. */
+const MAX_HEADER_BYTES = 64 * 1024
+const NONCE = Buffer.alloc(12)
+const AEAD_OPTIONS = { authTagLength: 16 } as const
+
+/** Returns the length in bytes of the header at the start of `bytes`, or undefined if the header is incomplete. */
+export function findHeaderLength(bytes: Buffer): number | undefined {
+  const last = bytes.indexOf('\n--- ')
+  const end = last < 0 ? -1 : bytes.indexOf('\n', last + 1)
+  return end < 0 ? undefined : end + 1
+}
+
+/** Consumes the header from a stream. `rest` has the extra bytes that were read. `header` is undefined if the stream is not an age file. */
+export async function takeHeader(chunks: AsyncIterator<Buffer>): Promise<{ header: Buffer | undefined; rest: Buffer }> {
+  let taken = Buffer.alloc(0)
+  while (taken.length < MAX_HEADER_BYTES) {
+    const { value, done } = await chunks.next()
+    if (done) break
+    taken = Buffer.concat([taken, value])
+    if (!startsWithVersionLine(taken)) break
+    const length = findHeaderLength(taken)
+    if (length !== undefined) return { header: taken.subarray(0, length), rest: taken.subarray(length) }
+  }
+  return { header: undefined, rest: taken }
+}
+
+const startsWithVersionLine = (bytes: Buffer): boolean => {
+  const length = Math.min(bytes.length, VERSION_LINE.length)
+  return bytes.subarray(0, length).equals(Buffer.from(VERSION_LINE.slice(0, length)))
+}
+
+/**
+ * Reads the age header of a stored object without downloading the payload.
+ *
+ * @throws INTEGRITY if the object is not an age file.
+ */
+export async function readAgeHeader(store: StoreReader, key: string): Promise<Buffer> {
+  const stream = await store.get(key)
+  try {
+    const { header } = await takeHeader(stream[Symbol.asyncIterator]())
+    if (header) return header
+  } finally {
+    stream.destroy()
+  }
+  throw new HoldfastError('INTEGRITY', `${key} is not an age file`, { object: key })
+}
+
+/**
+ * Returns the file key, or undefined if no identity can decrypt it. `object` names the file in error messages.
+ *
+ * @throws INTEGRITY if the header's MAC is wrong.
+ */
+export function unwrapFileKey(header: Buffer, identities: readonly AgeIdentity[], object: string): Buffer | undefined {
+  for (const { share, body } of parseX25519Stanzas(header)) {
+    for (const identity of identities) {
+      const fileKey = decryptStanza(body, deriveWrapKey(identity.agree(share), share, identity.recipient))
+      if (!fileKey) continue
+      if (timingSafeEqual(computeHeaderMac(fileKey, header.subarray(0, findMacOffset(header))), parseHeaderMac(header))) return fileKey
+      throw new HoldfastError('INTEGRITY', `the header of ${object} was changed: its authentication code is wrong`, { object })
+    }
+  }
+  return undefined
+}
+
+/**
+ * Builds an age header that wraps the file key for exactly these recipients.
+ *
+ * @throws CONFIG_INVALID if a recipient is not an X25519 key.
+ */
+export function buildAgeHeader(fileKey: Buffer, recipients: readonly string[]): Buffer {
+  const stanzas = recipients.map((recipient) => {
+    const bytes = decodeRecipient(recipient)
+    const { share, agree } = generateEphemeralKey()
+    const cipher = createCipheriv('chacha20-poly1305', deriveWrapKey(agree(bytes), share, bytes), NONCE, AEAD_OPTIONS)
+    const body = Buffer.concat([cipher.update(fileKey), cipher.final(), cipher.getAuthTag()])
+    return `-> X25519 ${toUnpaddedBase64(share)}\n${toUnpaddedBase64(body)}\n`
+  })
+  const signed = Buffer.from(`${VERSION_LINE}${stanzas.join('')}---`)
+  return Buffer.concat([signed, Buffer.from(` ${toUnpaddedBase64(computeHeaderMac(fileKey, signed))}\n`)])
+}
+
+interface Stanza {
+  share: Buffer
+  body: Buffer
+}
+
+/** Returns the X25519 stanzas of a header. Their bodies always fit on one line. */
+function parseX25519Stanzas(header: Buffer): Stanza[] {
+  const found = header.toString('latin1').matchAll(/^-> X25519 ([A-Za-z0-9+/]{43})\n([A-Za-z0-9+/]{43})$/gm)
+  return [...found].map(([, share = '', body = '']) => ({ share: Buffer.from(share, 'base64'), body: Buffer.from(body, 'base64') }))
+}
+
+function decryptStanza(body: Buffer, key: Buffer): Buffer | undefined {
+  const decipher = createDecipheriv('chacha20-poly1305', key, NONCE, AEAD_OPTIONS)
+  decipher.setAuthTag(body.subarray(FILE_KEY_BYTES))
+  try {
+    return Buffer.concat([decipher.update(body.subarray(0, FILE_KEY_BYTES)), decipher.final()])
+  } catch {
+    // In the age format, a failed decryption is the only sign that a stanza is for another identity.
+    return undefined
+  }
+}
+
+const deriveWrapKey = (shared: Buffer, share: Buffer, recipient: Buffer): Buffer =>
+  deriveKey(shared, Buffer.concat([share, recipient]), X25519_HKDF_INFO)
+
+const computeHeaderMac = (fileKey: Buffer, signed: Buffer): Buffer =>
+  createHmac('sha256', deriveKey(fileKey, Buffer.alloc(0), 'header'))
+    .update(signed)
+    .digest()
+
+/** Returns the offset just after `---`, where the text covered by the MAC ends. */
+const findMacOffset = (header: Buffer): number => header.lastIndexOf('\n--- ') + '\n---'.length
+
+/** Returns the MAC in the header. A MAC of the wrong length is replaced by zeros, so that the comparison fails instead of throwing. */
+function parseHeaderMac(header: Buffer): Buffer {
+  const mac = Buffer.from(header.subarray(findMacOffset(header)).toString('latin1').trim(), 'base64')
+  return mac.length === 32 ? mac : Buffer.alloc(32)
+}
+
+function deriveKey(secret: Buffer, salt: Buffer, info: string): Buffer {
+  return Buffer.from(hkdfSync('sha256', secret, salt, info, 32))
+}
+
+function toUnpaddedBase64(bytes: Buffer): string {
+  return bytes.toString('base64').replace(/=+$/, '')
+}
+
+/** The DER prefixes of the 32 raw bytes of an X25519 key, in SubjectPublicKeyInfo and in PKCS#8. */
+const SPKI_PREFIX = Buffer.from('302a300506032b656e032100', 'hex')
+const PKCS8_PREFIX = Buffer.from('302e020100300506032b656e04220420', 'hex')
+
+/** An X25519 private key of age (`AGE-SECRET-KEY-1…`). */
+export interface AgeIdentity {
+  /** The matching public key as raw bytes. */
+  recipient: Buffer
+  /** Computes the Diffie-Hellman shared secret with the other party's public key. */
+  agree(share: Buffer): Buffer
+}
+
+/**
+ * Decodes an `age1…` recipient to its 32 raw bytes.
+ *
+ * @throws CONFIG_INVALID for plugin recipients and other key types, which only the age program supports.
+ */
+export function decodeRecipient(recipient: string): Buffer {
+  const bytes = decodeBech32Key(recipient, 'age')
+  if (bytes) return bytes
+  const shown = abbreviateRecipient(recipient)
+  throw new HoldfastError('CONFIG_INVALID', `Cannot rotate keys for ${shown}: existing backups can only be made readable for X25519 keys`, {
+    object: shown,
+    next: 'keep the old identity in encryption.identityFile, below the new one, for as long as you keep the older backups',
+  })
+}
+
+/**
+ * Reads the X25519 identities in a key file, ignoring comments and plugin identities.
+ *
+ * @throws KEY_MISSING if the file has none.
+ */
+export async function readAgeIdentities(file: string): Promise<AgeIdentity[]> {
+  const lines = (await readKeyFile('identity', file)).split('\n').map((line) => line.trim())
+  const found = lines.flatMap((line) => {
+    const secret = decodeBech32Key(line.toLowerCase(), 'age-secret-key-')
+    return secret ? [createIdentity(createPrivateKey({ key: Buffer.concat([PKCS8_PREFIX, secret]), format: 'der', type: 'pkcs8' }))] : []
+  })
+  if (found.length > 0) return found
+  throw new HoldfastError('KEY_MISSING', `Cannot rotate keys with ${file}: it has no unencrypted X25519 identity of age`, {
+    object: file,
+    next: 'use an identityFile with AGE-SECRET-KEY-1… lines, without plugins or a passphrase',
+  })
+}
+
+function generateEphemeralKey(): { share: Buffer; agree(recipient: Buffer): Buffer } {
+  const { privateKey } = generateKeyPairSync('x25519')
+  const { recipient, agree } = createIdentity(privateKey)
+  return { share: recipient, agree }
+}
+
+function createIdentity(key: KeyObject): AgeIdentity {
+  const recipient = createPublicKey(key).export({ type: 'spki', format: 'der' }).subarray(SPKI_PREFIX.length)
+  const publicKey = (raw: Buffer) => createPublicKey({ key: Buffer.concat([SPKI_PREFIX, raw]), format: 'der', type: 'spki' })
+  // OpenSSL rejects low-order points, which would give a predictable secret.
+  return { recipient, agree: (share) => diffieHellman({ privateKey: key, publicKey: publicKey(share) }) }
+}
+
+function decodeBech32Key(text: string, prefix: string): Buffer | undefined {
+  const found = bech32.decodeUnsafe(text)
+  if (!found || found.prefix !== prefix) return undefined
+  const bytes = bech32.fromWordsUnsafe(found.words)
+  return bytes && bytes.length === 32 ? Buffer.from(bytes) : undefined
+}

@@ -1,0 +1,118 @@
+/** Writes artifacts to a repository: pipes the data through zstd and age using kernel pipes, and uploads the output. */
+import { Readable } from 'node:stream'
+import { blake3, Blake3Hasher } from '@napi-rs/blake-hash'
+import { HoldfastError } from '../../core/errors.ts'
+import type { Artifact } from '../../core/records.ts'
+import type { ArtifactSink, Progress } from '../../drivers/driver.ts'
+import { startChain } from '../../process/chain.ts'
+import type { Command } from '../../process/command.ts'
+import type { Store } from '../stores/store.ts'
+import { progressWatchdog } from '../../process/watchdog.ts'
+import { type BandwidthLimiter, uploadStream } from './upload.ts'
+
+export interface SinkOptions {
+  store: Store
+  /** `holdfast/v1/<source>/<id>/data/`. */
+  prefix: string
+  /** Attempt number, from 1. Later attempts use different keys, so that a stale attempt cannot interfere with their objects. */
+  attempt: number
+  /** age recipients. If empty, the data is not encrypted. */
+  recipients: readonly string[]
+  compressionLevel?: number
+  signal?: AbortSignal
+  onProgress?(progress: Progress): void
+  /** Shared by all uploads to this repository. */
+  bandwidth?: BandwidthLimiter
+  /** Overrides the size of the first upload part, in bytes. */
+  firstPartBytes?: number
+}
+
+type PartDescription = Pick<Artifact, 'part' | 'role' | 'required'>
+type StoreRequest = PartDescription & { stages: Command[]; stdin?: Readable; file?: string; onSaid?(text: string): void }
+
+/**
+ * Creates a sink that compresses, encrypts and uploads each part below `options.prefix`. A part becomes visible only if all of its programs
+ * succeed.
+ */
+export function createArtifactSink(options: SinkOptions): ArtifactSink {
+  const encryption = options.recipients.length > 0 ? 'age' : 'none'
+  const suffix = `${options.attempt > 1 ? `.${options.attempt}` : ''}.zst${encryption === 'age' ? '.age' : ''}`
+
+  async function store({ part, role, required, stages, stdin, file, onSaid }: StoreRequest): Promise<Artifact> {
+    const key = `${options.prefix}${part}${suffix}`
+    const signal = options.signal ? { signal: options.signal } : {}
+    const chain = startChain([...stages, ...buildEncodeCommands(options, file)], { ...signal, ...(stdin && { stdin }) })
+    try {
+      // The stream ends only after every program has exited with status 0, so a killed dump never completes an upload.
+      const stored = await uploadStream(options.store, key, chain.stdout, {
+        ...signal,
+        bandwidth: options.bandwidth,
+        ...(options.firstPartBytes ? { firstPartBytes: options.firstPartBytes } : {}),
+        onStored: (progress) => options.onProgress?.({ phase: part, ...progress }),
+      })
+      await chain.done
+      for (const { stderr } of chain.ended().slice(0, stages.length)) if (stderr.trim() !== '') onSaid?.(stderr)
+      return {
+        key,
+        role,
+        part,
+        required,
+        storedBytes: stored.size,
+        blake3: stored.blake3,
+        compression: 'zstd',
+        encryption,
+        ...(stored.storeCrc32 ? { storeChecksum: { algorithm: 'crc32' as const, value: stored.storeCrc32 } } : {}),
+      }
+    } catch (error) {
+      await chain.stop()
+      throw error
+    }
+  }
+
+  return {
+    store,
+    storeFile: (part) => store({ ...part, stages: [] }),
+    async storeStream({ stream, ...part }) {
+      const content: ContentStats = { bytes: 0, hasher: new Blake3Hasher() }
+      const stdin = Readable.from(measureContent(stream, content), { objectMode: false })
+      const artifact = await store({ ...part, stages: [], stdin }).catch((error: unknown) => {
+        // If the input stream failed, its error is the root cause of the programs' errors.
+        throw content.broken instanceof HoldfastError ? content.broken : error
+      })
+      return { ...artifact, plainBytes: content.bytes, contentBlake3: content.hasher.digest('hex') }
+    },
+    async storeBytes({ bytes, ...part }) {
+      const artifact = await store({ ...part, stages: [{ program: 'cat', args: [], stdin: bytes }] })
+      return { ...artifact, plainBytes: bytes.length, contentBlake3: blake3(bytes).toString('hex') }
+    },
+  }
+}
+
+interface ContentStats {
+  bytes: number
+  hasher: Blake3Hasher
+  /** The error that ended the input stream early. */
+  broken?: unknown
+}
+
+async function* measureContent(stream: Readable, content: ContentStats): AsyncGenerator<Buffer> {
+  const watchdog = progressWatchdog()
+  try {
+    for await (const chunk of stream as AsyncIterable<Buffer>) {
+      watchdog?.noteProgress()
+      content.bytes += chunk.length
+      content.hasher.update(chunk)
+      yield chunk
+    }
+  } catch (error) {
+    content.broken = error
+    throw error
+  }
+}
+
+/** Returns the zstd and age commands. zstd reads `file` if given, and otherwise its standard input. It adds frame checksums by default. */
+function buildEncodeCommands({ recipients, compressionLevel = 3 }: SinkOptions, file?: string): Command[] {
+  const zstd: Command = { program: 'zstd', args: ['-q', `-${compressionLevel}`, '-T1', '-c', ...(file ? ['-f', '--', file] : [])] }
+  const age: Command = { program: 'age', args: ['-e', ...recipients.flatMap((recipient) => ['-r', recipient])] }
+  return [zstd, ...(recipients.length > 0 ? [age] : [])]
+}

@@ -1,0 +1,247 @@
+/** Reads artifacts from a repository: downloads them, checks their digest, and pipes them through age and zstd to a consumer. */
+import { constants } from 'node:fs'
+import { access, rename, rm } from 'node:fs/promises'
+import { Readable } from 'node:stream'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
+import type { Artifact } from '../../core/records.ts'
+import type { ArtifactSource } from '../../drivers/driver.ts'
+import { type Chain, startChain } from '../../process/chain.ts'
+import type { Command } from '../../process/command.ts'
+import type { StoreReader } from '../stores/store.ts'
+import { type ArtifactDownload, downloadArtifact, requireStoredObject } from './download.ts'
+import { type RotatedHeaderLookup, substituteDecryptableHeader, WRONG_KEY_PATTERN } from './rotated-header.ts'
+
+/** The store and decryption settings for reading artifacts. */
+export interface ArtifactSourceOptions {
+  store: StoreReader
+  /** Path of the age identity file. Required for encrypted artifacts. */
+  identityFile?: string | undefined
+  /** Finds headers added by key rotation. Without it, only the original recipients can decrypt. */
+  headersOf?: RotatedHeaderLookup | undefined
+  signal?: AbortSignal
+  onBytes?(bytes: number): void
+  /** Maximum number of times that an interrupted download is resumed; 8 by default. */
+  resumes?: number
+}
+
+/**
+ * Creates a source that passes the plaintext of an artifact to a command, a file or a stream. Its methods throw INTEGRITY, KEY_WRONG,
+ * KEY_MISSING or a store error.
+ */
+export function createArtifactSource(options: ArtifactSourceOptions): ArtifactSource {
+  return {
+    async feed(artifact, into) {
+      await pipeToCommands(options, artifact, [into])
+    },
+    async toFile(artifact, path) {
+      // Write to a temporary name, so that `path` never contains a partial file.
+      const partial = `${path}.partial`
+      try {
+        await pipeToCommands(options, artifact, [{ program: 'dd', args: [`of=${partial}`, 'bs=1M', 'iflag=fullblock', 'status=none'] }])
+        await rename(partial, path)
+      } finally {
+        await rm(partial, { force: true })
+      }
+    },
+    async read(artifact) {
+      const opened = await startReadPipeline(options, artifact, [])
+      return Readable.from(readPipelineOutput(options, artifact, opened), { objectMode: false })
+    },
+  }
+}
+
+/** Pipes the plaintext through the commands and returns the first 64 chunks of the last command's output. */
+async function pipeToCommands(options: ArtifactSourceOptions, artifact: Artifact, into: Command[]): Promise<string> {
+  const opened = await startReadPipeline(options, artifact, into)
+  const printed: Buffer[] = []
+  for await (const chunk of readPipelineOutput(options, artifact, opened)) if (printed.length < 64) printed.push(chunk)
+  return Buffer.concat(printed).toString('utf8')
+}
+
+interface ReadPipeline {
+  source: ArtifactDownload
+  chain: Chain | undefined
+}
+
+async function startReadPipeline(options: ArtifactSourceOptions, artifact: Artifact, into: Command[]): Promise<ReadPipeline> {
+  const stages = [...(await buildDecodeCommands(options, artifact)), ...into]
+  await requireStoredObject(options.store, artifact)
+  const signal = options.signal ? { signal: options.signal } : {}
+  const source = downloadArtifact(options.store, artifact, options)
+  if (stages.length === 0) return { source, chain: undefined }
+  try {
+    return { source, chain: startChain(stages, { stdin: await prepareAgeInput(options, artifact, source.stream), ...signal }) }
+  } catch (error) {
+    source.stream.destroy()
+    throw error
+  }
+}
+
+/** Returns the input for age, with a rotated header substituted if the identity needs it. */
+async function prepareAgeInput(
+  { identityFile, headersOf, signal }: ArtifactSourceOptions,
+  artifact: Artifact,
+  stream: Readable,
+): Promise<Readable> {
+  if (artifact.encryption === 'none' || !identityFile || !headersOf) return stream
+  return substituteDecryptableHeader(stream, await headersOf(artifact), { identityFile, ...(signal && { signal }) })
+}
+
+async function* readPipelineOutput(
+  options: ArtifactSourceOptions,
+  artifact: Artifact,
+  { source, chain }: ReadPipeline,
+): AsyncGenerator<Buffer> {
+  try {
+    yield* (chain?.stdout ?? source.stream) as AsyncIterable<Buffer>
+    await chain?.done
+  } catch (error) {
+    throw await diagnoseFailure(options, artifact, source, error)
+  } finally {
+    source.stream.destroy()
+    await chain?.stop()
+  }
+}
+
+async function buildDecodeCommands({ identityFile }: ArtifactSourceOptions, artifact: Artifact): Promise<Command[]> {
+  const zstd: Command[] = artifact.compression === 'zstd' ? [{ program: 'zstd', args: ['-q', '-d', '-c'] }] : []
+  if (artifact.encryption === 'none') return zstd
+  if (!identityFile)
+    throw new HoldfastError('KEY_MISSING', `Cannot decrypt ${artifact.key}: no age identity is configured`, { object: artifact.key })
+  await access(identityFile, constants.R_OK).catch((error: unknown) => {
+    throw new HoldfastError('KEY_MISSING', `Cannot read the age identity ${identityFile}: ${messageOf(error)}`, {
+      object: identityFile,
+      cause: error,
+    })
+  })
+  return [{ program: 'age', args: ['-d', '-i', identityFile] }, ...zstd]
+}
+
+/** Diagnosing a failure takes a second download, so it is done only for artifacts up to this size. */
+const MAX_RECHECK_BYTES = 256 * 1024 * 1024
+
+/**
+ * Returns the root cause of a pipeline failure. Checks for corruption first, because corruption can also appear as a wrong key or a bad
+ * dump.
+ */
+async function diagnoseFailure(
+  options: ArtifactSourceOptions,
+  artifact: Artifact,
+  source: ArtifactDownload,
+  error: unknown,
+): Promise<unknown> {
+  if (source.problem()) return source.problem()
+  if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_FAILED') return error
+  if (error.cause instanceof HoldfastError) return error.cause
+  const damage = artifact.storedBytes <= MAX_RECHECK_BYTES ? await findCorruption(options, artifact) : undefined
+  return damage ?? classifyStageErrors(artifact, error)
+}
+
+async function findCorruption(options: ArtifactSourceOptions, artifact: Artifact): Promise<unknown> {
+  const again = downloadArtifact(options.store, artifact, options.signal ? { signal: options.signal } : {})
+  try {
+    for await (const chunk of again.stream) void chunk
+    return undefined
+  } catch (error) {
+    return error
+  }
+}
+
+interface StageExit {
+  command: string
+  ended: string
+  stderr: string
+}
+
+/** The error of a program whose downstream process has exited. The processes are connected by sockets, hence "connection reset". */
+const BROKEN_PIPE = /broken pipe|connection reset/i
+/** age prints this error only after the identity has decrypted the header, so it indicates corruption. */
+const DAMAGED_PAYLOAD = /failed to decrypt and authenticate payload/
+
+/**
+ * Maps the output of age, zstd and dd to an error code. Inspects all stages, because one failure makes its neighbors fail too, in arbitrary
+ * order.
+ */
+function classifyStageErrors(artifact: Artifact, error: HoldfastError): HoldfastError {
+  const stages = (error.details['stages'] ?? []) as StageExit[]
+  const allStderr = stages.map(({ stderr }) => stderr).join('\n')
+  const about = { object: artifact.key, cause: error }
+  if (WRONG_KEY_PATTERN.test(allStderr))
+    return new HoldfastError('KEY_WRONG', `Cannot decrypt ${artifact.key} with this age identity`, about)
+  if (/No space left on device/.test(allStderr))
+    return new HoldfastError('SPACE_SHORT', `the disk is full: ${artifact.key} could not be written`, about)
+  const decodeStages = stages.filter(({ command }) => /^(age|zstd) -/.test(command))
+  // A process that was killed from outside does not indicate corruption.
+  if (decodeStages.some(({ ended }) => /was ended by (?!SIGPIPE|SIGTERM)/.test(ended))) return error
+  const broken = decodeStages.find(isPrimaryFailure)
+  return broken
+    ? new HoldfastError('INTEGRITY', `Cannot decrypt or unpack ${artifact.key}: ${broken.stderr}`, {
+        ...about,
+        details: { isDamaged: DAMAGED_PAYLOAD.test(broken.stderr) },
+      })
+    : attributeToFailedStage(stages, error)
+}
+
+function isPrimaryFailure({ ended, stderr }: StageExit): boolean {
+  return /^exited with [1-9]/.test(ended) && !BROKEN_PIPE.test(stderr)
+}
+
+/** Returns an error for the last stage that failed for a reason other than a broken pipe. */
+function attributeToFailedStage(stages: StageExit[], error: HoldfastError): HoldfastError {
+  const culprit = stages.findLast(isPrimaryFailure)
+  if (!culprit) return error
+  const { command, ended, stderr } = culprit
+  return new HoldfastError('PROCESS_FAILED', `${command} ${ended}${stderr ? `: ${stderr}` : ''}`, {
+    object: command.split(' ')[0] ?? command,
+    cause: error,
+    details: { ...error.details, command, stderr, exitCode: Number(ended.replace(/\D/g, '')) },
+  })
+}
+
+/** Artifacts up to this size can be read completely within seconds. */
+const DEFAULT_FULL_READ_BYTES = 64 * 1024 * 1024
+
+export interface DecryptionCheckOptions extends ArtifactSourceOptions {
+  /** Artifacts up to this stored size are read completely; 64 MiB by default. */
+  wholeUpTo?: number
+}
+
+/**
+ * Checks that the identity can decrypt an artifact. Reads only the beginning of a large artifact, so the check is always fast.
+ *
+ * @returns How much of the artifact was read.
+ * @throws KEY_WRONG, KEY_MISSING, INTEGRITY or a store error.
+ */
+export async function checkDecryptable(
+  artifact: Artifact,
+  { wholeUpTo = DEFAULT_FULL_READ_BYTES, ...options }: DecryptionCheckOptions,
+): Promise<'whole' | 'beginning'> {
+  if (artifact.storedBytes <= wholeUpTo) {
+    await readAndDiscardArtifact(options.store, artifact, options)
+    return 'whole'
+  }
+  // The first chunk shows that the key is correct, and age has authenticated it. A verification checks the rest.
+  const stream = await createArtifactSource(options).read(artifact)
+  for await (const _ of stream) break
+  return 'beginning'
+}
+
+export interface ArtifactSizes {
+  storedBytes: number
+  plainBytes: number
+}
+
+/**
+ * Downloads, decrypts and decompresses a whole artifact and discards the output, for a verification at depth `read`.
+ *
+ * @returns The stored and uncompressed sizes in bytes.
+ * @throws INTEGRITY, KEY_WRONG, KEY_MISSING or a store error.
+ */
+export async function readAndDiscardArtifact(
+  store: ArtifactSourceOptions['store'],
+  artifact: Artifact,
+  options: Omit<ArtifactSourceOptions, 'store'>,
+): Promise<ArtifactSizes> {
+  const printed = await pipeToCommands({ ...options, store }, artifact, [{ program: 'wc', args: ['-c'] }])
+  return { storedBytes: artifact.storedBytes, plainBytes: Number(printed) }
+}

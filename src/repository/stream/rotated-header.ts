@@ -1,0 +1,80 @@
+/** Replaces an artifact's age header with a header from a key rotation if the worker's identity cannot decrypt the original. */
+import { Readable } from 'node:stream'
+import { isIntegrityError } from '../../core/errors.ts'
+import type { Artifact } from '../../core/records.ts'
+import { run } from '../../process/run.ts'
+import { takeHeader } from './age-header.ts'
+
+/**
+ * Returns one lazy header loader per key rotation of the artifact's recovery point, newest first. A loader returns undefined if its
+ * rotation has no header for the artifact.
+ */
+export type RotatedHeaderLookup = (artifact: Pick<Artifact, 'key'>) => Promise<readonly (() => Promise<string | undefined>)[]>
+
+/** Matches the errors that age prints for an identity that is malformed or matches no recipient. */
+export const WRONG_KEY_PATTERN =
+  /no identity matched|unknown identity type|malformed secret key|failed to read ".*": error at line|age: error: reading "/
+
+interface DecryptionOptions {
+  identityFile: string
+  signal?: AbortSignal
+}
+
+/**
+ * Returns the payload with a header that the identity can decrypt. If none matches, it keeps the original header so that age reports the
+ * error.
+ */
+export async function substituteDecryptableHeader(
+  stream: Readable,
+  rotatedHeaders: Awaited<ReturnType<RotatedHeaderLookup>>,
+  { identityFile, signal }: DecryptionOptions,
+): Promise<Readable> {
+  if (rotatedHeaders.length === 0) return stream
+  const chunks = (stream as AsyncIterable<Buffer>)[Symbol.asyncIterator]()
+  const { header: own, rest } = await takeHeader(chunks)
+  const opens = (header: Buffer) => canDecryptHeader(identityFile, header, signal)
+  const header = own && ((await opens(own)) ? own : ((await findDecryptableHeader(rotatedHeaders, opens)) ?? own))
+  const joined = Readable.from(prependChunks([header ?? Buffer.alloc(0), rest], chunks), { objectMode: false })
+  // Consumers still receive errors. This handler keeps an error from crashing the worker after the consumer has stopped reading.
+  joined.on('error', () => {})
+  return joined
+}
+
+/**
+ * Returns the first rotated header that the identity can decrypt. An invalid annotation throws only if no valid header matches. Otherwise,
+ * anyone with write access could block a restore by adding one.
+ */
+async function findDecryptableHeader(
+  rotatedHeaders: Awaited<ReturnType<RotatedHeaderLookup>>,
+  opens: (header: Buffer) => Promise<boolean>,
+): Promise<Buffer | undefined> {
+  let problem: unknown
+  for (const read of rotatedHeaders) {
+    try {
+      const header = await read()
+      if (header !== undefined && (await opens(Buffer.from(header)))) return Buffer.from(header)
+    } catch (error) {
+      if (!isIntegrityError(error)) throw error
+      problem ??= error
+    }
+  }
+  if (problem) throw problem
+  return undefined
+}
+
+/**
+ * Tests the header with the age program, which supports every identity type. age always fails without a payload, but a wrong key causes a
+ * distinct error.
+ */
+async function canDecryptHeader(identityFile: string, header: Buffer, signal: AbortSignal | undefined): Promise<boolean> {
+  const { stderr } = await run(
+    { program: 'age', args: ['-d', '-i', identityFile], stdin: header },
+    { accept: [0, 1], ...(signal && { signal }) },
+  )
+  return !WRONG_KEY_PATTERN.test(stderr)
+}
+
+async function* prependChunks(first: Buffer[], chunks: AsyncIterator<Buffer>): AsyncGenerator<Buffer> {
+  yield* first.filter(({ length }) => length > 0)
+  yield* { [Symbol.asyncIterator]: () => chunks }
+}

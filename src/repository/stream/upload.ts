@@ -1,0 +1,202 @@
+/** Uploads a stream of unknown length in parts, with bounded memory and an optional bandwidth limit. */
+import type { Readable } from 'node:stream'
+import { setTimeout as delay } from 'node:timers/promises'
+import { crc32 } from 'node:zlib'
+import { Blake3Hasher } from '@napi-rs/blake-hash'
+import { HoldfastError } from '../../core/errors.ts'
+import { allowSilence } from '../../process/watchdog.ts'
+import type { Store, MultipartUpload } from '../stores/store.ts'
+
+export interface UploadOptions {
+  signal?: AbortSignal
+  bandwidth?: BandwidthLimiter | undefined
+  /** Called with the running totals after each part is stored. */
+  onStored?(stored: { bytes: number; parts: number }): void
+  /** Size of the first part in bytes; 8 MiB by default. */
+  firstPartBytes?: number
+}
+
+export interface UploadResult {
+  size: number
+  blake3: string
+  crc32: string
+  storeCrc32: string | undefined
+}
+
+/**
+ * Stores a stream at the key. The object becomes visible only after its last byte. On an error or abort, the stream is destroyed and the
+ * upload is aborted.
+ *
+ * @returns The size in bytes, the BLAKE3 digest in hex, the CRC32 in base64, and the store's own CRC32 if it keeps one.
+ * @throws STORE_CONFLICT if an object already exists at the key.
+ */
+export async function uploadStream(store: Store, key: string, stream: Readable, options: UploadOptions = {}): Promise<UploadResult> {
+  const sender = createPartUploader(store, key, options)
+  const hasher = new Blake3Hasher()
+  let runningCrc = 0
+  let size = 0
+  try {
+    for await (const chunk of stream as AsyncIterable<Buffer>) {
+      options.signal?.throwIfAborted()
+      hasher.update(chunk)
+      runningCrc = crc32(chunk, runningCrc)
+      size += chunk.length
+      await sender.write(chunk)
+    }
+    const whole = { size, crc32: crcToBase64(runningCrc) }
+    const storeCrc32 = await sender.finish(whole)
+    return { ...whole, blake3: hasher.digest('hex'), storeCrc32 }
+  } catch (error) {
+    stream.destroy()
+    await sender.abort()
+    throw options.signal?.aborted && !(error instanceof HoldfastError)
+      ? new HoldfastError('CANCELLED', `the upload of ${key} was cancelled`, { object: key, cause: error })
+      : error
+  }
+}
+
+interface PartUploader {
+  write(chunk: Buffer): Promise<void>
+  finish(whole: { size: number; crc32: string }): Promise<string | undefined>
+  abort(): Promise<void>
+}
+
+function createPartUploader(store: Store, key: string, options: UploadOptions): PartUploader {
+  const failed = new AbortController()
+  const signal = options.signal ? AbortSignal.any([options.signal, failed.signal]) : failed.signal
+  const inFlight = new Set<Promise<void>>()
+  const spare: Buffer[] = []
+  const stored = { bytes: 0, parts: 0 }
+  let upload: MultipartUpload | undefined
+  let failure: unknown
+  let number = 1
+  let filled = 0
+  let buffer: Buffer | undefined
+
+  const sizeOf = (part: number) => getPartSize(part, store.minPartBytes, options.firstPartBytes)
+
+  // Allocate outside Node's buffer pool and reuse the buffers, because the garbage collector frees them too slowly.
+  const bufferFor = (part: number): Buffer => {
+    const bytes = sizeOf(part)
+    if (spare[0] && spare[0].length !== bytes) spare.length = 0
+    return spare.pop() ?? Buffer.allocUnsafeSlow(bytes)
+  }
+
+  const send = async (part: number, whole: Buffer, bytes: number): Promise<void> => {
+    try {
+      await options.bandwidth?.take(bytes, signal)
+      await upload?.part(part, whole.subarray(0, bytes), signal)
+      if (whole.length === sizeOf(number)) spare.push(whole)
+      stored.bytes += bytes
+      stored.parts += 1
+      options.onStored?.({ ...stored })
+    } catch (error) {
+      failure ??= error
+      failed.abort(error)
+    }
+  }
+
+  const flush = async (): Promise<void> => {
+    if (!buffer) return
+    upload ??= await store.startUpload(key)
+    while (inFlight.size >= getPartConcurrency(buffer.length)) await Promise.race(inFlight)
+    if (failure) throw failure
+    const sending: Promise<void> = send(number, buffer, filled).finally(() => inFlight.delete(sending))
+    inFlight.add(sending)
+    number += 1
+    buffer = undefined
+    filled = 0
+  }
+
+  return {
+    async write(chunk) {
+      for (let at = 0; at < chunk.length; ) {
+        // Flush a full buffer only when more data follows, so that a stream that fits in one part needs only one request.
+        if (buffer && filled === buffer.length) await flush()
+        buffer ??= bufferFor(number)
+        const taken = Math.min(chunk.length - at, buffer.length - filled)
+        chunk.copy(buffer, filled, at, at + taken)
+        filled += taken
+        at += taken
+      }
+      if (failure) throw failure
+    },
+
+    async finish(whole) {
+      if (!upload) return putSinglePart(store, key, buffer?.subarray(0, filled) ?? Buffer.alloc(0), options)
+      await flush()
+      await Promise.all(inFlight)
+      if (failure) throw failure
+      signal.throwIfAborted()
+      return (await upload.complete(whole)).crc32
+    },
+
+    async abort() {
+      failed.abort()
+      await Promise.all(inFlight)
+      await upload?.abort()
+    },
+  }
+}
+
+async function putSinglePart(store: Store, key: string, body: Buffer, options: UploadOptions): Promise<string | undefined> {
+  await options.bandwidth?.take(body.length, options.signal)
+  options.signal?.throwIfAborted()
+  if ((await store.put(key, body, { ifAbsent: true })) === 'exists') {
+    throw new HoldfastError('STORE_CONFLICT', `Cannot upload ${key}: the repository already has a different object there`, { object: key })
+  }
+  options.onStored?.({ bytes: body.length, parts: 1 })
+  return (await store.head(key))?.crc32
+}
+
+function crcToBase64(crc: number): string {
+  const bytes = Buffer.alloc(4)
+  bytes.writeUInt32BE(crc >>> 0)
+  return bytes.toString('base64')
+}
+
+/** A limit on bytes per second that several uploads share. */
+export interface BandwidthLimiter {
+  /** Resolves when the bytes may be sent. */
+  take(bytes: number, signal?: AbortSignal): Promise<void>
+}
+
+/**
+ * Creates a limiter that paces callers evenly and allows no burst after an idle period.
+ *
+ * @param limit - Bytes per second. A function is evaluated for every request and may return undefined for no limit.
+ * @param now - A clock in milliseconds.
+ */
+export function createBandwidthLimiter(
+  limit: number | (() => number | undefined),
+  now: () => number = () => performance.now(),
+): BandwidthLimiter {
+  const limitNow = typeof limit === 'number' ? () => limit : limit
+  let nextFreeAt = 0
+  return {
+    async take(bytes, signal) {
+      const bytesPerSecond = limitNow()
+      if (bytesPerSecond === undefined) return
+      const start = Math.max(nextFreeAt, now())
+      nextFreeAt = start + (bytes / bytesPerSecond) * 1000
+      const wait = start - now()
+      if (wait > 0) await allowSilence(delay(wait, undefined, signal ? { signal } : {}))
+    },
+  }
+}
+
+const MIB = 1024 * 1024
+const FIRST_PART_BYTES = 8 * MIB
+/** Memory limit for all parts in flight. A larger part is uploaded alone. */
+const MAX_IN_FLIGHT_BYTES = 64 * MIB
+const MAX_PARTS_IN_FLIGHT = 4
+
+/** Returns the size in bytes of a part, numbered from 1. Sizes grow every 500 parts, so that 10,000 parts hold about 0.8 TiB. */
+export function getPartSize(number: number, least = 0, first = FIRST_PART_BYTES): number {
+  return Math.max(least, first * (1 + Math.floor((number - 1) / 500)))
+}
+
+/** Returns how many parts of this size may be uploaded concurrently. */
+export function getPartConcurrency(bytes: number): number {
+  return Math.max(1, Math.min(MAX_PARTS_IN_FLIGHT, Math.floor(MAX_IN_FLIGHT_BYTES / bytes)))
+}

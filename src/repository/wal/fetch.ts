@@ -1,0 +1,157 @@
+/** Fetches and validates archived WAL files, with a fallback to replica repositories. */
+import { randomBytes } from 'node:crypto'
+import { open, readdir, rename, rm } from 'node:fs/promises'
+import { basename, dirname, join } from 'node:path'
+import { Blake3Hasher } from '@napi-rs/blake-hash'
+import { HoldfastError, isIntegrityError, messageOf } from '../../core/errors.ts'
+import { createArtifactSource } from '../stream/artifact-source.ts'
+import { archivePrefix, findWalRecord, parseWalName, type ReadableWalArchive, type WalRecord } from './layout.ts'
+
+/** A WAL archive with the identity needed to decrypt its files. */
+export interface FetchableWalArchive extends ReadableWalArchive {
+  identityFile: string | undefined
+  /** The name of the replica repository, if a replica is read instead of the archive's own repository. */
+  copyIn?: string
+  /** Returns one archive for each reachable repository that has this WAL. Absent if only one repository is configured. */
+  places?(): Promise<FetchableWalArchive[]>
+}
+
+/**
+ * Writes an archived file to `destination` atomically, after checking its digests.
+ *
+ * @returns The file's record, or undefined if the file is not archived.
+ * @throws NOT_FOUND if the archive is empty, so that an unmounted disk is not mistaken for the end of the WAL.
+ * @throws INTEGRITY or SIGNATURE_INVALID if the file or its record is damaged.
+ */
+export async function fetchWal(
+  archive: FetchableWalArchive,
+  name: string,
+  destination: string,
+  signal?: AbortSignal,
+): Promise<WalRecord | undefined> {
+  const record = await findWalRecord(archive, parseWalName(name))
+  if (!record) {
+    await requireNonEmptyArchive(archive)
+    return undefined
+  }
+  const tempPath = `${destination}${TEMP_FILE_INFIX}${process.pid}-${randomBytes(4).toString('hex')}`
+  await removeStaleTempFiles(destination)
+  try {
+    await writeVerifiedFile(archive, record, tempPath, signal)
+    await rename(tempPath, destination)
+    return record
+  } catch (error) {
+    throw error instanceof HoldfastError ? error : toWriteError(destination, error, signal)
+  } finally {
+    await rm(tempPath, { force: true })
+  }
+}
+
+const TEMP_FILE_INFIX = '.holdfast-'
+
+/** Returns true if the archive contains at least one object. */
+export async function hasWalObjects({ archive, store }: Pick<ReadableWalArchive, 'archive' | 'store'>): Promise<boolean> {
+  for await (const _ of store.list(archivePrefix(archive))) return true
+  return false
+}
+
+/**
+ * Throws NOT_FOUND if the archive is empty. Only a listing shows this, because a missing bucket and a missing object give the same error.
+ */
+async function requireNonEmptyArchive({ archive, store }: FetchableWalArchive): Promise<void> {
+  if (await hasWalObjects({ archive, store })) return
+  throw new HoldfastError('NOT_FOUND', `the archive ${archive} is empty`, {
+    object: archivePrefix(archive),
+    next: 'mount its disk, or correct the bucket, the prefix or the path of the repository',
+  })
+}
+
+async function writeVerifiedFile(
+  archive: FetchableWalArchive,
+  { artifact }: WalRecord,
+  path: string,
+  signal: AbortSignal | undefined,
+): Promise<void> {
+  const source = createArtifactSource({ store: archive.store, identityFile: archive.identityFile, ...(signal && { signal }) })
+  const hasher = new Blake3Hasher()
+  const plain = await source.read(artifact)
+  const file = await open(path, 'wx', 0o600)
+  try {
+    for await (const chunk of plain as AsyncIterable<Buffer>) {
+      hasher.update(chunk)
+      await file.writeFile(chunk)
+    }
+    const digest = hasher.digest('hex')
+    if (digest !== artifact.contentBlake3) {
+      throw new HoldfastError(
+        'INTEGRITY',
+        `${artifact.key} is damaged: its BLAKE3 is ${digest}, and its record says ${artifact.contentBlake3}`,
+        {
+          object: artifact.key,
+        },
+      )
+    }
+    await file.sync()
+  } finally {
+    plain.destroy()
+    await file.close()
+  }
+}
+
+/** Removes the temporary files of killed fetches. Keeps those whose process is still running. */
+async function removeStaleTempFiles(destination: string): Promise<void> {
+  const begin = `${basename(destination)}${TEMP_FILE_INFIX}`
+  for (const entry of await readdir(dirname(destination)).catch(() => [])) {
+    const pid = entry.startsWith(begin) ? Number.parseInt(entry.slice(begin.length), 10) : undefined
+    if (pid !== undefined && !isProcessAlive(pid)) await rm(join(dirname(destination), entry), { force: true })
+  }
+}
+
+function isProcessAlive(pid: number): boolean {
+  try {
+    process.kill(pid, 0)
+    return true
+  } catch (error) {
+    return (error as NodeJS.ErrnoException).code === 'EPERM'
+  }
+}
+
+function toWriteError(destination: string, error: unknown, signal: AbortSignal | undefined): HoldfastError {
+  if (signal?.aborted)
+    return new HoldfastError('CANCELLED', `${destination} was not written, because the command was stopped`, { cause: error })
+  const code = (error as NodeJS.ErrnoException).code === 'ENOSPC' ? 'SPACE_SHORT' : 'INPUT_INVALID'
+  return new HoldfastError(code, `Cannot write ${destination}: ${messageOf(error)}`, { object: destination, cause: error })
+}
+
+export interface WalFallbackResult<T> {
+  found: T
+  /** Set after a fallback: the archive that supplied the result, and the error of the first read. */
+  instead?: { place: FetchableWalArchive; why: string }
+}
+
+/**
+ * Calls `read` on the archive. If the data is damaged or has an invalid signature, it tries each of the archive's repositories until one
+ * returns a value.
+ *
+ * @throws The original error if no repository returns a value.
+ */
+export async function readWalWithFallback<T>(
+  archive: FetchableWalArchive,
+  read: (place: FetchableWalArchive) => Promise<T>,
+): Promise<WalFallbackResult<T>> {
+  try {
+    return { found: await read(archive) }
+  } catch (error) {
+    if (!isIntegrityError(error)) throw error
+    for (const place of (await archive.places?.()) ?? []) {
+      const found = await read(place).catch(ignoreReplicaError)
+      if (found !== undefined) return { found, instead: { place, why: error.message } }
+    }
+    throw error
+  }
+}
+
+/** Ignores every `HoldfastError` except cancellation, so that the next repository is tried. */
+function ignoreReplicaError(error: unknown): undefined {
+  if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') throw error
+}

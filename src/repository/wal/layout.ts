@@ -1,0 +1,115 @@
+/** The file names, object keys and signed records of a WAL archive, as specified in FORMAT.md. */
+import { z } from 'zod'
+import { misplacedRecordError, readRecord } from '../catalog/signed-records.ts'
+import type { Verifier } from '../catalog/signing.ts'
+import { HoldfastError } from '../../core/errors.ts'
+import { artifactSchema } from '../../core/records.ts'
+import { type StoreReader, validateObjectKey } from '../stores/store.ts'
+
+/** Outside the root of the recovery points, so that listing those does not scan WAL segments. */
+const WAL_ROOT = 'holdfast/wal/v1/'
+const RECORD_FILE = 'wal.json'
+/** The folder for files whose names are not PostgreSQL WAL names. */
+const OTHER_FOLDER = 'other'
+const MAX_NAME_LENGTH = 200
+
+export type WalKind = 'segment' | 'partial' | 'backup' | 'history' | 'other'
+
+export interface WalName {
+  name: string
+  kind: WalKind
+  /** Set only for PostgreSQL WAL names. */
+  timeline?: number
+}
+
+const NAME_PATTERNS: [WalKind, RegExp][] = [
+  ['segment', /^[0-9A-F]{24}$/],
+  ['partial', /^[0-9A-F]{24}\.partial$/],
+  ['backup', /^[0-9A-F]{24}\.[0-9A-F]{8}\.backup$/],
+  ['history', /^[0-9A-F]{8}\.history$/],
+]
+
+/**
+ * Classifies a file name and extracts its timeline. Names that PostgreSQL does not use have the kind `other`.
+ *
+ * @throws INPUT_INVALID unless the name is a valid key segment of at most 200 characters.
+ */
+export function parseWalName(name: string): WalName {
+  if (name === '' || name.length > MAX_NAME_LENGTH || name.includes('/') || !isValidKey(name)) {
+    throw new HoldfastError('INPUT_INVALID', `Cannot archive a file named ${JSON.stringify(name)}`, {
+      object: name,
+      next: `use 1 to ${MAX_NAME_LENGTH} printable ASCII characters without "/" and "\\", and not "." as the first one`,
+    })
+  }
+  const [kind] = NAME_PATTERNS.find(([, form]) => form.test(name)) ?? ['other' as const]
+  return kind === 'other' ? { name, kind } : { name, kind, timeline: Number.parseInt(name.slice(0, 8), 16) }
+}
+
+function isValidKey(name: string): boolean {
+  try {
+    validateObjectKey(name)
+    return true
+  } catch {
+    return false
+  }
+}
+
+export const archivePrefix = (archive: string): string => `${WAL_ROOT}${archive}/`
+
+/** Returns the key prefix of a file's record and data objects. */
+export function walFilePrefix(archive: string, { name, timeline }: WalName): string {
+  return `${archivePrefix(archive)}${timeline === undefined ? OTHER_FOLDER : name.slice(0, 8)}/${name}/`
+}
+
+export const walRecordKey = (archive: string, name: WalName): string => `${walFilePrefix(archive, name)}${RECORD_FILE}`
+
+/** Returns the file name that a key belongs to, and whether the key is its record. Returns undefined for unrelated keys. */
+export function parseWalKey(archive: string, key: string): { name: string; isRecord: boolean } | undefined {
+  const [, name, file] = /^[^/]+\/([^/]+)\/([^/]+)$/.exec(key.slice(archivePrefix(archive).length)) ?? []
+  return name === undefined ? undefined : { name, isRecord: file === RECORD_FILE }
+}
+
+/** The signed record of an archived file. It is written once, after the data; a file without a record is not archived. */
+export const walRecordSchema = z.looseObject({
+  format: z.literal('holdfast/v1'),
+  type: z.literal('wal'),
+  archive: z.string(),
+  name: z.string(),
+  archivedAt: z.iso.datetime({ offset: true }),
+  /** The file's modification time. Everything logged up to that time is in this file or an earlier one. Absent in older records. */
+  writtenAt: z.iso.datetime({ offset: true }).optional(),
+  holdfastVersion: z.string(),
+  /** The plaintext digest and size are required to compare files, because the ciphertext differs for every push. */
+  artifact: artifactSchema.required({ contentBlake3: true, plainBytes: true }),
+  encryption: z.object({ recipients: z.array(z.string()) }),
+  /** For a history file, the timeline's ancestry. It allows gap detection without a decryption key. */
+  history: z.array(z.object({ timeline: z.number().int(), lsn: z.string() })).optional(),
+})
+export type WalRecord = z.infer<typeof walRecordSchema>
+
+/** The name, store and signature verifier needed to read the records of a WAL archive. */
+export interface ReadableWalArchive {
+  archive: string
+  store: StoreReader
+  verifier: Verifier
+}
+
+/**
+ * Returns the record of a file, or undefined if the file is not archived.
+ *
+ * @throws SIGNATURE_INVALID or INTEGRITY if the record is invalid or belongs to another file.
+ */
+export async function findWalRecord({ archive, store, verifier }: ReadableWalArchive, name: WalName): Promise<WalRecord | undefined> {
+  const key = walRecordKey(archive, name)
+  const record = await readRecord({ store, verifier }, walRecordSchema, key).then(
+    (read) => read.record,
+    (error: unknown) => {
+      if (error instanceof HoldfastError && error.code === 'NOT_FOUND') return undefined
+      throw error
+    },
+  )
+  // A valid record that was copied from another name or archive would supply the wrong WAL.
+  if (record && (record.archive !== archive || record.name !== name.name))
+    throw misplacedRecordError(key, `it belongs to ${record.archive} ${record.name}`)
+  return record
+}

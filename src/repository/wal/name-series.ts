@@ -1,0 +1,140 @@
+/**
+ * Detects sequences and gaps in the segment names of engines other than PostgreSQL.
+ *
+ * Names form a sequence only if they match the configured pattern, or if at least half of them are consecutive.
+ */
+import { compareEntryRanges, type EntryRange, parseEntryRange, type EntryGap, findEntryGaps } from '../../core/log-segments.ts'
+
+export interface SegmentSeries {
+  /** The common shape of the names, with `*` for each number, or the configured pattern. */
+  form: string
+  counts: 'decimal' | 'hexadecimal' | 'entries'
+  files: number
+  first: string
+  last: string
+  /** Missing ranges, as file names or, if the names contain entry ranges, as entry numbers. */
+  gaps: { from: string; to: string; missing: number }[]
+}
+
+export interface SeriesAnalysis {
+  series: SegmentSeries[]
+  /** Names that belong to no series, so that gaps cannot be detected. */
+  unread: string[]
+}
+
+/** Groups names into series. `names` is the optional configured regular expression, with the capture groups `first` and `last`. */
+export function detectSeries(all: readonly string[], names?: string): SeriesAnalysis {
+  const read: SeriesAnalysis = { series: [], unread: [...all] }
+  const take = (groups: NameGroup[]) => {
+    const taken = new Set(groups.flatMap(({ members }) => members.map(({ name }) => name)))
+    read.series.push(...groups.map(summarizeSeries))
+    read.unread = read.unread.filter((name) => !taken.has(name))
+  }
+  if (names !== undefined) take(groupByForm(all, createPatternParser(names)))
+  for (const guess of [parseRangeName, createCounterParser('hexadecimal', HEX), createCounterParser('decimal', DECIMAL)])
+    take(groupByForm(read.unread, guess).filter(isSequence))
+  return read
+}
+
+type ParsedName = EntryRange & {
+  counts: SegmentSeries['counts']
+  /** `prefix` and `suffix` are the text around a counter's digits. */
+  prefix: string
+  digits: string
+  suffix: string
+  form: string
+}
+interface NameGroup {
+  form: string
+  members: (ParsedName & { name: string })[]
+}
+
+function groupByForm(all: readonly string[], read: (name: string) => ParsedName | undefined): NameGroup[] {
+  const groups = new Map<string, NameGroup>()
+  for (const name of all) {
+    const parsed = read(name)
+    if (!parsed || !Number.isSafeInteger(parsed.last) || parsed.first > parsed.last) continue
+    const group = groups.get(parsed.form) ?? { form: parsed.form, members: [] }
+    groups.set(parsed.form, group)
+    group.members.push({ name, ...parsed })
+  }
+  for (const { members } of groups.values()) members.sort(compareEntryRanges)
+  return [...groups.values()]
+}
+
+/**
+ * Returns true if no names overlap and at least half directly follow their predecessor. Unrelated numbers, such as timestamps, fail this
+ * test.
+ */
+function isSequence({ members }: NameGroup): boolean {
+  const [one] = members
+  if (one?.counts === 'hexadecimal') {
+    if (!members.some(({ digits }) => /[a-f]/i.test(digits)) || members.some(({ digits }) => digits.length !== one.digits.length))
+      return false
+  }
+  // Dates appear consecutive, but would show a false gap at the end of each month.
+  if (members.every(({ digits }) => isCalendarDate(digits))) return false
+  const steps = members.slice(1).map(({ first }, index) => first - (members[index]?.last ?? 0))
+  return steps.length > 0 && steps.every((step) => step > 0) && 2 * steps.filter((step) => step === 1).length >= steps.length
+}
+
+function isCalendarDate(digits: string): boolean {
+  const [, year, month, day] = /^((?:19|20)\d\d)(\d\d)(\d\d)$/.exec(digits) ?? []
+  return year !== undefined && !Number.isNaN(Date.parse(`${year}-${month}-${day}`))
+}
+
+function summarizeSeries({ form, members }: NameGroup): SegmentSeries {
+  const [one, last] = [members[0], members.at(-1)]
+  const counts = one?.counts ?? 'entries'
+  const gaps = findEntryGaps(members).map(({ from, to }: EntryGap) => ({
+    from: formatMissingName(from, members),
+    to: formatMissingName(to, members),
+    missing: to - from + 1,
+  }))
+  return { form, counts, files: members.length, first: one?.name ?? '', last: last?.name ?? '', gaps }
+}
+
+/** Formats a missing number in the style of the neighboring names. */
+function formatMissingName(number: number, members: NameGroup['members']): string {
+  const before = members.findLast(({ last }) => last < number)
+  if (!before || before.counts === 'entries') return String(number)
+  const written = number.toString(before.counts === 'decimal' ? 10 : 16).padStart(before.digits.length, '0')
+  return before.prefix + (members.some(({ digits }) => /[A-F]/.test(digits)) ? written.toUpperCase() : written) + before.suffix
+}
+
+function createPatternParser(names: string): (name: string) => ParsedName | undefined {
+  const expression = new RegExp(names)
+  return (name) => {
+    const entries = parseEntryRange(expression, name)
+    return entries && { ...entries, counts: 'entries', form: names, prefix: '', digits: '', suffix: '' }
+  }
+}
+
+/** Trailing extensions, which may contain digits, such as `.wal.lz4`. */
+const EXTENSIONS = /(?:\.[A-Za-z][A-Za-z0-9]*)*$/
+const RANGE = /^(\D*|.*\D)(\d+)([-_])(\d+)$/
+const DECIMAL = /^(|.*\D)(\d+)$/
+const HEX = /^(|.*[^0-9a-fA-F])([0-9a-f]{4,}|[0-9A-F]{4,})$/
+
+function splitExtensions(name: string): [stem: string, suffix: string] {
+  const [suffix = ''] = EXTENSIONS.exec(name) ?? []
+  return [name.slice(0, name.length - suffix.length), suffix]
+}
+
+function parseRangeName(name: string): ParsedName | undefined {
+  const [stem, suffix] = splitExtensions(name)
+  const [, prefix = '', first, between = '', last] = RANGE.exec(stem) ?? []
+  if (first === undefined || last === undefined) return undefined
+  const form = `${prefix}*${between}*${suffix}`
+  return { first: Number(first), last: Number(last), counts: 'entries', form, prefix, digits: '', suffix }
+}
+
+const createCounterParser =
+  (counts: 'decimal' | 'hexadecimal', expression: RegExp) =>
+  (name: string): ParsedName | undefined => {
+    const [stem, suffix] = splitExtensions(name)
+    const [, prefix = '', digits] = expression.exec(stem) ?? []
+    if (digits === undefined) return undefined
+    const value = Number.parseInt(digits, counts === 'decimal' ? 10 : 16)
+    return { first: value, last: value, counts, form: `${prefix}*${suffix}`, prefix, digits, suffix }
+  }

@@ -1,0 +1,81 @@
+/** Selects and deletes archived WAL files that are no longer needed. */
+import { HoldfastError } from '../../core/errors.ts'
+import type { Store } from '../stores/store.ts'
+import type { ArchivedWalFile } from './list.ts'
+import { parseWalName, walRecordKey } from './layout.ts'
+
+/**
+ * Returns the files that precede the oldest segment to keep, in deletion order.
+ *
+ * Segment numbers continue across timelines, so earlier segments of older timelines are included. Newer timelines are kept, because they
+ * may have branched off earlier. History files are always kept.
+ *
+ * @param oldest - A segment name, or the name of a base backup's `.backup` file, which starts with its first segment.
+ * @throws INPUT_INVALID if `oldest` is not such a name.
+ * @throws NOT_FOUND if the archive does not contain that segment.
+ */
+export function selectWalFilesBefore(files: readonly ArchivedWalFile[], oldest: string, archive: string): ArchivedWalFile[] {
+  const limit = parseWalPosition(oldest)
+  if (!limit)
+    throw new HoldfastError('INPUT_INVALID', `${JSON.stringify(oldest)} is not the name of a WAL segment`, {
+      object: oldest,
+      next: 'give the oldest segment to keep, like 0000000100000000000000A3, or the .backup file of the oldest base backup',
+    })
+  const segment = oldest.slice(0, 24)
+  if (!files.some(({ name }) => name === segment))
+    throw new HoldfastError('NOT_FOUND', `Cannot prune ${archive}: it does not have ${segment}, the oldest segment to keep`, {
+      object: segment,
+      next: `see what it has: holdfast wal-list ${archive}`,
+    })
+  return files
+    .flatMap((file) => {
+      const at = parseWalPosition(file.name)
+      return at && at.timeline <= limit.timeline && at.number < limit.number ? [{ file, ...at }] : []
+    })
+    .sort((a, b) => (a.number === b.number ? a.timeline - b.timeline : a.number < b.number ? -1 : 1))
+    .map(({ file }) => file)
+}
+
+/** Returns the position of a file that is named after a segment. `number` sorts in WAL order for any segment size. */
+function parseWalPosition(name: string): { timeline: number; number: string } | undefined {
+  const { kind, timeline } = parseWalName(name)
+  if (kind === 'other' || kind === 'history' || timeline === undefined) return undefined
+  return { timeline, number: name.slice(8, 24) }
+}
+
+/**
+ * Deletes the files in the given order, which must be oldest first. Each record is deleted before its data, so the remaining archived files
+ * are always complete.
+ *
+ * @returns The name of the first locked file, if any. Deletion stops at that file to avoid creating a gap.
+ */
+export async function deleteWalFiles(
+  { archive, store }: { archive: string; store: Store },
+  files: readonly ArchivedWalFile[],
+  onRemoved?: (count: number) => void,
+): Promise<string | undefined> {
+  for (const [index, { name, objects }] of files.entries()) {
+    for (const key of [walRecordKey(archive, parseWalName(name)), ...objects]) if ((await store.delete(key)) === 'locked') return name
+    onRemoved?.(index + 1)
+  }
+  return undefined
+}
+
+/** A push that has no record after this time is considered dead. */
+const ABANDONED_MS = 24 * 3600 * 1000
+
+/**
+ * Deletes data without a record, which killed pushes and deletions leave behind. Skips data that is locked, less than 24 hours old, or not
+ * older than `before`.
+ */
+export async function deleteUnrecordedWal(
+  { store }: { store: Store },
+  unrecorded: readonly ArchivedWalFile[],
+  before: Date,
+): Promise<void> {
+  const until = Math.min(before.getTime(), Date.now() - ABANDONED_MS)
+  for (const { objects, archivedAt } of unrecorded) {
+    if (archivedAt.getTime() >= until) continue
+    for (const key of objects) await store.delete(key)
+  }
+}

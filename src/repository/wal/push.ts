@@ -1,0 +1,232 @@
+/** Archives one WAL file. It runs once per segment, so keep its imports light. */
+import { randomBytes } from 'node:crypto'
+import type { Stats } from 'node:fs'
+import { type FileHandle, open } from 'node:fs/promises'
+import { basename } from 'node:path'
+import { Blake3Hasher } from '@napi-rs/blake-hash'
+import { signRecord } from '../catalog/signed-records.ts'
+import type { Signer } from '../catalog/signing.ts'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { VERSION } from '../../core/version.ts'
+import { parseHistory } from '../../core/wal.ts'
+import { createArtifactSink } from '../stream/artifact-sink.ts'
+import { type ObjectInfo, readObject, type Store } from '../stores/store.ts'
+import {
+  findWalRecord,
+  parseWalName,
+  type ReadableWalArchive,
+  walFilePrefix,
+  type WalName,
+  type WalRecord,
+  walRecordKey,
+  walRecordSchema,
+} from './layout.ts'
+
+export interface WritableWalArchive extends ReadableWalArchive {
+  store: Store
+  signer: Signer | undefined
+  recipients: readonly string[]
+  compressionLevel: number
+}
+
+export interface WalPushResult {
+  name: string
+  /** `same` means that the file was already archived with identical content. */
+  outcome: 'archived' | 'same'
+  plainBytes: number
+  storedBytes: number
+}
+
+const MIB = 1024 * 1024
+/** Files up to this size are uploaded in one request, which leaves nothing behind if it is interrupted. */
+const MAX_SINGLE_REQUEST_BYTES = 64 * MIB
+/** Returns an upper bound for the size of incompressible data after zstd and age. */
+const estimateMaxStoredBytes = (bytes: number): number => bytes + Math.ceil(bytes / 100) + MIB
+
+/**
+ * Archives a file, and resolves once its data and record are durable in the store. Idempotent.
+ *
+ * Never deletes the data of another attempt. If the store ignores `If-None-Match`, that attempt may still replace the record. Data left by
+ * a killed attempt is pruned together with the segment.
+ *
+ * @throws STORE_CONFLICT if different content is archived under the same name. That content is kept.
+ * @throws INPUT_INVALID if the file is unreadable, is a truncated segment, or changes during the push.
+ */
+export async function pushWal(archive: WritableWalArchive, path: string, signal?: AbortSignal): Promise<WalPushResult> {
+  const name = parseWalName(basename(path))
+  // Check the ID first, so that a file found in the wrong repository does not count as archived.
+  await archive.store.checkId?.()
+  const file = await openWalFile(path)
+  try {
+    const size = await validateWalFileSize(file, path, name)
+    const existing = await listFileObjects(archive, name)
+    const record = existing.has(walRecordKey(archive.archive, name)) ? await findWalRecord(archive, name) : undefined
+    const pushed = record
+      ? await requireSameContent(archive, record, file, existing)
+      : await archiveFile({ archive, name, file, path, signal })
+    if (size > MAX_SINGLE_REQUEST_BYTES) await abortPendingUploads(archive, name)
+    const { plainBytes, storedBytes } = pushed.record.artifact
+    return { name: name.name, outcome: pushed.outcome, plainBytes, storedBytes }
+  } finally {
+    await file.close()
+  }
+}
+
+type PushOutcome = Pick<WalPushResult, 'outcome'> & { record: WalRecord }
+
+interface PushJob {
+  archive: WritableWalArchive
+  name: WalName
+  file: FileHandle
+  path: string
+  signal: AbortSignal | undefined
+}
+
+async function archiveFile(job: PushJob): Promise<PushOutcome> {
+  const { archive, name } = job
+  const stored = await storeContent(job)
+  if ('record' in stored) return stored
+  const { artifact } = stored
+  const { record, bytes } = await createSignedWalRecord(job, artifact).catch(async (error: unknown) => {
+    await archive.store.delete(artifact.key)
+    throw error
+  })
+  const key = walRecordKey(archive.archive, name)
+  // If this throws, the record may have been stored nevertheless, so the data must stay.
+  await archive.store.put(key, bytes, { ifAbsent: true })
+  // Only the stored record tells which of several concurrent attempts won.
+  if ((await readObject(archive.store, key)).equals(bytes)) return { outcome: 'archived', record }
+  await archive.store.delete(artifact.key)
+  return compareWithWinner(job)
+}
+
+async function createSignedWalRecord({ archive, name, file, signal }: PushJob, artifact: WalRecord['artifact']) {
+  signal?.throwIfAborted()
+  const history = name.kind === 'history' ? { history: parseHistory(await readFileText(file)) } : {}
+  const record: WalRecord = {
+    format: 'holdfast/v1',
+    type: 'wal',
+    archive: archive.archive,
+    name: name.name,
+    archivedAt: new Date().toISOString(),
+    writtenAt: (await file.stat()).mtime.toISOString(),
+    holdfastVersion: VERSION,
+    artifact,
+    encryption: { recipients: [...archive.recipients] },
+    ...history,
+  }
+  return { record, bytes: signRecord(archive, walRecordSchema, record).bytes }
+}
+
+/** Uploads the data under a random key, so that concurrent and stale attempts cannot overwrite each other. */
+async function storeContent(job: PushJob): Promise<{ artifact: WalRecord['artifact'] } | PushOutcome> {
+  const { archive, name, file, path, signal } = job
+  const before = await file.stat()
+  const sink = createArtifactSink({
+    store: archive.store,
+    prefix: walFilePrefix(archive.archive, name),
+    attempt: 1,
+    recipients: archive.recipients,
+    compressionLevel: archive.compressionLevel,
+    firstPartBytes: before.size <= MAX_SINGLE_REQUEST_BYTES ? estimateMaxStoredBytes(before.size) : MAX_SINGLE_REQUEST_BYTES,
+    ...(signal && { signal }),
+  })
+  const part = randomBytes(8).toString('hex')
+  try {
+    const stream = file.createReadStream({ start: 0, autoClose: false, highWaterMark: MIB })
+    const artifact = await sink.storeStream({ part, role: 'wal', required: true, stream })
+    if (!isFileUnchanged(before, await file.stat())) {
+      await archive.store.delete(artifact.key)
+      throw new HoldfastError('INPUT_INVALID', `Cannot archive ${path}: it changed while it was read`, {
+        object: path,
+        next: 'archive a file only after the database has finished it',
+      })
+    }
+    return { artifact: walRecordSchema.shape.artifact.parse(artifact) }
+  } catch (error) {
+    // A concurrent push finished first and aborted this upload as a leftover.
+    if (error instanceof HoldfastError && error.code === 'NOT_FOUND') return compareWithWinner(job, error)
+    throw error
+  }
+}
+
+async function compareWithWinner({ archive, name, file }: PushJob, cause?: unknown): Promise<PushOutcome> {
+  const winner = await findWalRecord(archive, name)
+  if (winner) return requireSameContent(archive, winner, file, await listFileObjects(archive, name))
+  throw cause ?? new HoldfastError('STORE_CONFLICT', `the record of ${name.name} was removed again`, { object: name.name })
+}
+
+async function requireSameContent(
+  { archive }: WritableWalArchive,
+  record: WalRecord,
+  file: FileHandle,
+  existing: ReadonlyMap<string, ObjectInfo>,
+): Promise<PushOutcome> {
+  const { name, archivedAt, artifact } = record
+  const digest = await hashFile(file)
+  if (digest !== artifact.contentBlake3) {
+    throw new HoldfastError(
+      'STORE_CONFLICT',
+      `Cannot archive ${name}: ${archive} already has a different file of that name, archived at ${archivedAt} with BLAKE3 ${artifact.contentBlake3}; this one has ${digest}`,
+      { object: name, next: 'find out which other server uses this archive, and give each server its own' },
+    )
+  }
+  const { size } = existing.get(artifact.key) ?? {}
+  if (size !== artifact.storedBytes) {
+    throw new HoldfastError(
+      'INTEGRITY',
+      `${archive} has a damaged ${name}: ${size === undefined ? 'its data is missing' : `it has ${size} bytes`} instead of ${artifact.storedBytes} bytes`,
+      { object: artifact.key, next: `take a new base backup; to archive this file again, delete ${name} from the archive` },
+    )
+  }
+  return { outcome: 'same', record }
+}
+
+async function listFileObjects({ archive, store }: WritableWalArchive, name: WalName): Promise<Map<string, ObjectInfo>> {
+  const found = new Map<string, ObjectInfo>()
+  for await (const info of store.list(walFilePrefix(archive, name))) found.set(info.key, info)
+  return found
+}
+
+async function abortPendingUploads({ archive, store }: WritableWalArchive, name: WalName): Promise<void> {
+  for await (const upload of store.pendingUploads(walFilePrefix(archive, name))) await store.abortUpload(upload)
+}
+
+async function openWalFile(path: string): Promise<FileHandle> {
+  try {
+    return await open(path)
+  } catch (error) {
+    throw new HoldfastError('INPUT_INVALID', `Cannot read ${path}: ${messageOf(error)}`, {
+      object: path,
+      next: 'give the path that the database passes: %p in archive_command of PostgreSQL, relative to its data directory',
+      cause: error,
+    })
+  }
+}
+
+/**
+ * Returns the size in bytes. Throws INPUT_INVALID unless a segment's size is a power of two from 1 MiB to 1 GiB, so that recovery never
+ * receives a truncated segment.
+ */
+async function validateWalFileSize(file: FileHandle, path: string, { kind }: WalName): Promise<number> {
+  const found = await file.stat()
+  const isSegment = kind === 'segment' || kind === 'partial'
+  const whole = !isSegment || (found.size >= MIB && found.size <= 1024 * MIB && Number.isInteger(Math.log2(found.size)))
+  if (found.isFile() && whole) return found.size
+  const what = found.isFile() ? `is not a whole WAL segment: it has ${found.size} bytes` : 'is not a file'
+  throw new HoldfastError('INPUT_INVALID', `${path} ${what}`, { object: path, next: 'archive whole segments only' })
+}
+
+const isFileUnchanged = (before: Stats, after: Stats): boolean => before.size === after.size && before.mtimeMs === after.mtimeMs
+
+async function readFileText(file: FileHandle): Promise<string> {
+  const chunks: Buffer[] = []
+  for await (const chunk of file.createReadStream({ start: 0, autoClose: false })) chunks.push(chunk as Buffer)
+  return Buffer.concat(chunks).toString('utf8')
+}
+
+async function hashFile(file: FileHandle): Promise<string> {
+  const hasher = new Blake3Hasher()
+  for await (const chunk of file.createReadStream({ start: 0, autoClose: false, highWaterMark: MIB })) hasher.update(chunk as Buffer)
+  return hasher.digest('hex')
+}

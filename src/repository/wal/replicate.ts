@@ -1,0 +1,65 @@
+/** Replicates archived WAL files to another repository with unchanged keys and bytes, so that a fetch can read from either. */
+import { parseSignedRecord } from '../catalog/signed-records.ts'
+import { mapConcurrently } from '../catalog/map-concurrently.ts'
+import { type ReplicateObjectsOptions, replicateObjects } from '../catalog/replicate-objects.ts'
+import { HoldfastError, isIntegrityError } from '../../core/errors.ts'
+import { readObject, type Store } from '../stores/store.ts'
+import { parseWalName, type ReadableWalArchive, walRecordKey, walRecordSchema } from './layout.ts'
+
+/** Number of files per batch. Most segments are small, so request latency dominates and they are copied concurrently. */
+const BATCH_SIZE = 64
+
+export interface WalReplicationResult {
+  segments: number
+  bytes: number
+  /** Files that were skipped because the original is damaged or has an invalid signature. */
+  unsound: { name: string; message: string }[]
+}
+
+/**
+ * Replicates the named files and skips damaged ones. Idempotent, because each record is written after its data. Batches run in order, so a
+ * killed attempt leaves gaps only in its last batch.
+ *
+ * @throws STORE_CONFLICT if the destination has a different record for a file.
+ */
+export async function replicateWal(
+  from: ReadableWalArchive & { store: Store },
+  to: Store,
+  names: readonly string[],
+  options: ReplicateObjectsOptions,
+): Promise<WalReplicationResult> {
+  const done: WalReplicationResult = { segments: 0, bytes: 0, unsound: [] }
+  for (let at = 0; at < names.length; at += BATCH_SIZE) {
+    options.signal?.throwIfAborted()
+    await mapConcurrently(names.slice(at, at + BATCH_SIZE), async (name) => {
+      try {
+        const size = await replicateWalFile(from, to, name, options)
+        done.segments += 1
+        done.bytes += size
+      } catch (error) {
+        if (!isIntegrityError(error)) throw error
+        done.unsound.push({ name, message: error.message })
+      }
+    })
+    options.onProgress?.({ phase: `copy ${from.archive}`, bytes: done.bytes, parts: done.segments })
+  }
+  return done
+}
+
+async function replicateWalFile(
+  { archive, store, verifier }: ReadableWalArchive & { store: Store },
+  to: Store,
+  name: string,
+  options: ReplicateObjectsOptions,
+): Promise<number> {
+  const key = walRecordKey(archive, parseWalName(name))
+  const bytes = await readObject(store, key)
+  const { artifact } = parseSignedRecord(verifier, walRecordSchema, key, bytes).record
+  const { onProgress: _, ...quiet } = options
+  await replicateObjects(store, to, [artifact], quiet)
+  if ((await to.put(key, bytes, { ifAbsent: true })) === 'exists' && !(await readObject(to, key)).equals(bytes))
+    throw new HoldfastError('STORE_CONFLICT', `Cannot copy ${name} to ${to.name}: a different record is at ${key}; it was kept`, {
+      object: key,
+    })
+  return artifact.storedBytes
+}

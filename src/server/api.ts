@@ -1,0 +1,294 @@
+/** Implements the HTTP API. The route schemas also generate its OpenAPI description. */
+import swagger from '@fastify/swagger'
+import swaggerUi from '@fastify/swagger-ui'
+import type { Client } from '@temporalio/client'
+import type { FastifyInstance, FastifyReply } from 'fastify'
+import { jsonSchemaTransform, serializerCompiler, validatorCompiler, type ZodTypeProvider } from 'fastify-type-provider-zod'
+import { z } from 'zod'
+import { requireRole, roleToStart, roleToUpdate, type UpdateName } from './auth/roles.ts'
+import { authenticateToken, type Principal, readTokens } from './auth/tokens.ts'
+import { getConfigEntry } from '../config/lookup.ts'
+import { WORKFLOWS, type WorkflowType } from '../contract/inputs.ts'
+import { UPDATES } from '../contract/messages.ts'
+import { SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
+import { POINT_KINDS } from '../contract/constants.ts'
+import { HoldfastError } from '../core/errors.ts'
+import { newestFirst } from '../core/select-point.ts'
+import { VERSION } from '../core/version.ts'
+import { describeRun } from '../temporal/runs/describe.ts'
+import { cancelRun, startRun, updateRun } from '../temporal/runs/control.ts'
+import type { RunListing } from '../status/overview.ts'
+import { openPoint, listRecoveryPoints } from '../status/points.ts'
+import { listRuns, VISIBLE_RUNS_QUERY } from '../status/temporal.ts'
+import { runApiPath, toKebabCase } from './urls.ts'
+import { toHttpProblem } from './errors.ts'
+import type { WebContext } from './server.ts'
+
+/** Registers all API routes, the OpenAPI document and the interactive documentation at /api/docs. */
+export async function addApi(server: FastifyInstance, parts: WebContext): Promise<void> {
+  server.setValidatorCompiler(validatorCompiler)
+  server.setSerializerCompiler(serializerCompiler)
+  await server.register(swagger, {
+    openapi: {
+      openapi: '3.1.0',
+      info: { title: 'Holdfast', version: VERSION, description: 'Errors are `application/problem+json` with a code and the next step.' },
+      components: { securitySchemes: { token: { type: 'http', scheme: 'bearer' } } },
+      security: [{ token: [] }],
+    },
+    transform: jsonSchemaTransform,
+  })
+  addBackupRoutes(server, parts)
+  addStartRoutes(server, parts)
+  addRunRoutes(server, parts)
+  server.get('/api/v1/openapi.json', { schema: { hide: true } }, async () => server.swagger())
+  await server.register(swaggerUi, { routePrefix: '/api/docs', staticCSP: true })
+}
+
+const POINT_TAGS = ['Recovery points']
+const booleanParameter = z.enum(['true', 'false']).transform((text) => text === 'true')
+const pointFilterSchema = z.object({
+  source: z.string().optional(),
+  kind: z.enum(POINT_KINDS).optional(),
+  tag: z.string().optional(),
+  verified: booleanParameter.optional().describe('only those whose restore was verified, or only the others'),
+  after: z.string().optional().describe('the cursor of the last page'),
+  limit: z.coerce.number().int().min(1).max(1000).default(100),
+})
+
+function addBackupRoutes(server: FastifyInstance, { state, services, config }: Omit<WebContext, 'client'>): void {
+  const api = server.withTypeProvider<ZodTypeProvider>()
+
+  api.get('/api/v1/status', { schema: { tags: POINT_TAGS, summary: 'Show the state of all sources and failover groups' } }, () =>
+    state.read(),
+  )
+
+  const status = {
+    tags: POINT_TAGS,
+    summary: 'Show whether each source is backed up, and what runs',
+    querystring: z.object({ source: z.string().optional() }),
+  }
+  api.get('/api/v1/admin/backup/status', { schema: status }, async ({ query: { source } }) => {
+    if (source !== undefined) getConfigEntry('source', config.sources, source)
+    const { at, health, reasons, sources, runs } = await state.read()
+    const backups = runs.filter(({ type }) => type === 'backup')
+    const known = sources.filter((one) => source === undefined || one.source === source)
+    return {
+      at,
+      health,
+      reasons,
+      sources: known.map((one) => ({ ...one, lastRun: backups.find(({ about }) => about === one.source) ?? null })),
+    }
+  })
+
+  const list = { tags: POINT_TAGS, summary: 'List recovery points, newest first', querystring: pointFilterSchema }
+  api.get('/api/v1/admin/backups', { schema: list }, async ({ query }) => {
+    const { source, kind, tag, verified, after, limit } = query
+    if (source !== undefined) getConfigEntry('source', config.sources, source)
+    const { points, problems } = await listRecoveryPoints(services, config, source)
+    const matching = points
+      .filter((point) => kind === undefined || point.kind === kind)
+      .filter((point) => tag === undefined || point.tags.includes(tag))
+      .filter((point) => verified === undefined || point.good === verified)
+      .toSorted(newestFirst)
+    const begin = after === undefined ? 0 : matching.findIndex((point) => toCursor(point) === after) + 1
+    const backups = matching.slice(begin, begin + limit)
+    const last = backups.at(-1)
+    return { backups, total: matching.length, problems, ...(last && begin + limit < matching.length && { after: toCursor(last) }) }
+  })
+
+  const id = z.string().regex(/^[\w-]+$/)
+  const point = z.object({ source: id, id })
+  const show = { tags: POINT_TAGS, summary: 'Show everything known of one recovery point', params: point }
+  api.get('/api/v1/admin/backups/:source/:id', { schema: show }, async ({ params: { source, id } }) => {
+    const { catalog, manifest, digest, repository, others } = await openPoint(services, config, { source, id })
+    const [proofs, holds] = await Promise.all([catalog.proofsOf(source, id), catalog.holdsOf(source, id)])
+    return { manifest, digest, repository, copies: others, verifications: proofs, holds }
+  })
+}
+
+const toCursor = ({ source, id }: { source: string; id: string }): string => `${source}/${id}`
+
+const RUN_TAGS = ['Runs']
+const runParamsSchema = z.object({ run: z.string().describe('its id, URL-encoded: backup%2Forders%2F…') })
+const nameSchema = z.string().regex(/^[\w-]+$/)
+const runFilterSchema = z.object({
+  source: nameSchema.optional(),
+  group: nameSchema.optional().describe('a failover group'),
+  type: z.enum(Object.keys(WORKFLOWS) as [string, ...string[]]).optional(),
+  before: z.iso
+    .datetime({ offset: true })
+    .optional()
+    .describe('only runs that began before: the next page begins where the last one ended'),
+  limit: z.coerce.number().int().min(1).max(500).default(50),
+})
+
+function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebContext, 'client' | 'config'>): void {
+  const api = server.withTypeProvider<ZodTypeProvider>()
+
+  api.get(
+    '/api/v1/runs',
+    { schema: { tags: RUN_TAGS, summary: 'List runs, newest first', querystring: runFilterSchema } },
+    async ({ query }) => {
+      const runs = await findRuns(await client(), query)
+      return { runs, ...(runs.length === query.limit && { before: runs.at(-1)?.startedAt }) }
+    },
+  )
+
+  const one = { tags: RUN_TAGS, summary: 'Show a run: its steps, what it waits for, and how it ended', params: runParamsSchema }
+  api.get('/api/v1/runs/:run', { schema: one }, async ({ params: { run } }) => describeRun(await client(), run))
+
+  const events = { tags: RUN_TAGS, summary: 'Follow a run: server-sent events "progress", then "end"', params: runParamsSchema }
+  api.get('/api/v1/runs/:run/events', { schema: events }, async ({ params: { run } }, reply) => streamRunEvents(await client(), run, reply))
+
+  const cancel = { tags: RUN_TAGS, summary: 'Ask a run to stop; what it has begun is undone', params: runParamsSchema }
+  api.post('/api/v1/runs/:run/cancel', { schema: cancel, config: { role: 'operator' } }, async ({ params: { run } }, reply) => {
+    await cancelRun(await client(), run)
+    return reply.code(202).send({ run, cancelRequested: true })
+  })
+
+  for (const update of Object.keys(UPDATES) as UpdateName[]) {
+    const schema = {
+      tags: RUN_TAGS,
+      summary: UPDATES[update].about,
+      operationId: update,
+      params: runParamsSchema,
+      body: updateBodySchemas[update] ?? reasonBodySchema,
+    }
+    api.post(`/api/v1/runs/:run/${toKebabCase(update)}`, { schema, config: { role: roleToUpdate(update) } }, async (request) => {
+      const body = request.body as { secondToken?: string }
+      const updateInput = await buildUpdateInput(body, request.person, config.access.tokensFile)
+      return updateRun(await client(), request.params.run, update, updateInput)
+    })
+  }
+}
+
+const reasonBodySchema = z.strictObject({ reason: z.string().min(1).describe('why; stands in the record') })
+const stepBodySchema = reasonBodySchema.extend({ step: z.string().min(1) })
+const updateBodySchemas: Partial<Record<UpdateName, z.ZodObject>> = {
+  approve: reasonBodySchema.extend({ planHash: z.string().min(1).describe('of the plan as it was seen') }),
+  retryStep: stepBodySchema,
+  skipStep: stepBodySchema,
+  attestFenced: reasonBodySchema.extend({ secondToken: z.string().describe('the token of the second person, who types it in') }),
+}
+
+/**
+ * Builds the input of an update, with the authenticated user as the actor. A second person is identified by `secondToken`.
+ *
+ * @throws UNAUTHENTICATED if `secondToken` is invalid or belongs to an agent.
+ * @throws PERMISSION_DENIED if the second person is not an approver.
+ */
+export async function buildUpdateInput(
+  { secondToken, ...fields }: { secondToken?: string },
+  { name: actor }: Principal,
+  tokensFile: string,
+): Promise<object> {
+  if (secondToken === undefined) return { ...fields, actor }
+  const second = authenticateToken(await readTokens(tokensFile), secondToken)
+  if (!second || second.agent)
+    throw new HoldfastError('UNAUTHENTICATED', 'The token of the second person is not valid, or not that of a person', {
+      next: 'let the second person type it in',
+    })
+  requireRole(second, roleToUpdate('attestFenced'), 'attest a fence')
+  return { ...fields, actor, secondPerson: second.name }
+}
+
+/** The filter schema allows no quotes in values, so they cannot inject into the query. */
+function findRuns(client: Client, { source, group, type, before, limit }: z.output<typeof runFilterSchema>): Promise<RunListing[]> {
+  const conditions = [
+    type === undefined ? VISIBLE_RUNS_QUERY : `WorkflowType = '${type}'`,
+    source !== undefined && `${SEARCH_ATTRIBUTES.source.name} = '${source}'`,
+    group !== undefined && `${SEARCH_ATTRIBUTES.group.name} = '${group}'`,
+    before !== undefined && `StartTime < '${new Date(before).toISOString()}'`,
+  ]
+  return listRuns(client, conditions.filter(Boolean).join(' AND '), limit)
+}
+
+const POLL_INTERVAL_MS = 1_000
+
+/** Streams each change of a run as a server-sent event, until the run ends or the client disconnects. */
+async function streamRunEvents(client: Client, run: string, reply: FastifyReply): Promise<void> {
+  // Check the run before the stream starts, so that an unknown ID gets a normal error response.
+  await client.workflow.getHandle(run).describe()
+  reply.hijack()
+  const { raw } = reply
+  raw.writeHead(200, { ...(reply.getHeaders() as Record<string, string>), 'content-type': 'text/event-stream' })
+  let shown = ''
+  try {
+    while (!raw.destroyed) {
+      const state = await describeRun(client, run)
+      const now = JSON.stringify(state)
+      const ended = state.endedAt !== undefined
+      if (now !== shown) raw.write(`event: ${ended ? 'end' : 'progress'}\ndata: ${now}\n\n`)
+      if (ended) break
+      shown = now
+      await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS))
+    }
+  } catch (error) {
+    raw.write(`event: problem\ndata: ${JSON.stringify(toHttpProblem(error))}\n\n`)
+  } finally {
+    raw.end()
+  }
+}
+
+const startedRunSchema = z.object({
+  run: z.string().describe('the id of the run, here, in the Temporal UI and for holdfast follow'),
+  status: z.string().describe('where its state is'),
+  events: z.string().describe('its progress, as server-sent events'),
+})
+const startHeadersSchema = z.object({
+  'idempotency-key': z
+    .string()
+    .min(1)
+    .max(200)
+    .optional()
+    .describe('a request that is repeated with the same key gives the same run again'),
+})
+
+/** Input fields that the server fills in from the authenticated user. */
+const ACTOR_FIELDS = ['requestedBy', 'actor'] as const
+
+/** Registers a route that starts each workflow type, with the same input as in the Temporal UI. */
+function addStartRoutes(server: FastifyInstance, { client }: Pick<WebContext, 'client'>): void {
+  const api = server.withTypeProvider<ZodTypeProvider>()
+  for (const type of Object.keys(WORKFLOWS) as WorkflowType[]) {
+    const { about, example } = WORKFLOWS[type]
+    const body = schemaWithoutActor(type).meta({
+      example: Object.fromEntries(Object.entries(example).filter(([key]) => !isActorField(key))),
+    })
+    const schema = {
+      tags: ['Start'],
+      operationId: type,
+      summary: about,
+      headers: startHeadersSchema,
+      body,
+      response: { 202: startedRunSchema },
+    }
+    api.post(`/api/v1/admin/${toKebabCase(type)}`, { schema, config: { role: roleToStart(type) } }, async (request, reply) => {
+      const key = request.headers['idempotency-key']
+      const input = withActor(type, request.body as Record<string, unknown>, request.person)
+      // Scope the key to the user, so that the keys of different users cannot collide.
+      const idempotencyKey = key && JSON.stringify([request.person.name, key])
+      const { workflowId } = await startRun(await client(), type, input, { idempotencyKey })
+      const status = runApiPath(workflowId)
+      return reply
+        .code(202)
+        .header('location', status)
+        .send({ run: workflowId, status, events: `${status}/events` })
+    })
+  }
+}
+
+const isActorField = (key: string): boolean => (ACTOR_FIELDS as readonly string[]).includes(key)
+const listActorFields = (type: WorkflowType) => ACTOR_FIELDS.filter((key) => key in WORKFLOWS[type].schema.shape)
+
+/** Sets the actor fields of a workflow input to the authenticated user, which prevents impersonation. */
+export const withActor = (type: WorkflowType, input: Record<string, unknown>, { name }: Principal): Record<string, unknown> => ({
+  ...input,
+  ...Object.fromEntries(listActorFields(type).map((key) => [key, name])),
+})
+
+function schemaWithoutActor(type: WorkflowType): z.ZodObject {
+  const schema: z.ZodObject = WORKFLOWS[type].schema
+  const asked = Object.entries(schema.shape).filter(([key]) => !isActorField(key))
+  return listActorFields(type).length === 0 ? schema : z.strictObject(Object.fromEntries(asked))
+}

@@ -1,0 +1,105 @@
+/** Manages access tokens. The tokens file stores names, roles and hashes, never the tokens themselves. */
+import { createHash, randomBytes } from 'node:crypto'
+import { readFile } from 'node:fs/promises'
+import { z } from 'zod'
+import { ROLES, type Role } from '../../contract/constants.ts'
+import { HoldfastError } from '../../core/errors.ts'
+import { writeDurably } from '../../repository/stores/durable-files.ts'
+
+/** Matches a token. The fixed prefix makes leaked tokens detectable in URLs, logs and source code. */
+export const TOKEN_PATTERN = /hft_[\w-]{43}/
+
+const recordSchema = z.strictObject({
+  name: z.string(),
+  role: z.enum(ROLES),
+  sha256: z.string(),
+  createdAt: z.string(),
+  expiresAt: z.string().optional(),
+  agent: z.literal(true).optional(),
+})
+const fileSchema = z.strictObject({ tokens: z.array(recordSchema) })
+export type TokenRecord = z.infer<typeof recordSchema>
+
+/** The authenticated user or agent. The name is recorded in the workflow history and in the audit log. */
+export interface Principal {
+  name: string
+  role: Role
+  /** The authentication method. `place` means that the caller is only known to be on this machine. */
+  by: 'token' | 'proxy' | 'place'
+  /** Marks an AI agent. An agent can only request destructive operations, and a person must confirm them. */
+  agent?: true
+}
+
+/**
+ * Reads the tokens file. Returns an empty list if the file does not exist.
+ *
+ * @throws CONFIG_INVALID if the file is unreadable or malformed, so that all access is denied.
+ */
+export async function readTokens(file: string): Promise<TokenRecord[]> {
+  try {
+    return fileSchema.parse(JSON.parse(await readFile(file, 'utf8'))).tokens
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code === 'ENOENT') return []
+    throw new HoldfastError('CONFIG_INVALID', `Cannot read the tokens in ${file}`, {
+      object: file,
+      next: `make ${file} readable, or delete it and create the tokens again: holdfast token create --name <name> --role <role>`,
+      cause: error,
+    })
+  }
+}
+
+export interface NewToken extends Pick<Principal, 'name' | 'role' | 'agent'> {
+  expiresAt?: string
+}
+
+/**
+ * Creates a token and stores its hash. The returned token cannot be retrieved again.
+ *
+ * @throws BUSY if a token with this name exists.
+ */
+export async function createToken(file: string, { name, role, expiresAt, agent }: NewToken): Promise<string> {
+  const tokens = await readTokens(file)
+  if (tokens.some((one) => one.name === name))
+    throw new HoldfastError('BUSY', `${name} has a token already`, {
+      object: name,
+      next: `revoke it first: holdfast token revoke ${name}`,
+    })
+  const token = `hft_${randomBytes(32).toString('base64url')}`
+  const record = {
+    name,
+    role,
+    sha256: hashToken(token),
+    createdAt: new Date().toISOString(),
+    ...(expiresAt !== undefined && { expiresAt }),
+    ...(agent && { agent }),
+  }
+  await writeTokens(file, [...tokens, record])
+  return token
+}
+
+/**
+ * Deletes a token. The server rejects it from the next request on.
+ *
+ * @throws NOT_FOUND if no token has this name.
+ */
+export async function revokeToken(file: string, name: string): Promise<void> {
+  const tokens = await readTokens(file)
+  const remaining = tokens.filter((one) => one.name !== name)
+  if (remaining.length === tokens.length)
+    throw new HoldfastError('NOT_FOUND', `${name} has no token`, { object: name, next: 'holdfast token list' })
+  await writeTokens(file, remaining)
+}
+
+const writeTokens = (file: string, tokens: TokenRecord[]) => writeDurably(file, `${JSON.stringify({ tokens }, null, 2)}\n`)
+
+/** Returns the owner of a token, or undefined if the token is unknown, revoked or expired. `now` is in epoch milliseconds. */
+export function authenticateToken(tokens: readonly TokenRecord[], token: string, now = Date.now()): Principal | undefined {
+  // The comparison uses hashes, so its timing reveals nothing about a token.
+  const sha256 = hashToken(token)
+  const found = tokens.find((one) => one.sha256 === sha256)
+  if (!found || (found.expiresAt !== undefined && Date.parse(found.expiresAt) <= now)) return undefined
+  return { name: found.name, role: found.role, by: 'token', ...(found.agent && { agent: true }) }
+}
+
+/** A token has 256 random bits, so a slow password hash would add no security. */
+const hashToken = (token: string): string => createHash('sha256').update(token).digest('hex')

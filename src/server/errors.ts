@@ -1,0 +1,73 @@
+/** Converts errors to HTTP responses: RFC 9457 problem details for the API, and error pages for browsers. */
+import type { FastifyError } from 'fastify'
+import { hasZodFastifySchemaValidationErrors } from 'fastify-type-provider-zod'
+import { html } from 'ghtml'
+import type { Principal } from './auth/tokens.ts'
+import { EXIT, HoldfastError } from '../core/errors.ts'
+import { type Failure, failureOf } from '../temporal/runs/failure.ts'
+import { commandSnippet, currentTimestamp, renderPage } from './pages/components.ts'
+
+/** An RFC 9457 problem document, extended with Holdfast's error code and hint. */
+export interface HttpProblem extends Omit<Failure, 'exitCode'> {
+  type: string
+  title: string
+  status: number
+  /** The same text as `message`, under the name that RFC 9457 defines. */
+  detail: string
+}
+
+/** Converts any error to a problem document with a suitable HTTP status. */
+export function toHttpProblem(error: unknown): HttpProblem {
+  const { exitCode, ...failure } = failureOf(convertFastifyError(error))
+  const status = selectHttpStatus(failure.code, exitCode, error)
+  return { type: `urn:holdfast:error:${failure.code}`, title: TITLES[status] ?? 'Failed', status, detail: failure.message, ...failure }
+}
+
+/** Converts Fastify's client errors, such as an oversized, malformed or invalid body, to INPUT_INVALID. */
+function convertFastifyError(error: unknown): unknown {
+  if (hasZodFastifySchemaValidationErrors(error)) {
+    const messages = error.validation.map(({ instancePath, message }) =>
+      [instancePath.slice(1).replaceAll('/', '.'), message].filter(Boolean).join(': '),
+    )
+    return new HoldfastError('INPUT_INVALID', messages.join('; '), {
+      next: 'correct what the message names; /api/docs shows what each route takes',
+    })
+  }
+  const { statusCode, message } = error as FastifyError
+  return statusCode !== undefined && statusCode < 500 ? new HoldfastError('INPUT_INVALID', message) : error
+}
+
+const STATUS_BY_ERROR_CODE: Record<string, number> = { UNAUTHENTICATED: 401, PERMISSION_DENIED: 403 }
+const STATUS_BY_EXIT_CODE: Record<number, number> = {
+  [EXIT.usage]: 400,
+  [EXIT.notFound]: 404,
+  [EXIT.refused]: 409,
+  [EXIT.busy]: 409,
+  [EXIT.unreachable]: 503,
+}
+
+function selectHttpStatus(code: string, exitCode: number, error: unknown): number {
+  const { statusCode } = error as FastifyError
+  if (statusCode !== undefined && statusCode >= 400 && statusCode < 500) return statusCode
+  // A configuration error is a server error, because the client cannot fix it by changing the request.
+  if (code === 'CONFIG_INVALID' || code === 'SECRET_MISSING') return 500
+  return STATUS_BY_ERROR_CODE[code] ?? STATUS_BY_EXIT_CODE[exitCode] ?? 500
+}
+
+const TITLES: Record<number, string> = {
+  400: 'The request is not valid',
+  401: 'Sign in first',
+  403: 'The role is not enough',
+  404: 'Not found',
+  409: 'Refused in this state',
+  413: 'The request is too large',
+  429: 'Too many requests',
+  503: 'A server cannot be reached',
+}
+
+/** Renders an error as an HTML page. */
+export function problemPage({ title, message, next, code }: HttpProblem, person: Principal | undefined): string {
+  const main = html`<h1>${title}</h1><p>${message}</p><p>Next: !${next.startsWith('holdfast ') ? commandSnippet(next) : html`${next}`}</p>
+<p class="quiet">${code}. <a href="/">All sources</a></p>`
+  return renderPage({ title, at: currentTimestamp(), person }, main)
+}

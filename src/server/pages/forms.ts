@@ -1,0 +1,74 @@
+/** Renders the forms of the web UI. They work without JavaScript. */
+import { html } from 'ghtml'
+import { hasRole, roleToStart, roleToUpdate, type UpdateName } from '../auth/roles.ts'
+import type { Principal } from '../auth/tokens.ts'
+import type { WorkflowType } from '../../contract/inputs.ts'
+import { toKebabCase, runPagePath } from '../urls.ts'
+
+export interface FormContext {
+  person: Principal
+  /** The timestamp of the rendered page. It is part of the idempotency key, so a double click starts only one run. */
+  once: string
+}
+
+const hiddenInputs = (fields: Record<string, string>): string[] =>
+  Object.entries(fields).map(([name, value]) => html`<input type="hidden" name="${name}" value="${value}">`)
+
+/**
+ * Renders a form that starts a workflow, or an empty string if the user lacks the role. `input` becomes hidden fields, and `fields` is the
+ * HTML of the visible ones.
+ */
+export function startForm(
+  { person, once }: FormContext,
+  type: WorkflowType,
+  button: string,
+  input: Record<string, string>,
+  fields = '',
+): string {
+  if (!hasRole(person, roleToStart(type))) return ''
+  return html`<form method="post" action="/start/${toKebabCase(type)}">!${hiddenInputs({ ...input, once })}!${fields}<button>${button}</button></form>`
+}
+
+export interface UpdateButton {
+  update: UpdateName
+  button: string
+  /** A form value that only this button submits. */
+  said?: readonly [name: string, value: string]
+}
+
+/** Renders a form with a reason field and a button for each update that the user may send. `fields` is the HTML of additional inputs. */
+export function updateForm({ person }: Pick<FormContext, 'person'>, run: string, decisions: readonly UpdateButton[], fields = ''): string {
+  const buttons = decisions
+    .filter(({ update }) => hasRole(person, roleToUpdate(update)))
+    .map(({ update, button, said }, at) => {
+      const [name, value] = said ?? []
+      const own = name === undefined || value === undefined ? '' : html` name="${name}" value="${value}"`
+      return html`<button formaction="${runPagePath(run)}/${toKebabCase(update)}"!${own}!${at === 0 ? '' : ' class="second"'}>${button}</button>`
+    })
+  if (buttons.length === 0) return ''
+  return html`<form method="post">!${inputField('reason', 'Reason', { required: true })}!${fields}<div class="actions">!${buttons}</div></form>`
+}
+
+export const secondTokenField = (): string => inputField('secondToken', "The second person's token", { type: 'password', required: true })
+
+export interface FieldOptions {
+  type?: 'text' | 'password' | 'datetime-local'
+  required?: boolean
+  hint?: string
+}
+
+export function inputField(name: string, label: string, { type = 'text', required = false, hint }: FieldOptions = {}): string {
+  return html`<label>${label}<input name="${name}" type="${type}"!${type === 'datetime-local' ? ' step="1"' : ''}!${required ? ' required' : ''} autocomplete="off"></label>!${
+    hint === undefined ? '' : html`<p class="quiet hint">${hint}</p>`
+  }`
+}
+
+/** Renders radio buttons, with the first one selected. */
+export const radioGroup = (name: string, legend: string, all: readonly (readonly [value: string, label: string])[]): string =>
+  html`<fieldset><legend>${legend}</legend>!${all.map(
+    ([value, label], at) =>
+      html`<label class="choice"><input type="radio" name="${name}" value="${value}"!${at === 0 ? ' checked' : ''}> ${label}</label>`,
+  )}</fieldset>`
+
+export const checkbox = (name: string, label: string): string =>
+  html`<label class="choice"><input type="checkbox" name="${name}" value="true"> ${label}</label>`

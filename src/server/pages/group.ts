@@ -1,0 +1,85 @@
+/** Renders the page of a failover group: its readiness, and the forms for failover and failback. */
+import { html } from 'ghtml'
+import { formatLocalTime } from '../../core/format.ts'
+import { runName } from '../../temporal/runs/format.ts'
+import { type GroupOverview, isGroupReady, getCurrentSites } from '../../status/failover-groups.ts'
+import type { Health } from '../../status/health.ts'
+import type { Overview } from '../../status/overview.ts'
+import { getEventsUrl } from '../events.ts'
+import { runPagePath } from '../urls.ts'
+import { type FormContext, radioGroup, inputField, startForm, checkbox } from './forms.ts'
+import { figureList, renderPage, runTable } from './components.ts'
+
+const MODES = [
+  ['planned', 'Planned: both sites are well, and nothing is lost'],
+  ['unplanned', 'Unplanned: the primary has failed. The run says first how much would be lost'],
+] as const
+
+export function groupFigures(group: GroupOverview): string {
+  const { checked, lastSwitch } = group
+  const { primary = 'unknown', standby = 'unknown', isChecked } = getCurrentSites(group)
+  const approvals = lastSwitch?.approvals?.join(', ')
+  return figureList([
+    ['Primary', html`${primary}`],
+    ['Standby', html`${standby}${isChecked ? `, ${checked?.lag}` : ''}`],
+    ['Checked', html`${checked ? formatLocalTime(checked.at) : 'never'}`],
+    [
+      'Last switch',
+      lastSwitch
+        ? html`<a href="${runPagePath(lastSwitch.workflowId)}">${runName({ type: lastSwitch.type })}, ${formatLocalTime(lastSwitch.startedAt)}</a>`
+        : 'none known',
+    ],
+    ['Approved by', lastSwitch ? html`${lastSwitch.approvals ? approvals || 'nobody: none was needed' : 'unknown'}` : '–'],
+  ])
+}
+
+/** Returns the readiness label of a group. A check from before the last switch does not count. */
+export function getReadinessLabel(group: GroupOverview): { health: Health; word: string } {
+  const ready = isGroupReady(group)
+  if (ready === undefined) return { health: 'unknown', word: group.checked ? 'Not checked since the last switch' : 'Not checked' }
+  return ready
+    ? { health: 'recoverable', word: 'Ready' }
+    : { health: 'failing', word: group.failedCheck ? 'The check failed' : 'Not ready' }
+}
+
+export const groupBadge = (group: GroupOverview): string => {
+  const { health, word } = getReadinessLabel(group)
+  return html`<b class="badge ${health}">${word}</b>`
+}
+
+export const failingChecks = (group: GroupOverview): string[] =>
+  group.failedCheck
+    ? [
+        html`<p class="problem">Nobody knows whether a failover would work: <a href="${runPagePath(group.failedCheck.workflowId)}">why the check failed</a></p>`,
+      ]
+    : getCurrentSites(group).isChecked
+      ? (group.checked?.failing ?? []).map(({ name, detail }) => html`<p class="problem">${name}: ${detail}</p>`)
+      : []
+
+/** Renders the complete page of a failover group. */
+export function groupPage(overview: Overview, group: GroupOverview, act: FormContext): string {
+  const { group: name } = group
+  const reason = inputField('reason', 'Reason', { required: true, hint: 'It stands in the record.' })
+  const failover = startForm(
+    act,
+    'failover',
+    'Fail over',
+    { group: name },
+    radioGroup('mode', 'Kind', MODES) +
+      reason +
+      checkbox('acceptLoss', 'Go on even if the standby is too far behind, or nobody knows how far'),
+  )
+  const failback = startForm(act, 'failback', 'Fail back', { group: name }, inputField('reason', 'Reason', { required: true }))
+  const runs = overview.runs.filter(({ about }) => about === name).slice(0, 20)
+  const main = html`<h1>${name}</h1><p>!${groupBadge(group)}</p><section class="card">!${groupFigures(group)}
+!${failingChecks(group)}
+!${startForm(act, 'evaluateReadiness', 'Run the checks now', { group: name })}</section>
+!${
+    failover === ''
+      ? ''
+      : html`<h2>Make the other site the primary</h2><section class="card"><p>The run shows its plan first. Somebody else approves it, where the configuration asks for that.</p>!${failover}</section>
+<h2>Move back after a failover</h2><section class="card">!${failback}</section>`
+  }
+<h2>Runs</h2>!${runTable(runs, Date.parse(overview.at))}`
+  return renderPage({ title: name, at: overview.at, person: act.person, events: getEventsUrl(overview) }, main)
+}

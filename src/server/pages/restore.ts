@@ -1,0 +1,120 @@
+/** Renders the restore page of a source: a timeline, and forms to select the recovery point, the content and the target. */
+import { html } from 'ghtml'
+import { formatBytes, formatLocalTime, plural } from '../../core/format.ts'
+import type { RecoveryWindows } from '../../core/pitr-plan.ts'
+import type { PointSummary } from '../../core/records.ts'
+import { type FormContext, radioGroup, inputField, startForm } from './forms.ts'
+import { renderPage } from './components.ts'
+
+/** The data that the restore page shows. */
+export interface RestorePageData {
+  source: string
+  driver: string
+  /** Newest first. */
+  points: readonly PointSummary[]
+  /** True if the driver can restore individual parts of a recovery point. */
+  hasParts: boolean
+  /** The point-in-time recovery windows, if the source archives WAL. */
+  windows?: RecoveryWindows | undefined
+  /** The error message if the windows could not be read. */
+  windowProblem?: string | undefined
+}
+
+const MAX_POINTS_OFFERED = 30
+const RESTORE_TARGETS = [
+  ['beside', 'To a new instance. The live system is not touched'],
+  ['live', 'In place. You see what would be replaced, and confirm it, before anything happens'],
+] as const
+/** The description of a source's parts, by driver. */
+const PART_HINTS: Record<string, string> = {
+  files: 'files or folders, like etc/nginx',
+  bucket: 'keys or prefixes, like invoices/2026/',
+  redis: 'graphs',
+  qdrant: 'collections',
+  nats: 'streams',
+  temporal: 'namespaces',
+  'postgres-events': 'lenses',
+}
+
+/** Renders the complete restore page. The forms appear only for users who may start a restore. */
+export function restorePage(restorable: RestorePageData, act: FormContext): string {
+  const { source, points, windows, windowProblem } = restorable
+  const main = html`<h1>Restore ${source}</h1>
+!${canRestore(act) ? '' : html`<p class="note">Restoring needs the role operator. The command is: holdfast restore ${source}</p>`}
+!${points.length === 0 ? html`<p>There is no recovery point yet.</p>` : renderTimeline(points, windows, Date.parse(act.once))}
+!${renderRestoreForm(restorable, act)}!${windows ? renderPitrForm(source, windows, act) : ''}
+!${windowProblem === undefined ? '' : html`<p class="note">The moments in between are unknown: ${windowProblem}</p>`}`
+  return renderPage({ title: `Restore ${source}`, at: act.once, person: act.person }, main)
+}
+
+const canRestore = (act: FormContext): boolean => startForm(act, 'restore', '', {}) !== ''
+
+function renderRestoreForm({ source, driver, points, hasParts }: RestorePageData, act: FormContext): string {
+  if (points.length === 0 || !canRestore(act)) return ''
+  const verified = points.find(({ good }) => good)
+  const offered = [...(verified ? [verified] : []), ...points.filter((point) => point !== verified)].slice(0, MAX_POINTS_OFFERED)
+  const hint = `${PART_HINTS[driver] ?? 'names of its parts'}, separated by commas. Empty: everything.`
+  const fields = [
+    radioGroup(
+      'recoveryPoint',
+      'From when',
+      offered.map((point) => [point.id, pointLabel(point)] as const),
+    ),
+    hasParts ? inputField('parts[]', 'What', { hint }) : driver.startsWith('postgres-') ? tablesField() : '',
+    radioGroup('target', 'Where to', RESTORE_TARGETS),
+  ]
+  return html`<h2>Restore a recovery point</h2><section class="card">!${startForm(act, 'restore', 'Restore', { source }, fields.join(''))}</section>`
+}
+
+const tablesField = (): string =>
+  inputField('tables[]', 'What', {
+    hint: 'Tables like public.orders, separated by commas. You see what would change before you copy them back. Empty: everything.',
+  })
+
+const pointLabel = ({ createdAt, good, proof, sizeBytes }: PointSummary): string => {
+  const state = good ? 'verified' : proof?.ok === false ? 'VERIFICATION FAILED' : 'not verified'
+  return `${formatLocalTime(createdAt)}, ${state}, ${formatBytes(sizeBytes)}`
+}
+
+/** Renders the form for point-in-time recovery, with the available windows. */
+function renderPitrForm(source: string, { windows, gaps }: RecoveryWindows, act: FormContext): string {
+  const continuous = windows.filter(({ alone }) => !alone)
+  if (continuous.length === 0) return ''
+  const isForked = new Set(continuous.map((window) => window.timeline)).size > 1
+  const lines = continuous.map(
+    ({ from, to, timeline: number }) =>
+      html`<li>${formatLocalTime(from.time, 'seconds')} to ${formatLocalTime(to.time, 'seconds')}${isForked ? `, on timeline ${number}` : ''}</li>`,
+  )
+  const missing = gaps.filter(({ expired }) => !expired).length
+  const when = inputField('target.time', 'From when', { type: 'datetime-local', required: true, hint: 'A moment before the mistake.' })
+  return html`<h2>Restore any moment</h2><section class="card"><p>To a new instance. The live system is not touched. Every moment of these can be restored:</p><ul>!${lines}</ul>
+!${isForked ? html`<p class="quiet">Each failover and each restore in place begins a new timeline.</p>` : ''}
+!${missing === 0 ? '' : html`<p class="problem">The log has ${plural(missing, 'gap')}. Moments in a gap cannot be restored.</p>`}
+!${startForm(act, 'pointInTimeRecovery', 'Restore this moment', { source }, when + tablesField())}</section>`
+}
+
+const TIMELINE_WIDTH = 1000
+const TIMELINE_HEIGHT = 36
+const TIMELINE_Y = 18
+
+/** Renders the recovery points and recovery windows on a time axis that ends at `now`, in epoch milliseconds. */
+function renderTimeline(points: readonly PointSummary[], windows: RecoveryWindows | undefined, now: number): string {
+  const spans = (windows?.windows ?? [])
+    .filter(({ alone }) => !alone)
+    .map(({ from, to }) => [Date.parse(from.time), Date.parse(to.time)] as const)
+  const first = Math.min(...spans.map(([from]) => from), ...points.map(({ createdAt }) => Date.parse(createdAt)))
+  if (!Number.isFinite(first) || first >= now) return ''
+  const x = (at: number) => Math.round(((at - first) * (TIMELINE_WIDTH - 12)) / (now - first)) + 6
+  const covered = spans.map(([from, to]) => {
+    const title = `Every moment from ${formatLocalTime(from)} to ${formatLocalTime(to)}`
+    return html`<path class="verified" d="M${x(from)} ${TIMELINE_Y}H${Math.max(x(to), x(from) + 2)}"><title>${title}</title></path>`
+  })
+  const marks = points.map(({ createdAt, good, proof }) => {
+    const state = good ? 'verified' : proof?.ok === false ? 'failed' : 'backup'
+    return html`<path class="${state} point" d="M${x(Date.parse(createdAt))} 4V32"><title>${formatLocalTime(createdAt)}</title></path>`
+  })
+  const every = spans.length > 0 ? `, and every moment of ${plural(spans.length, 'period')}` : ''
+  const words = `${plural(points.length, 'recovery point')} since ${formatLocalTime(first)}${every}`
+  return html`<svg class="timeline" viewBox="0 0 ${TIMELINE_WIDTH} ${TIMELINE_HEIGHT}" preserveAspectRatio="none" role="img" aria-label="${words}">!${covered}!${marks}</svg>
+<p class="quiet ends"><span>${formatLocalTime(first)}</span><span>now</span></p>`
+}

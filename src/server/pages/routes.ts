@@ -1,0 +1,153 @@
+/** Registers the routes of the web UI: its pages and its form handlers. */
+import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
+import { roleToStart, roleToUpdate, type UpdateName } from '../auth/roles.ts'
+import { getConfigEntry } from '../../config/lookup.ts'
+import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
+import { UPDATES } from '../../contract/messages.ts'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { newestFirst } from '../../core/select-point.ts'
+import { describeRun } from '../../temporal/runs/describe.ts'
+import { startRun, updateRun } from '../../temporal/runs/control.ts'
+import type { Overview } from '../../status/overview.ts'
+import { readOmissions, listRecoveryPoints } from '../../status/points.ts'
+import { buildUpdateInput, withActor } from '../api.ts'
+import { addEventsRoute } from '../events.ts'
+import { groupPage } from './group.ts'
+import { overviewPage } from './overview.ts'
+import { type RestorePageData, restorePage } from './restore.ts'
+import { runPage } from './run.ts'
+import { sourcePage } from './source.ts'
+import { toKebabCase, runPagePath } from '../urls.ts'
+import type { WebContext } from '../server.ts'
+
+/** Registers the routes that render pages. */
+export function addPageRoutes(server: FastifyInstance, { state, config, services, client }: WebContext): void {
+  const formContext = ({ person }: FastifyRequest, { at }: Pick<Overview, 'at'>) => ({ person, once: at })
+
+  server.get('/', async (request, reply) => {
+    const overview = await state.read()
+    return sendHtml(reply, overviewPage(overview, formContext(request, overview)))
+  })
+
+  server.get<{ Params: { name: string } }>('/sources/:name', async (request, reply) => {
+    const overview = await state.read()
+    const source = overview.sources.find(({ source }) => source === request.params.name)
+    if (!source) throw notFoundError('source', request.params.name)
+    // The page must still open if the repository is unreachable. The health of the source reports that problem.
+    const omissions =
+      source.newest === undefined ? [] : await readOmissions(services, config, { source: source.source, id: source.newest }).catch(() => [])
+    return sendHtml(reply, sourcePage(overview, source, formContext(request, overview), omissions))
+  })
+
+  server.get<{ Params: { name: string } }>('/sources/:name/restore', async (request, reply) => {
+    const { name: source } = request.params
+    const { driver } = getConfigEntry('source', config.sources, source)
+    const [{ points }, known] = await Promise.all([listRecoveryPoints(services, config, source), getRestoreChoices(source)])
+    const restorable = { source, driver, points: points.toSorted(newestFirst), ...known }
+    return sendHtml(reply, restorePage(restorable, formContext(request, { at: new Date().toISOString() })))
+  })
+
+  server.get<{ Params: { name: string } }>('/groups/:name', async (request, reply) => {
+    const overview = await state.read()
+    const group = overview.groups.find(({ group }) => group === request.params.name)
+    if (!group) throw notFoundError('failover group', request.params.name)
+    return sendHtml(reply, groupPage(overview, group, formContext(request, overview)))
+  })
+
+  server.get<{ Params: { run: string } }>('/runs/:run', async (request, reply) => {
+    const run = await describeRun(await client(), request.params.run)
+    // Invalidate the cached overview, so that the next page reflects the result of this run.
+    if (run.endedAt !== undefined) state.expire(Date.parse(run.endedAt))
+    const { ui, namespace } = config.temporal
+    const temporalUi = ui && `${ui}/namespaces/${namespace}/workflows/${encodeURIComponent(run.workflowId)}`
+    return sendHtml(reply, runPage(run, formContext(request, { at: new Date().toISOString() }), temporalUi))
+  })
+
+  server.setNotFoundHandler(async ({ url }) => {
+    throw notFoundError('page', url)
+  })
+  addEventsRoute(server, state)
+
+  async function getRestoreChoices(source: string): Promise<Pick<RestorePageData, 'hasParts' | 'windows' | 'windowProblem'>> {
+    const driver = await services.repositoryDriver(source)
+    const hasParts = driver.capabilities?.choices?.includes('parts') ?? false
+    try {
+      return { hasParts, windows: await driver.window?.() }
+    } catch (error) {
+      return { hasParts, windowProblem: messageOf(error) }
+    }
+  }
+}
+
+const notFoundError = (what: string, name: string) =>
+  new HoldfastError('NOT_FOUND', `There is no ${what} ${name}`, { object: name, next: 'choose one on the first page' })
+
+const sendHtml = (reply: FastifyReply, text: string) => reply.type('text/html; charset=utf-8').send(text)
+
+type FormFields = Record<string, string>
+
+/** Registers the form handlers. They start or update a run like the API does, and then redirect to the page of the run. */
+export function addFormRoutes(server: FastifyInstance, { client, config }: Pick<WebContext, 'client' | 'config'>): void {
+  for (const type of Object.keys(WORKFLOWS) as WorkflowType[])
+    server.post<{ Body: FormFields }>(
+      `/start/${toKebabCase(type)}`,
+      { config: { role: roleToStart(type) } },
+      async ({ body, person }, reply) => {
+        const { once, ...fields } = body ?? {}
+        const idempotencyKey = once && JSON.stringify([person.name, once, fields])
+        const run = await startRun(await client(), type, withActor(type, parseFormInput(fields), person), { idempotencyKey })
+        return reply.redirect(runPagePath(run.workflowId), 303)
+      },
+    )
+
+  for (const update of Object.keys(UPDATES) as UpdateName[])
+    server.post<{ Body: FormFields; Params: { run: string } }>(
+      `/runs/:run/${toKebabCase(update)}`,
+      { config: { role: roleToUpdate(update) } },
+      async ({ body, params: { run }, person }, reply) => {
+        const updateInput = await buildUpdateInput(body ?? {}, person, config.access.tokensFile)
+        await updateRun(await client(), run, update, updateInput)
+        return reply.redirect(runPagePath(run), 303)
+      },
+    )
+}
+
+/**
+ * Converts form fields to workflow input. Empty fields are omitted, `target.time` becomes a nested property, and `parts[]` becomes a list
+ * split at commas.
+ */
+export function parseFormInput(fields: FormFields): Record<string, unknown> {
+  const input: Record<string, unknown> = {}
+  for (const [name, text] of Object.entries(fields)) {
+    if (text === '') continue
+    if (name.endsWith('[]')) {
+      input[name.slice(0, -2)] = text
+        .split(',')
+        .map((one) => one.trim())
+        .filter(Boolean)
+      continue
+    }
+    if (FREE_TEXT_FIELDS.includes(name)) {
+      input[name] = text
+      continue
+    }
+    const [outer = name, inner] = name.split('.')
+    if (inner === undefined) input[outer] = parseFieldValue(text)
+    else input[outer] = { ...(input[outer] as object | undefined), [inner]: parseFieldValue(text) }
+  }
+  return input
+}
+
+/** Free-text fields, which are never parsed as JSON, booleans or times. */
+const FREE_TEXT_FIELDS = ['reason', 'description']
+const LOCAL_TIME = /^\d{4}-\d\d-\d\dT\d\d:\d\d(:\d\d)?$/
+
+/**
+ * A time without an offset is in the server's time zone, which the page displays. JSON values come from hidden fields that repeat an
+ * earlier input.
+ */
+function parseFieldValue(text: string): unknown {
+  if (text === 'true' || text === 'false') return text === 'true'
+  if (LOCAL_TIME.test(text)) return new Date(text).toISOString()
+  return /^[[{]/.test(text) ? JSON.parse(text) : text
+}

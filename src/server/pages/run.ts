@@ -1,0 +1,147 @@
+/** Renders the page of a run: pending decisions, progress, result and operator actions. */
+import { html } from 'ghtml'
+import type { UpdateName } from '../auth/roles.ts'
+import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
+import { UPDATES } from '../../contract/messages.ts'
+import { quoteShellArg } from '../../core/shell.ts'
+import { formatLocalTime, formatDuration } from '../../core/format.ts'
+import type { RestoreReport } from '../../contract/results.ts'
+import { formatProgress, type RunDescription } from '../../temporal/runs/describe.ts'
+import { formatWorkflowResult, listTablesToCopyBack, runName } from '../../temporal/runs/format.ts'
+import { runApiPath } from '../urls.ts'
+import { type FormContext, type UpdateButton, inputField, secondTokenField, startForm, updateForm } from './forms.ts'
+import { commandSnippet, renderPage } from './components.ts'
+
+const STATUS_PHRASES: Record<string, string> = {
+  RUNNING: 'is running',
+  COMPLETED: 'has succeeded',
+  FAILED: 'has failed',
+  CANCELLED: 'was cancelled',
+  TERMINATED: 'was terminated',
+  TIMED_OUT: 'took too long and was ended',
+}
+
+/** Renders the complete page of a run. `temporalUi` is the URL of the run in the Temporal UI. */
+export function runPage(run: RunDescription, act: FormContext, temporalUi?: string): string {
+  const { workflowId, type, startedAt, endedAt, view, viewProblem, progress = [], result } = run
+  const at = new Date().toISOString()
+  const took = formatDuration((Date.parse(endedAt ?? at) - Date.parse(startedAt)) / 1000)
+  const progressLines = progress.map(formatProgress).filter(Boolean)
+  const main = html`<h1>${formatRunHeadline(run)}</h1><p class="quiet">${describeWorkflowType(type)}. Started ${formatLocalTime(startedAt)}, ${endedAt === undefined ? `${took} ago` : `took ${took}`}</p>
+!${view && endedAt === undefined ? renderPendingDecision(workflowId, view, act) : ''}!${renderFailure(run, act)}
+!${renderCopyBackForm(result, act)}!${formatWorkflowResult(type, result).map(renderResultLine)}!${renderDiscardForm(result, act)}
+!${view && view.steps.length > 0 ? stepTable(view.steps) : ''}!${progressLines.map((line) => html`<p>${line}</p>`)}
+!${endedAt === undefined && !view ? html`<p class="note">Its steps are unknown, because no worker answers: ${viewProblem ?? ''}</p>` : ''}
+!${view && view.log.length > 0 ? renderActionLog(view.log) : ''}
+<h2>Elsewhere</h2><p>!${commandSnippet(`holdfast ${endedAt === undefined ? 'follow' : 'status --run'} ${quoteShellArg(workflowId)}`)}!${temporalUi === undefined ? '' : html` <a href="${temporalUi}">This run in the Temporal UI</a>`}</p>`
+  const events = endedAt === undefined ? { events: `${runApiPath(workflowId)}/events` } : {}
+  return renderPage({ title: formatRunHeadline(run), at, person: act.person, ...events }, main)
+}
+
+function formatRunHeadline({ type, status, input, result, view, failure }: RunDescription): string {
+  const what = input?.['source'] ?? input?.['group'] ?? input?.['set']
+  const about = what === undefined ? undefined : String(what)
+  const isWaiting = status === 'RUNNING' && (view?.awaiting !== undefined || isAskingForApproval(view))
+  const isDegraded = (result as { outcome?: string } | undefined)?.outcome === 'degraded'
+  if (failure?.fingerprint !== undefined) return `${runName({ type, about })}: nothing has changed yet`
+  const state = isWaiting ? 'waits for a person' : isDegraded ? 'is done, with something missing' : (STATUS_PHRASES[status] ?? status)
+  return `${runName({ type, about })} ${state}`
+}
+
+const describeWorkflowType = (type: string): string => (Object.hasOwn(WORKFLOWS, type) ? WORKFLOWS[type as WorkflowType].about : type)
+
+type View = NonNullable<RunDescription['view']>
+const isAskingForApproval = (view: View | undefined): boolean =>
+  view?.phase === 'approval' && view.plan !== undefined && view.plan.approvals.length < view.plan.needed
+
+const BUTTONS: Partial<Record<UpdateName, string>> = {
+  resume: 'Go on',
+  abort: 'Abort, and undo what was done',
+  retryStep: 'Try the step again',
+  skipStep: 'Go on without the step',
+  attestFenced: 'Attest that the old side accepts no writes',
+}
+
+function renderPendingDecision(run: string, view: View, act: FormContext): string {
+  const { plan, awaiting } = view
+  const lines = [...(awaiting ? [`${awaiting.what}: ${awaiting.why}`] : [])]
+  const decisions: UpdateButton[] = []
+  if (plan && isAskingForApproval(view)) {
+    lines.push(...plan.text, `Approved by ${plan.approvals.join(', ') || 'nobody yet'}; ${plan.needed} needed`)
+    if (!awaiting)
+      decisions.push(
+        { update: 'approve', button: 'Approve this plan', said: ['planHash', plan.hash] },
+        { update: 'reject', button: 'Reject' },
+      )
+  }
+  if (lines.length === 0) return ''
+  const can = (awaiting?.can ?? []).filter((name): name is UpdateName => Object.hasOwn(UPDATES, name))
+  for (const update of can)
+    decisions.push({
+      update,
+      button: BUTTONS[update] ?? update,
+      ...(/Step$/.test(update) && { said: ['step', awaiting?.what ?? ''] as const }),
+    })
+  // `attestFenced` gets a separate form, because only that update needs a second person's token.
+  const [attestations, otherDecisions] = [
+    decisions.filter(({ update }) => update === 'attestFenced'),
+    decisions.filter(({ update }) => update !== 'attestFenced'),
+  ]
+  const forms = [updateForm(act, run, otherDecisions), updateForm(act, run, attestations, secondTokenField())]
+  return html`<section class="waiting"><h2>Somebody has to decide</h2><ul>!${lines.map((line) => html`<li>${line}</li>`)}</ul>!${forms}</section>`
+}
+
+/**
+ * Renders a failure. A restore in place or a deletion first fails with a description of its effect, and this section offers the form to
+ * confirm it.
+ */
+function renderFailure({ type, input, failure }: RunDescription, act: FormContext): string {
+  if (!failure) return ''
+  const { code, message, next, fingerprint: confirm } = failure
+  const hint = html`<p>Next: !${next.startsWith('holdfast ') ? commandSnippet(next) : html`${next}`}</p>`
+  if (confirm === undefined || !input)
+    return html`<section class="waiting"><p class="problem">${message}</p>!${hint}<p class="quiet">${code}</p></section>`
+  const button = type === 'deleteRecoveryPoint' ? 'Yes, delete it' : 'Yes, replace it'
+  const form = startForm(act, type as WorkflowType, button, { ...toFormFields(input), confirm })
+  return html`<section class="waiting confirm"><h2>Confirm it, or leave it</h2>!${message.split('\n').map((line) => html`<p>${line}</p>`)}!${form || hint}</section>`
+}
+
+/** Converts the input of a run to form fields, without `requestedBy`. */
+const toFormFields = ({ requestedBy: _, ...input }: Record<string, unknown>): Record<string, string> =>
+  Object.fromEntries(Object.entries(input).map(([key, value]) => [key, typeof value === 'string' ? value : JSON.stringify(value)]))
+
+/** Renders the copy-back form. It appears above the result, because the run succeeded but the live database does not have the rows yet. */
+function renderCopyBackForm(result: unknown, act: FormContext): string {
+  const { source, instance, tables = [] } = (result ?? {}) as Partial<RestoreReport>
+  const names = listTablesToCopyBack(tables)
+  if (source === undefined || instance === undefined || names.length === 0) return ''
+  const lines = tables.flatMap(({ name, changes = [] }) => changes.map((change) => html`<li><b>${name}</b>: ${change}</li>`))
+  const into = names.length === 1 ? inputField('into', 'Or name a new table for all rows', { hint: 'Optional, like orders_before.' }) : ''
+  const form = startForm(act, 'copyBack', 'Copy back to the live database', { source, instance, tables: JSON.stringify(names) }, into)
+  return html`<section class="waiting confirm"><h2>This run has not changed the live database</h2><ul>!${lines}</ul>!${form}</section>`
+}
+
+/** Renders the discard button. A restored instance keeps running until it is discarded. */
+function renderDiscardForm(result: unknown, act: FormContext): string {
+  const { source, instance, target } = (result ?? {}) as Partial<RestoreReport>
+  if (source === undefined || instance === undefined || target === 'live') return ''
+  return startForm(act, 'discardInstance', 'Discard the new instance', { source, instance })
+}
+
+/** Renders a result line. A command in it, as in `connect: psql …`, can be selected with one click. */
+function renderResultLine(line: string): string {
+  const [, before, code] = /^([^:"]+: )?((?:psql|pg_dump|redis-cli|nats|holdfast) .+)$/s.exec(line) ?? []
+  return code === undefined ? html`<p>${line}</p>` : html`<p>${before ?? ''}!${commandSnippet(code)}</p>`
+}
+
+const stepTable = (steps: View['steps']): string =>
+  html`<div class="scroll" tabindex="0" role="region" aria-label="Steps"><table><thead><tr><th>Step</th><th>State</th><th>Took</th><th>Details</th></tr></thead><tbody>!${steps.map(
+    ({ name, status, seconds, detail = '' }) =>
+      html`<tr><td>${name}</td><td><b class="outcome ${status}">${status}</b></td><td>${seconds === undefined ? '' : formatDuration(seconds)}</td><td>${detail}</td></tr>`,
+  )}</tbody></table></div>`
+
+const renderActionLog = (log: View['log']): string =>
+  html`<h2>Who decided what</h2><ul>!${log.map(
+    ({ at, actor, action, reason, refused }) =>
+      html`<li>${formatLocalTime(at)}: ${actor}, ${action}: ${reason}${refused === undefined ? '' : ` (refused: ${refused})`}</li>`,
+  )}</ul>`

@@ -1,0 +1,80 @@
+/** Renders the page of a source: its health, backup history and available actions. */
+import { html } from 'ghtml'
+import { formatBytes, formatDuration, formatLocalTime, plural } from '../../core/format.ts'
+import { isDegrading, omittedNames } from '../../core/omissions.ts'
+import type { Omission } from '../../core/records.ts'
+import type { HealthReason } from '../../status/health.ts'
+import type { Overview, SourceOverview } from '../../status/overview.ts'
+import { missesRpo, missesRto } from '../../status/source-status.ts'
+import { getEventsUrl } from '../events.ts'
+import { type FormContext, startForm } from './forms.ts'
+import { commandSnippet, DAY_LABELS, dayCalendar, figureList, healthBadge, renderPage, runTable, sizeChart } from './components.ts'
+
+const MAX_RUNS_SHOWN = 20
+
+/** Renders the complete page of a source. `omissions` lists the data that the newest backup left out. */
+export function sourcePage(overview: Overview, source: SourceOverview, act: FormContext, omissions: readonly Omission[] = []): string {
+  const now = Date.parse(overview.at)
+  const { source: name, driver, health, reasons, days, points } = source
+  const main = html`<h1>${name}</h1><p>!${healthBadge(health)} <span class="quiet">${driver}, ${plural(points, 'recovery point')}</span></p>
+!${renderReasons(reasons, act)}!${renderActions(source, act)}
+<section class="card">!${sourceFigures(source, now)}!${sizeChart(source)}</section>!${omissionSection(omissions)}
+<h2>Last three months</h2>!${dayCalendar(days, now)}
+<p class="legend quiet">!${(['verified', 'backup', 'failed', 'none'] as const).map((state) => html`<i class="${state}"></i> ${DAY_LABELS[state]} `)}</p>
+<h2>Runs</h2>!${runTable(overview.runs.filter(({ about }) => about === name).slice(0, MAX_RUNS_SHOWN), now)}`
+  return renderPage({ title: name, at: overview.at, person: act.person, events: getEventsUrl(overview) }, main)
+}
+
+function omissionSection(omissions: readonly Omission[]): string {
+  if (omissions.length === 0) return ''
+  const items = omissions.map((omission) => {
+    const { reason, next } = omission
+    const why = isDegrading(omission) ? html`<b class="outcome degraded">${reason}</b>` : html`<span class="quiet">${reason}</span>`
+    return html`<p>${omittedNames(omission)}<br>!${why}!${next === undefined ? '' : html`<br><span class="quiet">${next}.</span>`}</p>`
+  })
+  return html`<h2>Left out of the newest backup</h2><section class="card">!${items}</section>`
+}
+
+/** Renders action buttons, or the equivalent commands if the user lacks the role. */
+function renderActions({ source, newest, reasons }: SourceOverview, act: FormContext): string {
+  const backUp = startForm(act, 'backup', 'Back up now', { source })
+  if (backUp === '')
+    return html`<p class="actions">!${[`holdfast backup ${source}`, `holdfast restore ${source}`, `holdfast list ${source}`].map(commandSnippet)}</p>`
+  const verify = newest === undefined ? '' : startForm(act, 'verifyRestore', 'Verify the newest', { source, recoveryPoint: newest })
+  const restore = newest === undefined ? '' : html`<a class="button" href="/sources/${encodeURIComponent(source)}/restore">Restore</a>`
+  // Omit the backup button if the first reason already shows it.
+  return html`<div class="actions">!${restore}!${reasons[0]?.remedy?.type === 'backup' ? '' : backUp}!${verify}</div>`
+}
+
+/** Renders the key figures of a source, for its own page and for the start page. */
+export function sourceFigures(source: SourceOverview, now: number): string {
+  if (source.isUnknown) return ''
+  const { points, verified, lossSeconds, restoreSeconds, rpoSeconds, rtoSeconds, sizeBytes, next } = source
+  const loss = lossSeconds === undefined ? (points === 0 ? 'everything' : 'unknown') : formatDuration(lossSeconds)
+  const restore = restoreSeconds === undefined ? 'unknown' : formatDuration(restoreSeconds)
+  const unscheduled = source.reasons.some(({ code }) => code === 'temporalUnreachable') ? 'unknown' : 'not scheduled'
+  const all = [
+    ['Verified up to', verified ? html`<time datetime="${verified.at}">${formatLocalTime(verified.at)}</time>` : 'nothing verified'],
+    ['Would lose at most', renderWithObjective(loss, rpoSeconds, missesRpo(source))],
+    ['Restore takes', renderWithObjective(restore, rtoSeconds, missesRto(source))],
+    ['Size', sizeBytes === undefined ? '–' : formatBytes(sizeBytes)],
+    ['Next backup', next === undefined ? unscheduled : `in ${formatDuration((Date.parse(next) - now) / 1000)}`],
+  ] as const
+  return figureList(all)
+}
+
+/** Renders a value followed by its objective, and highlights the value if it misses the objective. */
+function renderWithObjective(value: string, objective: number | undefined, isMissed: boolean): string {
+  if (objective === undefined) return value
+  return html`!${isMissed ? html`<b class="over">${value}</b>` : value} <span class="quiet">(goal ${formatDuration(objective)})</span>`
+}
+
+/** One line per reason. The worst has a button if the user may start its remedy; the others show their command. */
+export function renderReasons(reasons: readonly HealthReason[], act: FormContext): string[] {
+  return reasons.map(({ text, detail, command: next, remedy }, index) => {
+    const label = remedy?.type === 'backup' ? 'Back up now' : 'Verify now'
+    const button = remedy && index === 0 ? startForm(act, remedy.type, label, remedy.input) : ''
+    const sentence = detail === undefined ? `${text}.` : `${text}: ${detail}`
+    return html`<div class="problem"><span>${sentence}</span> !${button === '' ? commandSnippet(next) : button}</div>`
+  })
+}

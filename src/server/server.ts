@@ -1,0 +1,97 @@
+/** Assembles the stateless Fastify server for the web UI, the API, MCP and the metrics. */
+import { readFile } from 'node:fs/promises'
+import cookie from '@fastify/cookie'
+import formbody from '@fastify/formbody'
+import rateLimit from '@fastify/rate-limit'
+import { toNodeHandler } from '@modelcontextprotocol/node'
+import { createMcpHandler } from '@modelcontextprotocol/server'
+import type { Client } from '@temporalio/client'
+import fastify, { type FastifyInstance, type FastifyReply, type FastifyRequest } from 'fastify'
+import type { Config } from '../config/schema.ts'
+import { createMcpServer } from './mcp/server.ts'
+import type { CollectorOptions } from '../status/collect.ts'
+import type { Overview } from '../status/overview.ts'
+import type { RefreshingCache } from '../status/cache.ts'
+import { addApi } from './api.ts'
+import { renderMetrics } from './metrics.ts'
+import { addFormRoutes, addPageRoutes } from './pages/routes.ts'
+import { problemPage, toHttpProblem } from './errors.ts'
+import { addAuthentication } from './sign-in.ts'
+
+/** The dependencies of the route handlers. */
+export interface WebContext {
+  state: RefreshingCache<Overview>
+  config: Config
+  services: CollectorOptions['services']
+  /** Returns the shared Temporal client. Throws TEMPORAL_UNREACHABLE if the connection fails. */
+  client(): Promise<Client>
+}
+
+export interface TlsCredentials {
+  cert: Buffer
+  key: Buffer
+}
+
+const SECURITY_HEADERS = {
+  'content-security-policy':
+    "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'",
+  'x-content-type-options': 'nosniff',
+  'referrer-policy': 'same-origin',
+  'cache-control': 'no-store',
+}
+const MAX_BODY_BYTES = 64 * 1024
+const RATE_LIMIT = { max: 600, timeWindow: '1 minute' }
+
+export async function createWebServer(parts: WebContext, tls?: TlsCredentials): Promise<FastifyInstance> {
+  const server = fastify({
+    forceCloseConnections: true,
+    bodyLimit: MAX_BODY_BYTES,
+    routerOptions: { maxParamLength: 500 },
+    ...(tls && { https: tls }),
+  })
+  server.addHook('onRequest', async (_, reply) => void reply.headers(SECURITY_HEADERS))
+  server.setErrorHandler((error, request, reply) => sendError(error, request, reply))
+  await server.register(cookie)
+  await server.register(formbody)
+  await server.register(rateLimit, RATE_LIMIT)
+  addAuthentication(server, parts.config)
+  await addAssets(server)
+  await server.register(async (scope) => addApi(scope, parts))
+  addPageRoutes(server, parts)
+  addFormRoutes(server, parts)
+  addMcpRoute(server, parts)
+  server.get('/metrics', async (_, reply) => {
+    const { contentType, text } = await renderMetrics(await parts.state.read())
+    return reply.type(contentType).send(text)
+  })
+  server.get('/healthz', { config: { open: true } }, async () => ({ ok: true }))
+  return server
+}
+
+async function addAssets(server: FastifyInstance): Promise<void> {
+  const types = { 'style.css': 'text/css', 'live.js': 'text/javascript', 'icon.svg': 'image/svg+xml' }
+  for (const [name, type] of Object.entries(types)) {
+    const text = await readFile(new URL(`./${name}`, import.meta.url), 'utf8')
+    server.get(`/${name}`, { config: { open: true } }, (_, reply) => reply.type(type).send(text))
+  }
+}
+
+/** Responds with an HTML page to browsers, and with a problem document to API clients. */
+function sendError(error: unknown, { headers, url, person }: FastifyRequest, reply: FastifyReply) {
+  const problem = toHttpProblem(error)
+  reply.code(problem.status)
+  if (!url.startsWith('/api/') && headers.accept?.includes('text/html'))
+    return reply.type('text/html; charset=utf-8').send(problemPage(problem, person))
+  return reply.type('application/problem+json').send(JSON.stringify(problem))
+}
+
+/** Serves MCP over HTTP at /mcp. Every caller is treated as an agent, with the role of its token. */
+function addMcpRoute(server: FastifyInstance, { config, services, client, state }: WebContext): void {
+  server.all('/mcp', async ({ raw, body, person, protocol, host }, reply) => {
+    const agent = { ...person, agent: true } as const
+    const parts = { config, services, client, overview: () => state.read(), person: agent, pageUrl: `${protocol}://${host}` }
+    reply.hijack()
+    // Create a server per request, so that agents share no state.
+    await toNodeHandler(createMcpHandler(() => createMcpServer(parts)))(raw, reply.raw, body)
+  })
+}

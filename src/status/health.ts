@@ -1,0 +1,341 @@
+/**
+ * Computes the health verdict. `holdfast status`, the web UI, the API, MCP, the metrics and the notifications all show the result of {@link
+ * assessHealth}. Performs no I/O.
+ *
+ * To add a reason, add its code to {@link REASONS} and yield it from one of the functions that `findReasons` calls.
+ */
+import type { IncidentKind } from '../contract/notify.ts'
+import { formatDuration, parseDurationSeconds, plural } from '../core/format.ts'
+import { quoteShellArg } from '../core/shell.ts'
+import { acceptShrinkCommand, describeShrink } from '../core/shrink.ts'
+import { runName } from '../temporal/runs/format.ts'
+import { SCHEDULE_PREFIX } from '../temporal/plan-schedules.ts'
+import { isGroupReady } from './failover-groups.ts'
+import {
+  failedRuns,
+  getRunSeriesKey,
+  isManualRun,
+  type Observations,
+  type Overview,
+  type Remedy,
+  type SourceFacts,
+  type SourceOverview,
+} from './overview.ts'
+import { describeMissedObjective, missesRpo } from './source-status.ts'
+
+/**
+ * Worst first. `missed` is recoverable, but not within the objectives. `degraded` is recoverable now, but future backups or
+ * redundancy are at risk. Only `recoverable` is healthy.
+ */
+export const HEALTHS = ['failing', 'never', 'unverified', 'stale', 'missed', 'unknown', 'degraded', 'recoverable'] as const
+/** The verdict on a source or on the installation. See {@link HEALTHS}. */
+export type Health = (typeof HEALTHS)[number]
+
+interface ReasonRule {
+  health: Exclude<Health, 'recoverable'>
+  /** Decides the severity of the message. */
+  kind: IncidentKind
+  /** Reasons with the same topic and subject are reported as one incident. */
+  topic: string
+}
+
+/** The effect of each reason on the verdict and on messages. */
+export const REASONS = {
+  sourceShrank: { health: 'failing', kind: 'failing', topic: 'source' },
+  backupFailed: { health: 'failing', kind: 'failing', topic: 'source' },
+  verificationFailed: { health: 'failing', kind: 'failing', topic: 'source' },
+  neverBackedUp: { health: 'never', kind: 'never', topic: 'source' },
+  neverVerified: { health: 'unverified', kind: 'unverified', topic: 'source' },
+  backupStale: { health: 'stale', kind: 'stale', topic: 'source' },
+  verificationStale: { health: 'stale', kind: 'stale', topic: 'source' },
+  objectiveMissed: { health: 'missed', kind: 'missed', topic: 'source' },
+  backupIncomplete: { health: 'degraded', kind: 'run', topic: 'omissions' },
+  clockWrong: { health: 'unknown', kind: 'records', topic: 'clock' },
+  logUnreadable: { health: 'unknown', kind: 'log', topic: 'log' },
+  logGap: { health: 'degraded', kind: 'log', topic: 'log' },
+  primaryMissing: { health: 'degraded', kind: 'failing', topic: 'replica' },
+  replicaMissing: { health: 'degraded', kind: 'run', topic: 'replica' },
+  replicaStale: { health: 'degraded', kind: 'stale', topic: 'replica' },
+  replicaFailed: { health: 'degraded', kind: 'failing', topic: 'replica' },
+  repositoryUnreachable: { health: 'unknown', kind: 'repository', topic: 'repository' },
+  repositoryMismatch: { health: 'failing', kind: 'repository', topic: 'repository' },
+  repositoryFull: { health: 'failing', kind: 'repository', topic: 'repository' },
+  repositoryFilling: { health: 'degraded', kind: 'repository', topic: 'repository' },
+  recordsUntrusted: { health: 'degraded', kind: 'records', topic: 'records' },
+  keyCheckFailed: { health: 'failing', kind: 'failing', topic: 'keys' },
+  temporalUnreachable: { health: 'unknown', kind: 'schedule', topic: 'temporal' },
+  temporalNotChecked: { health: 'unknown', kind: 'schedule', topic: 'temporal' },
+  workerMissing: { health: 'degraded', kind: 'schedule', topic: 'worker' },
+  scheduleMissing: { health: 'degraded', kind: 'schedule', topic: 'schedules' },
+  schedulePaused: { health: 'degraded', kind: 'schedule', topic: 'schedule' },
+  scheduleBlocked: { health: 'degraded', kind: 'schedule', topic: 'schedule' },
+  scheduleMissed: { health: 'degraded', kind: 'schedule', topic: 'schedule' },
+  runFailed: { health: 'degraded', kind: 'run', topic: 'run' },
+  groupNotReady: { health: 'degraded', kind: 'notReady', topic: 'ready' },
+  groupNotChecked: { health: 'unknown', kind: 'unverified', topic: 'checked' },
+  noSources: { health: 'unknown', kind: 'never', topic: 'config' },
+  dataOutdated: { health: 'unknown', kind: 'run', topic: 'data' },
+} as const satisfies Record<string, ReasonRule>
+
+/** One cause of a verdict other than `recoverable`. */
+export interface HealthReason {
+  code: keyof typeof REASONS
+  health: ReasonRule['health']
+  /** The source, repository, schedule, task queue or failover group. Absent if the reason is about the whole installation. */
+  subject?: string
+  /** True if `subject` is a source. `text` then does not repeat the name. */
+  isAboutSource?: true
+  /** One sentence without a final period. */
+  text: string
+  /** An error message or a list of the objects involved. */
+  detail?: string
+  /** The command that fixes the cause or shows more. */
+  command: string
+  /** A run that may fix the cause. The page offers it as a button. */
+  remedy?: Remedy
+  /** Workflow ID of the failed run, if a run is the cause. */
+  run?: string
+}
+
+export interface HealthVerdict {
+  health: Health
+  /** Worst first. Empty if and only if `health` is `recoverable`. */
+  reasons: HealthReason[]
+}
+
+/**
+ * Decides the health of each source and of the installation. The installation is as healthy as its worst reason.
+ *
+ * @param now - Epoch milliseconds. Pass it for cached observations: if they are too old, nothing is `recoverable`.
+ */
+export function assessHealth(observed: Observations, now = Date.parse(observed.at)): Overview {
+  const found = [...findReasons(observed, now)]
+    .map(({ affects, ...reason }) => ({ affects: new Set(affects), reason: { ...reason, health: REASONS[reason.code].health } }))
+    .sort((a, b) => compareHealth(a.reason, b.reason))
+  const verdictOf = (some: typeof found): HealthVerdict => ({
+    health: some[0]?.reason.health ?? 'recoverable',
+    reasons: some.map(({ reason }) => reason),
+  })
+  const sources = observed.sources.map((one) => ({ ...one, ...verdictOf(found.filter(({ affects }) => affects.has(one.source))) }))
+  return { ...observed, ...verdictOf(found), sources }
+}
+
+const compareHealth = (a: { health: Health }, b: { health: Health }): number => HEALTHS.indexOf(a.health) - HEALTHS.indexOf(b.health)
+
+/** The reason as a phrase that names its subject, such as `orders: the last backup failed`. */
+export const formatReasonTitle = ({ isAboutSource, subject, text }: HealthReason): string =>
+  isAboutSource ? `${subject}: ${text.charAt(0).toLowerCase()}${text.slice(1)}` : text
+
+/** The verdict in one sentence, for the command line and the page. */
+export function formatHealthHeadline({ health, sources }: Pick<Overview, 'health' | 'sources'>): string {
+  const all = sources.length
+  if (all === 0) return 'No source is configured yet.'
+  if (health === 'recoverable') return `${all === 1 ? 'The source' : all === 2 ? 'Both sources' : `All ${all} sources`} can be recovered.`
+  const unhealthy = sources.filter((one) => one.health !== 'recoverable')
+  if (unhealthy.length === 0) return 'The installation needs attention.'
+  const share = `${unhealthy.length} of ${all} ${all === 1 ? 'source' : 'sources'}`
+  if (unhealthy.every((one) => one.health === 'unknown')) return `The state of ${share} is unknown.`
+  return `${share} ${unhealthy.length === 1 ? 'needs' : 'need'} attention.`
+}
+
+/** Sorts sources by health, the worst first, and then by name. */
+export const sortByHealth = (sources: readonly SourceOverview[]): SourceOverview[] =>
+  sources.toSorted((a, b) => compareHealth(a, b) || (a.source < b.source ? -1 : 1))
+
+type SourceReason = Omit<HealthReason, 'health'>
+/** `affects` names the sources whose verdict includes the reason. */
+type ScopedReason = SourceReason & { affects: readonly string[] }
+
+/** Twice the longest pause between two refreshes of the page's cache. */
+const MAX_AGE_MS = 600_000
+/** The newest verified recovery point may be this many times as old as `freshness`. */
+const VERIFICATION_FACTOR = 7
+const MAX_LISTED_ITEMS = 3
+
+const showRun = (workflowId: string) => `holdfast status --run ${quoteShellArg(workflowId)}`
+const listSome = (items: readonly string[], separator: string) =>
+  [...items.slice(0, MAX_LISTED_ITEMS), ...(items.length > MAX_LISTED_ITEMS ? [`and ${items.length - MAX_LISTED_ITEMS} more`] : [])].join(
+    separator,
+  )
+
+/** Yields every reason. Only `assessHealth` calls this. `now` is in epoch milliseconds. */
+function* findReasons(observed: Observations, now: number): Generator<ScopedReason> {
+  const all = observed.sources.map(({ source }) => source)
+  const observedAt = Date.parse(observed.at)
+  // If its repository is unreachable or the wrong one, a source only seems to have no recovery points.
+  const isMisplaced = ({ points, repositories }: SourceFacts) =>
+    points === 0 && observed.mismatched?.some(({ repository }) => repository === repositories?.[0])
+  for (const facts of observed.sources.filter((one) => !one.isUnknown && !isMisplaced(one)))
+    for (const reason of [
+      ...backupReasons(facts, observedAt),
+      ...contentReasons(facts),
+      ...logReasons(facts),
+      ...replicaReasons(facts, observedAt),
+    ])
+      yield { ...reason, subject: facts.source, isAboutSource: true, affects: [facts.source] }
+  yield* repositoryReasons(observed)
+  yield* temporalReasons(observed, all)
+  yield* scheduleReasons(observed)
+  if (observed.temporal === undefined && !observed.isRepositoryOnly) yield* groupReasons(observed)
+  if (all.length + observed.groups.length === 0)
+    yield { code: 'noSources', text: 'The configuration has no sources', command: 'holdfast init', affects: [] }
+  if (now - observedAt > MAX_AGE_MS)
+    yield {
+      code: 'dataOutdated',
+      text: `This state is ${formatDuration((now - observedAt) / 1000)} old`,
+      command: 'holdfast status',
+      affects: all,
+    }
+}
+
+function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason> {
+  const { source, points, failed = [], failedBackup: run, newest = 'latest', verified, freshness, fresh, ageHours = 0 } = facts
+  const backUp = { command: `holdfast backup ${source}`, remedy: { type: 'backup', input: { source } } } as const
+  const backUpAndVerify = {
+    command: `holdfast backup ${source} --verify full`,
+    remedy: { type: 'backup', input: { source, verify: 'full' } },
+  } as const
+  const verify = {
+    command: `holdfast verify ${source} ${newest}`,
+    remedy: { type: 'verifyRestore', input: { source, recoveryPoint: newest } },
+  } as const
+  const { shrink } = facts
+  if (shrink) yield { code: 'sourceShrank', text: describeShrink(shrink), command: acceptShrinkCommand(source, shrink) }
+  if (run !== undefined) yield { ...backUp, code: 'backupFailed', text: 'The last backup failed', command: showRun(run), run }
+  for (const id of failed)
+    yield { ...backUp, code: 'verificationFailed', text: `The verification of ${id} failed`, command: `holdfast show ${source} ${id}` }
+  if (points === 0) return yield { ...backUpAndVerify, code: 'neverBackedUp', text: 'It was never backed up' }
+  if (!verified) yield { ...verify, code: 'neverVerified', text: 'No recovery point was ever verified' }
+  if (fresh === false) yield { ...backUp, code: 'backupStale', text: `The newest recovery point is ${formatDuration(ageHours * 3600)} old` }
+  else if (
+    verified &&
+    freshness !== undefined &&
+    now - Date.parse(verified.at) > VERIFICATION_FACTOR * 1000 * parseDurationSeconds(freshness)
+  )
+    yield { ...verify, code: 'verificationStale', text: 'The newest recovery points are not verified' }
+  const text = describeMissedObjective(facts)
+  if (!verified || text === undefined) return
+  const missed = { code: 'objectiveMissed', text } as const
+  if (!missesRpo(facts)) yield { ...missed, command: `holdfast show ${source} ${verified.id}` }
+  else if (facts.window) yield { ...missed, command: 'holdfast doctor --only sources' }
+  else yield { ...missed, ...(verified.id === newest ? backUpAndVerify : verify) }
+}
+
+function* contentReasons({ source, newest, unavailable, futureDated = [] }: SourceFacts): Generator<SourceReason> {
+  if (unavailable !== undefined) {
+    const text = `The newest backup left out ${plural(unavailable, 'item')} that could not be read`
+    yield { code: 'backupIncomplete', text, command: `holdfast show ${source} ${newest}` }
+  }
+  for (const id of futureDated.slice(0, 1)) {
+    const text = `${id} is dated in the future, so the age of the newest backup is unknown`
+    const command = `holdfast delete ${source} ${id} --confirm ${id}`
+    yield { code: 'clockWrong', text, detail: 'Check the clocks of the workers and of this machine before you delete it', command }
+  }
+}
+
+function* logReasons({ logGaps = 0, windowProblem: detail }: SourceFacts): Generator<SourceReason> {
+  if (detail !== undefined) yield { code: 'logUnreadable', text: 'The archived log cannot be read', detail, command: 'holdfast doctor' }
+  if (logGaps > 0) yield { code: 'logGap', text: `The archived log has ${plural(logGaps, 'gap')}`, command: 'holdfast status --window' }
+}
+
+function* replicaReasons({ source, points, copies = [], notInPrimary }: SourceFacts, now: number): Generator<SourceReason> {
+  if (notInPrimary !== undefined) {
+    const text = `The newest recovery point exists only in a replica, and is missing from ${notInPrimary}`
+    yield { code: 'primaryMissing', text, command: `holdfast backup ${source} --verify full` }
+  }
+  for (const { repository, newest, failed = [], staleSince } of copies) {
+    const command = `holdfast copy ${source} --to ${repository}`
+    if (points > 0 && newest === undefined) yield { code: 'replicaMissing', text: `No recovery point was copied to ${repository}`, command }
+    if (staleSince !== undefined) {
+      const text = `The replica ${repository} has been behind for ${formatDuration((now - Date.parse(staleSince)) / 1000)}`
+      yield { code: 'replicaStale', text, command }
+    }
+    for (const id of failed) yield { code: 'replicaFailed', text: `The verification of ${id} in ${repository} failed`, command }
+  }
+}
+
+function* repositoryReasons({ sources, silent, mismatched = [], repositories, problems }: Observations): Generator<ScopedReason> {
+  const about = (subject: string) => ({
+    subject,
+    affects: sources.filter((one) => one.repositories?.includes(subject)).map(({ source }) => source),
+  })
+  for (const [name, detail] of Object.entries(silent)) {
+    const text = `The repository ${name} does not answer`
+    yield { ...about(name), code: 'repositoryUnreachable', text, detail, command: 'holdfast doctor --only repositories' }
+  }
+  for (const { repository: name, message: detail } of mismatched) {
+    const text = `The ID of the repository ${name} is missing or different`
+    yield { ...about(name), code: 'repositoryMismatch', text, detail, command: 'holdfast doctor --only repositories' }
+  }
+  for (const { repository: name, state } of repositories) {
+    const prune = { ...about(name), command: 'holdfast prune --dry-run' }
+    if (state === 'full') yield { ...prune, code: 'repositoryFull', text: `The repository ${name} is full and accepts no backups` }
+    if (state === 'warn') yield { ...prune, code: 'repositoryFilling', text: `The repository ${name} is above its warning limit` }
+  }
+  if (problems.length === 0) return
+  const records = problems.map(({ key, message }) => `${key}: ${message}`)
+  const text = `${plural(problems.length, 'record')} cannot be trusted`
+  yield { code: 'recordsUntrusted', text, detail: listSome(records, '; '), command: 'holdfast list', affects: [] }
+}
+
+function* temporalReasons(observed: Observations, all: readonly string[]): Generator<ScopedReason> {
+  const { temporal: detail, isRepositoryOnly, queues, keys } = observed
+  const unknown = 'so failed backups, schedules and workers are unknown'
+  if (isRepositoryOnly)
+    yield { code: 'temporalNotChecked', text: `Only the repositories were read, ${unknown}`, command: 'holdfast status', affects: all }
+  if (detail !== undefined) {
+    const text = `Temporal cannot be reached, ${unknown}`
+    yield { code: 'temporalUnreachable', text, detail, command: 'holdfast doctor --only temporal', affects: all }
+  }
+  for (const { queue, roles, sources } of queues.filter(({ workers }) => workers === 0)) {
+    const text = `No worker is running for the task queue ${queue}`
+    yield { code: 'workerMissing', subject: queue, text, command: `holdfast worker --roles ${roles}`, affects: sources }
+  }
+  if (keys?.ok === false) {
+    const { workflowId: run } = keys
+    yield { code: 'keyCheckFailed', text: 'The last key check could not decrypt some backups', command: showRun(run), run, affects: [] }
+  }
+  // A person who starts a run sees its failure. A failed scheduled run would go unnoticed.
+  for (const failed of failedRuns(observed).filter((one) => !isManualRun(one))) {
+    const { workflowId: run, about } = failed
+    const affects = all.filter((source) => source === about)
+    const text = `${runName(failed)} ${failed.outcome === 'failed' ? 'failed' : 'is incomplete'}`
+    yield { code: 'runFailed', subject: getRunSeriesKey(failed), text, command: showRun(run), run, affects }
+  }
+}
+
+function* scheduleReasons({ schedules }: Observations): Generator<ScopedReason> {
+  const missing = schedules.filter(({ isMissing }) => isMissing)
+  if (missing.length > 0) {
+    const text = `${plural(missing.length, 'schedule')} of the configuration ${missing.length === 1 ? 'is' : 'are'} missing from Temporal`
+    const names = missing.map(({ schedule }) => schedule)
+    const affects = missing.flatMap(({ sources }) => sources)
+    yield { code: 'scheduleMissing', text, detail: listSome(names, ', '), command: 'holdfast apply', affects }
+  }
+  for (const { schedule, sources, isPaused, blockedBy, missedAt } of schedules.filter(({ isMissing }) => !isMissing)) {
+    const about = { subject: schedule, affects: sources }
+    if (isPaused) {
+      const command = `temporal schedule toggle --unpause --schedule-id ${quoteShellArg(SCHEDULE_PREFIX + schedule)}`
+      yield { ...about, code: 'schedulePaused', text: `The schedule ${schedule} is paused`, command }
+    } else if (blockedBy !== undefined) {
+      const text = `The schedule ${schedule} skips runs because an earlier run has not finished`
+      yield { ...about, code: 'scheduleBlocked', text, command: showRun(blockedBy) }
+    } else if (missedAt !== undefined) {
+      const text = `The schedule ${schedule} did not run when it was due`
+      yield { ...about, code: 'scheduleMissed', text, command: 'holdfast doctor --only temporal' }
+    }
+  }
+}
+
+function* groupReasons({ groups }: Observations): Generator<ScopedReason> {
+  for (const seen of groups) {
+    const { group, checked, failedCheck } = seen
+    const about = { subject: group, command: `holdfast readiness ${group}`, affects: [] }
+    const ready = isGroupReady(seen)
+    if (ready === undefined) yield { ...about, code: 'groupNotChecked', text: `It is unknown whether ${group} is ready for a failover` }
+    if (ready !== false) continue
+    const detail = failedCheck ? 'the checks failed' : (checked?.failing ?? []).map((one) => `${one.name}: ${one.detail}`).join('; ')
+    const text = `${group} is not ready for a failover`
+    yield { ...about, code: 'groupNotReady', text, detail, ...(failedCheck && { run: failedCheck.workflowId }) }
+  }
+}

@@ -1,0 +1,232 @@
+/** Defines the observed state of sources, runs and the installation, from which health.ts derives the verdict. Performs no I/O. */
+import { isFutureDated } from '../core/select-point.ts'
+import type { PointSummary } from '../core/records.ts'
+import type { RepositoryUsage } from '../core/quota.ts'
+import type { CertificateExpiry } from './certificates.ts'
+import { type GroupOverview, SWITCH_WORKFLOWS, type WaitingRun } from './failover-groups.ts'
+import type { HealthVerdict } from './health.ts'
+import type { KeyCheckStatus } from './key-check.ts'
+import type { ReplicaStatus } from './points.ts'
+import type { QueueStatus } from './task-queues.ts'
+import type { ScheduleStatus } from './schedules.ts'
+import { computeObjectiveStatus, computeSourceStatus, countWalGaps, type ObservedWindows, type SourceStatus } from './source-status.ts'
+
+/** The backup activity of one day. If several states apply, the last one in this list wins. */
+export type DayState = 'none' | 'backup' | 'verified' | 'failed'
+
+/** A run that the web UI offers to fix a problem. */
+export type Remedy =
+  | { type: 'backup'; input: { source: string; verify?: 'full' } }
+  | { type: 'verifyRestore'; input: { source: string; recoveryPoint: string } }
+
+/** The observations about one source. */
+export interface SourceFacts extends SourceStatus {
+  driver: string
+  /** The configured maximum age of the newest recovery point, such as `25h`. */
+  freshness?: string
+  /** The source's own repository, followed by its replica repositories. */
+  repositories?: string[]
+  /** The state of each replica repository that answered. */
+  copies?: ReplicaStatus[]
+  /** True if all repositories of the source are unreachable. The other fields are then meaningless. */
+  isUnknown?: true
+  /** Name of the source's repository, if it answered and lacks the newest recovery point. */
+  notInPrimary?: string
+  /** Number of items that the newest backup could not read, if any. */
+  unavailable?: number
+  /** IDs of recovery points that are dated in the future, if any. */
+  futureDated?: string[]
+  /** Workflow ID of a failed backup that no later backup made up for. */
+  failedBackup?: string
+  /** The newest verified recovery point, with its creation time. */
+  verified?: { id: string; at: string }
+  /** The creation time of the newest recovery point, verified or not. */
+  newestAt?: string
+  sizeBytes?: number
+  /** The duration of the newest backup. */
+  backupSeconds?: number
+  /** The number of gaps in the archived WAL. Absent if the source archives none, or the archive could not be read. */
+  logGaps?: number
+  /** The sizes of the newest recovery points in bytes, oldest first. */
+  sizes: number[]
+  /** The last 91 days, today last. */
+  days: DayState[]
+  /** When the next backup is due. */
+  next?: string
+}
+
+/** The observations about one source, with its verdict. */
+export type SourceOverview = SourceFacts & HealthVerdict
+
+/** A run as Temporal lists it. */
+export interface RunListing {
+  workflowId: string
+  type: string
+  /** The current phase, or the last phase that the run reached. */
+  phase?: string
+  /** Source or failover group. */
+  about?: string
+  startedAt: string
+  endedAt?: string
+  outcome: 'running' | 'waiting' | 'success' | 'degraded' | 'failed' | 'cancelled' | 'skipped'
+}
+
+/** Everything that the verdict is based on. `at` is the time when the collection began. */
+export interface Observations {
+  at: string
+  sources: SourceFacts[]
+  repositories: RepositoryUsage[]
+  /** The error message of each unreachable repository, by name. */
+  silent: Record<string, string>
+  /** Repositories whose ID is missing or differs from the configuration. */
+  mismatched?: { repository: string; message: string }[]
+  groups: GroupOverview[]
+  /** Runs that wait for a person. */
+  waiting: WaitingRun[]
+  /** Newest first. */
+  runs: RunListing[]
+  /** The failed and degraded runs of the last week that Temporal still retains. */
+  failures: RunListing[]
+  schedules: ScheduleStatus[]
+  queues: QueueStatus[]
+  /** The last key check of all sources, if Temporal has one. */
+  keys?: KeyCheckStatus
+  certificates: CertificateExpiry[]
+  /** Records that cannot be trusted. */
+  problems: { key: string; code?: string; message: string }[]
+  /** The error message if Temporal was unreachable. Runs and schedules are then unknown. */
+  temporal?: string
+  /** True if Temporal was not asked, as with `holdfast status --repo-only`. */
+  isRepositoryOnly?: true
+}
+
+/** The observations with the verdict on the installation and on each source. */
+export interface Overview extends Observations, HealthVerdict {
+  sources: SourceOverview[]
+}
+
+/** The number of days in the backup history of a source. */
+export const HISTORY_DAYS = 91
+const SIZE_HISTORY_LENGTH = 20
+const DAY_MS = 86_400_000
+
+export interface SourceFactsInput {
+  driver: string
+  freshness?: string | undefined
+  objectives?: { rpo?: string | undefined; rto?: string | undefined } | undefined
+  /** The recovery points of this source, newest first. */
+  points: readonly PointSummary[]
+  runs: readonly RunListing[]
+  restoreSeconds?: number | undefined
+  next?: string | undefined
+  log?: ObservedWindows | undefined
+  now: number
+}
+
+export function buildSourceFacts(source: string, input: SourceFactsInput): SourceFacts {
+  const { driver, freshness, points, runs, next, log, now } = input
+  const verified = points.find(({ good }) => good)
+  const status = { ...computeSourceStatus(source, points, freshness, now), ...computeObjectiveStatus({ ...input, verified }) }
+  const own = runs.filter(({ about }) => about === source)
+  const futureDated = points.filter((point) => isFutureDated(point, now)).map(({ id }) => id)
+  const failedBackup = findUnresolvedBackupFailure(own, points.slice(futureDated.length))
+  return {
+    ...status,
+    driver,
+    ...(freshness !== undefined && { freshness }),
+    ...(failedBackup !== undefined && { failedBackup }),
+    ...(points[0]?.unavailable && { unavailable: points[0].unavailable }),
+    ...(futureDated.length > 0 && { futureDated }),
+    ...(verified && { verified: { id: verified.id, at: verified.createdAt } }),
+    ...(points[0] && { newestAt: points[0].createdAt, sizeBytes: points[0].sizeBytes, backupSeconds: getBackupSeconds(points[0]) }),
+    ...(log && { logGaps: countWalGaps(log), window: { windows: log.windows, gaps: log.gaps } }),
+    sizes: points
+      .slice(0, SIZE_HISTORY_LENGTH)
+      .map(({ sizeBytes }) => sizeBytes)
+      .reverse(),
+    days: buildDayHistory(points, own, now),
+    ...(next !== undefined && { next }),
+  }
+}
+
+const getBackupSeconds = ({ createdAt, completedAt }: PointSummary): number => (Date.parse(completedAt) - Date.parse(createdAt)) / 1000
+
+/**
+ * A failed backup stands until a recovery point is completed after it. A cancelled backup does not clear it.
+ * A backup that was refused because another one was running is cleared when that one completes.
+ * Only a complete backup, or the next run of the same schedule, clears the failure of a scheduled backup.
+ */
+function findUnresolvedBackupFailure(runs: readonly RunListing[], points: readonly PointSummary[]): string | undefined {
+  const endOf = ({ endedAt = '' }: RunListing) => Date.parse(endedAt)
+  const pointsAfter = (run: RunListing) => points.filter(({ completedAt }) => Date.parse(completedAt) > endOf(run))
+  const ended = runs
+    .filter(({ type, outcome }) => type === 'backup' && ['success', 'degraded', 'failed'].includes(outcome))
+    .toSorted((a, b) => endOf(b) - endOf(a))
+  const [last] = ended
+  if (last?.outcome === 'failed' && pointsAfter(last).length === 0) return last.workflowId
+  const lastOfSchedules = [...Map.groupBy(ended, getRunSeriesKey).values()].flatMap(([run]) => (run && !isManualRun(run) ? [run] : []))
+  return lastOfSchedules.find((run) => {
+    const later = pointsAfter(run)
+    return run.outcome === 'failed' && later.length > 0 && later.every(({ kind }) => NO_SUBSTITUTE.includes(kind))
+  })?.workflowId
+}
+
+const NO_SUBSTITUTE: readonly PointSummary['kind'][] = ['incremental', 'differential', 'pre_restore']
+
+/** Returns the state of each day. Days begin at midnight in the local time zone. */
+function buildDayHistory(points: readonly PointSummary[], runs: readonly RunListing[], now: number): DayState[] {
+  const days = Array.from({ length: HISTORY_DAYS }, (): DayState => 'none')
+  const mark = (at: string, state: DayState) => {
+    const index = HISTORY_DAYS - 1 - Math.floor((startOfDay(now) - startOfDay(Date.parse(at))) / DAY_MS + 0.5)
+    const before = days[index]
+    if (before !== undefined && DAY_STATE_PRECEDENCE.indexOf(state) > DAY_STATE_PRECEDENCE.indexOf(before)) days[index] = state
+  }
+  for (const { createdAt, good, proof } of points) mark(createdAt, proof?.ok === false ? 'failed' : good ? 'verified' : 'backup')
+  for (const { type, outcome, startedAt } of runs) if (type === 'backup' && outcome === 'failed') mark(startedAt, 'failed')
+  return days
+}
+
+const DAY_STATE_PRECEDENCE: readonly DayState[] = ['none', 'backup', 'verified', 'failed']
+/** Returns the newest finished backup run of a source. `runs` must be sorted newest first. */
+export const findLastBackupRun = (runs: readonly RunListing[], source: string): RunListing | undefined =>
+  runs.find(({ type, about, endedAt }) => type === 'backup' && about === source && endedAt !== undefined)
+
+const startOfDay = (at: number): number => new Date(at).setHours(0, 0, 0, 0)
+
+/** Workflow types whose failures are reported in the state of their source or failover group. */
+const SEPARATELY_REPORTED_TYPES = ['backup', 'evaluateReadiness', ...SWITCH_WORKFLOWS]
+/** A failed manual run is reported for one day. */
+const MANUAL_FAILURE_TTL_MS = 86_400_000
+
+/** Returns the newest run of each schedule, and of each kind of manual run, if it failed and no later run made up for it. */
+export function failedRuns({ runs, sources, keys, at }: Pick<Observations, 'runs' | 'sources' | 'keys' | 'at'>): RunListing[] {
+  const unverifiable = new Set(sources.flatMap(({ source, failed }) => (failed ? [source] : [])))
+  // A parent workflow reports the failures of its children. A scheduled backup is the exception: it only ends as degraded, which would go
+  // unnoticed.
+  const reporting = new Set(runs.filter((run) => run.type !== 'backup' || isManualRun(run)).map(({ workflowId }) => workflowId))
+  const visitedKeys = new Set<string>()
+  const found: RunListing[] = []
+  for (const run of runs) {
+    const { type, about, workflowId, endedAt, outcome } = run
+    if (endedAt === undefined || outcome === 'cancelled' || outcome === 'skipped' || SEPARATELY_REPORTED_TYPES.includes(type)) continue
+    if (reporting.has(workflowId.slice(0, workflowId.lastIndexOf('/')))) continue
+    if (visitedKeys.has(getRunSeriesKey(run)) || visitedKeys.has(manualRunKey(run))) continue
+    visitedKeys.add(getRunSeriesKey(run))
+    // Failed verifications and key checks have reasons of their own.
+    const hasOwnReason = workflowId === keys?.workflowId || (type === 'verifyRestore' && about !== undefined && unverifiable.has(about))
+    // A copy run turns the failure of each recovery point or log into a warning, even if it copied nothing.
+    const isIncompleteCopy = type === 'copyPoints' && outcome === 'degraded' && !isManualRun(run)
+    if ((outcome !== 'failed' && !isIncompleteCopy) || hasOwnReason) continue
+    if (!isManualRun(run) || Date.parse(at) - Date.parse(endedAt) < MANUAL_FAILURE_TTL_MS) found.push(run)
+  }
+  return found
+}
+
+/** Temporal appends the scheduled time to the ID of a scheduled run. Child workflows of a backup append a fixed suffix after that time. */
+const SCHEDULED_TIME_SUFFIX = /(?<=[^/])-\d{4}-\d\d-\d\dT[\d:.]+Z(?=$|(\/[^/]+)?\/(proof|retention|copies\/[^/]+)$)/
+/** Returns false if a schedule started the run, or the backup of which it is a step. */
+export const isManualRun = ({ workflowId }: RunListing): boolean => !SCHEDULED_TIME_SUFFIX.test(workflowId)
+const manualRunKey = ({ type, about = 'all' }: RunListing): string => `${type}/${about}`
+/** Returns a key that is the same for all runs of a schedule, and for all manual runs of one type and subject. */
+export const getRunSeriesKey = (run: RunListing): string =>
+  isManualRun(run) ? manualRunKey(run) : run.workflowId.replace(SCHEDULED_TIME_SUFFIX, '')

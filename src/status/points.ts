@@ -1,0 +1,255 @@
+/** Lists and reads recovery points across the repository of a source and its replicas, without Temporal. */
+import type { Catalog } from '../repository/catalog/catalog.ts'
+import type { CatalogProblem } from '../repository/catalog/index-cache.ts'
+import type { PublishedManifest } from '../repository/catalog/manifests.ts'
+import { createListingCache, type ListingCache } from '../repository/catalog/list.ts'
+import { getSourceConfig, listReplicaTargets, listSourceRepositories, type ReplicaSettings, selectRepositories } from '../config/lookup.ts'
+import type { Config, SourceConfig } from '../config/schema.ts'
+import { longestInterval, parseCalendar } from '../core/calendar.ts'
+import { FALLBACK_ERROR_CODES, findReplicaLagStart, tryRepositories } from '../core/replicas.ts'
+import { parseDurationSeconds } from '../core/format.ts'
+import { HoldfastError } from '../core/errors.ts'
+import { diffManifests, type PointDifference } from '../core/manifest-diff.ts'
+import { findUnclearedFailures, newestFirst } from '../core/select-point.ts'
+import type { Omission, PointSummary } from '../core/records.ts'
+import { computeRepositoryUsage, type RepositoryUsage } from '../core/quota.ts'
+
+/** Opens the catalog of a repository by name. */
+export interface CatalogProvider {
+  catalog(repository: string): Promise<Catalog>
+}
+
+/** A recovery point with the repositories that hold it. */
+export type LocatedPoint = PointSummary & {
+  /** Set for sources with replicas. The source's own repository comes first. */
+  repositories?: string[]
+}
+
+export interface ReplicaStatus {
+  repository: string
+  points: number
+  newest?: string
+  ageHours?: number
+  /** IDs of replicas whose failed verification no later verification has cleared. */
+  failed?: string[]
+  /** Present if a copy is overdue: the time (ISO 8601) since which the replica has been behind. */
+  staleSince?: string
+}
+
+/** The result of {@link listRecoveryPoints}. */
+export interface PointListing {
+  points: LocatedPoint[]
+  /** Untrusted records, and unreachable repositories that take part in replication. */
+  problems: CatalogProblem[]
+  /** The state of each replica repository, by source. */
+  copies: Record<string, ReplicaStatus[]>
+  /** The usage and limits of each reachable repository. Empty if only one source was listed. */
+  repositories: RepositoryUsage[]
+}
+
+/** The cached results of earlier listings, by repository. */
+export type ListingCaches = Map<string, ListingCache>
+
+/**
+ * Lists the recovery points of one source or of all sources. A replicated recovery point is listed once. Throws if a repository without
+ * replication fails, or if all repositories fail.
+ */
+export async function listRecoveryPoints(
+  { catalog }: CatalogProvider,
+  config: Config,
+  source?: string,
+  seen?: ListingCaches,
+): Promise<PointListing> {
+  const own = source === undefined ? undefined : config.sources[source]
+  const repositories = own ? listSourceRepositories(own) : Object.keys(config.repositories)
+  const surveys = await Promise.all(
+    repositories.map(async (repository) => {
+      try {
+        return { repository, ...(await (await catalog(repository)).survey(source, getCache(repository))) }
+      } catch (error) {
+        if (!(error instanceof HoldfastError) || !isReplicated(config, repository)) throw error
+        return { repository, points: [], problems: [{ key: repository, code: error.code, message: error.message }], error }
+      }
+    }),
+  )
+  if (surveys.every((survey) => 'error' in survey)) for (const { error } of surveys as { error: unknown }[]) throw error
+  const found = new Map(surveys.map(({ repository, points }) => [repository, points]))
+  const answered = source === undefined ? surveys.filter((survey) => !('error' in survey)) : []
+  return {
+    points: mergeReplicas(found, config),
+    problems: surveys.flatMap(({ problems }) => problems),
+    copies: Object.fromEntries(
+      Object.entries(config.sources).flatMap(([name, one]) => {
+        const copies = listReplicaTargets(one).map((target) => computeReplicaStatus(target, name, one, found))
+        return copies.length > 0 && (source === undefined || source === name) ? [[name, copies]] : []
+      }),
+    ),
+    repositories: answered.map(({ repository, points }) =>
+      computeRepositoryUsage(repository, config.repositories[repository]?.limit ?? {}, points),
+    ),
+  }
+
+  function getCache(repository: string): ListingCache | undefined {
+    if (seen && !seen.has(repository)) seen.set(repository, createListingCache())
+    return seen?.get(repository)
+  }
+}
+
+/** Returns true if the repository belongs to a source that has replicas. */
+const isReplicated = ({ sources }: Config, repository: string): boolean =>
+  Object.values(sources).some((source) => listReplicaTargets(source).length > 0 && listSourceRepositories(source).includes(repository))
+
+function mergeReplicas(found: ReadonlyMap<string, readonly PointSummary[]>, { sources }: Config): LocatedPoint[] {
+  const points = new Map<string, LocatedPoint>()
+  for (const [repository, some] of found)
+    for (const point of some) {
+      const name = `${point.source}/${point.id}`
+      const source = sources[point.source]
+      if (!source || listReplicaTargets(source).length === 0) points.set(`${repository}/${name}`, point)
+      else {
+        const before = points.get(name)
+        const isOwn = repository === source.repository
+        const places = [...(before?.repositories ?? []), repository]
+        points.set(name, { ...(before && !isOwn ? before : point), repositories: isOwn ? [...new Set([repository, ...places])] : places })
+      }
+    }
+  const all = [...points.values()]
+  return all.some(({ repositories }) => repositories) ? all.sort((a, b) => compareBySourceAndAge(a, b)) : all
+}
+
+const compareBySourceAndAge = (a: PointSummary, b: PointSummary): number =>
+  a.source === b.source ? -newestFirst(a, b) : a.source < b.source ? -1 : 1
+
+/** Time allowed for a copy after it was due, if the source has no `freshness`. */
+const DEFAULT_COPY_DELAY = '1d'
+
+function computeReplicaStatus(
+  { to, kinds, schedule }: ReplicaSettings,
+  source: string,
+  { repository, freshness = DEFAULT_COPY_DELAY }: SourceConfig,
+  found: ReadonlyMap<string, readonly PointSummary[]>,
+): ReplicaStatus {
+  const pointsIn = (name: string) => (found.get(name) ?? []).filter((point) => point.source === source).sort(newestFirst)
+  const points = pointsIn(to)
+  const [newest] = points
+  const failed = findUnclearedFailures(points).map(({ id }) => id)
+  const since = findReplicaLagStart(pointsIn(repository), points, kinds)
+  const allowedSeconds = parseDurationSeconds(freshness) + (schedule ? longestInterval(parseCalendar(schedule.calendar)) : 0)
+  return {
+    repository: to,
+    points: points.length,
+    ...(newest && { newest: newest.id, ageHours: (Date.now() - Date.parse(newest.createdAt)) / 3_600_000 }),
+    ...(failed.length > 0 && { failed }),
+    ...(since !== undefined && Date.now() - Date.parse(since) > allowedSeconds * 1000 && { staleSince: since }),
+  }
+}
+
+export interface OpenedPoint extends PublishedManifest {
+  catalog: Catalog
+  /** Undefined if the source is not configured. */
+  repository: string | undefined
+  /** The other repositories that hold the recovery point. */
+  others: string[]
+}
+
+/**
+ * Reads the manifest of a recovery point from `repository`, or from the first repository of the source that can provide it. If all fail,
+ * throws the first error.
+ */
+export async function openPoint(
+  { catalog }: CatalogProvider,
+  config: Config,
+  { source, id, repository }: { source: string; id: string; repository?: string | undefined },
+): Promise<OpenedPoint> {
+  const own = config.sources[source]
+  const all = own ? listSourceRepositories(own) : Object.keys(config.repositories).slice(0, 1)
+  const { given, failures } = await tryRepositories(
+    own ? selectRepositories(own, source, repository) : repository === undefined ? all : [repository],
+    async (place) => {
+      const opened = await catalog(place)
+      const published = await opened.readManifest(source, id)
+      return {
+        ...published,
+        catalog: opened,
+        repository: own && place,
+        others: await filterRepositoriesWithPoint(all.filter((name) => name !== place)),
+      }
+    },
+    () => true,
+  )
+  if (given) return given
+  throw failures[0]?.error
+
+  async function filterRepositoriesWithPoint(names: string[]): Promise<string[]> {
+    const has = await Promise.all(names.map(async (name) => (await catalog(name)).hasManifest(source, id).catch(() => false)))
+    return names.filter((_, index) => has[index])
+  }
+}
+
+/** Reads the omissions of a recovery point from its manifest. Throws if no repository can provide the manifest. */
+export async function readOmissions(
+  repositories: CatalogProvider,
+  config: Config,
+  { source, id }: Pick<PointSummary, 'source' | 'id'>,
+): Promise<Omission[]> {
+  return (await openPoint(repositories, config, { source, id })).manifest.omissions ?? []
+}
+
+/** Returns the duration in seconds of the last successful test restore of a recovery point, including its checks. */
+export async function readRestoreSeconds(
+  { catalog }: CatalogProvider,
+  config: Config,
+  { source, id }: PointSummary,
+): Promise<number | undefined> {
+  const repository = config.sources[source]?.repository
+  const proofs = repository === undefined ? [] : await (await catalog(repository)).proofsOf(source, id)
+  return proofs.findLast(({ ok, depth }) => ok && (depth === 'restore' || depth === 'full'))?.seconds
+}
+
+/** Compares the manifests of two recovery points. Reads only the repositories, and falls back to replicas with a warning. */
+export async function diffRecoveryPoints(
+  services: CatalogProvider,
+  config: Config,
+  { source, repository }: { source: string; repository?: string | undefined },
+  [first, second]: readonly [string, string],
+): Promise<PointDifference & { warnings: string[] }> {
+  const read = (id: string) =>
+    readWithReplicaFallback(
+      services,
+      config,
+      { source, repository },
+      async ({ catalog }) => (await catalog.readManifest(source, id)).manifest,
+    )
+  const [from, to] = [await read(first), await read(second)]
+  return { ...diffManifests(from.found, to.found), warnings: [...new Set([...from.warnings, ...to.warnings])] }
+}
+
+export interface FallbackResult<T> {
+  found: T
+  repository: string
+  /** One warning for each repository that failed before `repository` succeeded. */
+  warnings: string[]
+}
+
+/**
+ * Runs `read` on the repositories of a source until one succeeds, or only on `repository` if it is given. Does not need Temporal. If all
+ * fail, throws the first error.
+ */
+export async function readWithReplicaFallback<T>(
+  { catalog }: CatalogProvider,
+  config: Config,
+  { source, repository: named }: { source: string; repository?: string | undefined },
+  read: (place: { catalog: Catalog; repository: string }) => Promise<T>,
+): Promise<FallbackResult<T>> {
+  const { given, failures } = await tryRepositories(
+    selectRepositories(getSourceConfig(config, source), source, named),
+    async (repository) => ({ found: await read({ catalog: await catalog(repository), repository }), repository }),
+    // A recovery point in an archive storage class may be directly readable in a replica.
+    ({ code }) => FALLBACK_ERROR_CODES.includes(code) || code === 'POINT_ARCHIVED',
+  )
+  if (!given) throw failures[0]?.error
+  return {
+    ...given,
+    warnings: failures.map(({ place, error }) => `${place}: ${error.message}; the copy in ${given.repository} is used`),
+  }
+}

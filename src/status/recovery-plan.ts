@@ -1,0 +1,47 @@
+/** Estimates the data loss and duration of a restore to a given time. Performs no I/O. */
+import type { RecoveryWindows } from '../core/pitr-plan.ts'
+import { newestFirst } from '../core/select-point.ts'
+import type { PointSummary } from '../core/records.ts'
+
+export interface RecoveryPlan {
+  /** The time that the restore reaches: the target time, or the creation time of an earlier recovery point. */
+  restores_to: string
+  /** The interval between `restores_to` and the target time. Writes in this interval are lost. */
+  lost_seconds: number
+  /** How long the last verified restore took. */
+  restore_seconds?: number
+  verified: boolean
+  command: string
+}
+
+export interface RecoveryPlanInput {
+  source: string
+  points: readonly PointSummary[]
+  windows?: RecoveryWindows | undefined
+  restoreSeconds?: number | undefined
+}
+
+/**
+ * Plans a restore to `moment` (ISO 8601). Uses point-in-time recovery if the WAL covers that time. Otherwise uses the newest earlier
+ * recovery point, and prefers a verified one. Returns undefined if neither exists.
+ */
+export function planRecoveryToTime(
+  { source, points, windows, restoreSeconds }: RecoveryPlanInput,
+  moment: string,
+): RecoveryPlan | undefined {
+  const at = Date.parse(moment)
+  const before = points.filter(({ createdAt }) => Date.parse(createdAt) <= at).toSorted(newestFirst)
+  const time = restoreSeconds === undefined ? {} : { restore_seconds: restoreSeconds }
+  if (isInWindow(windows, at)) {
+    const exact = new Date(at).toISOString()
+    const verified = before[0]?.good === true
+    return { restores_to: exact, lost_seconds: 0, ...time, verified, command: `holdfast pitr ${source} --time ${exact}` }
+  }
+  const point = before.find(({ good }) => good) ?? before[0]
+  if (!point) return undefined
+  const lost_seconds = (at - Date.parse(point.createdAt)) / 1000
+  return { restores_to: point.createdAt, lost_seconds, ...time, verified: point.good, command: `holdfast restore ${source} ${point.id}` }
+}
+
+const isInWindow = (known: RecoveryWindows | undefined, at: number): boolean =>
+  known?.windows.some(({ alone, from, to }) => !alone && Date.parse(from.time) <= at && at <= Date.parse(to.time)) === true

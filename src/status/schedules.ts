@@ -1,0 +1,104 @@
+/** Compares the schedules in Temporal with the configuration, and checks that they ran when they were due. */
+import type { Client, ScheduleDescription, ScheduleSummary } from '@temporalio/client'
+import type { Config } from '../config/schema.ts'
+import { findLastDueTime } from '../core/calendar.ts'
+import { parseDateRange, parseWeeklyWindow, getWindowState } from '../core/time-windows.ts'
+import { type DesiredSchedule, planSchedules, SCHEDULE_PREFIX } from '../temporal/plan-schedules.ts'
+
+export interface ScheduleStatus {
+  /** The name of a source, set or failover group and of the task, such as `orders/full`. */
+  schedule: string
+  /** The sources that the schedule works on. */
+  sources: string[]
+  /** True if the configuration has the schedule and Temporal does not. */
+  isMissing?: true
+  isPaused?: true
+  /** Workflow ID of an unfinished run that made Temporal skip a later run. */
+  blockedBy?: string
+  /** The due time of a missed run, if any. */
+  missedAt?: string
+}
+
+/** Jitter, a busy worker or a server restart can delay a run. Delays up to this limit raise no alert. */
+const GRACE_MS = 3_600_000
+/** A skipped backup is reported as soon as the jitter of its schedule has passed. */
+const BACKUP_GRACE_MS = 60_000
+const BACKUP_WORKFLOWS: readonly DesiredSchedule['workflowType'][] = ['backup', 'backupSet']
+
+/** Returns the status of every configured schedule. `summaries` is Temporal's schedule listing, and `now` is in epoch milliseconds. */
+export async function inspectSchedules(
+  client: Pick<Client, 'schedule'>,
+  config: Config,
+  summaries: readonly ScheduleSummary[],
+  now: number,
+): Promise<ScheduleStatus[]> {
+  const found = new Map(summaries.map((one) => [one.scheduleId, one]))
+  const [dueAt, backupDueAt] = [createLastDueLookup(now - GRACE_MS), createLastDueLookup(now - BACKUP_GRACE_MS)]
+  return Promise.all(
+    planSchedules(config).map(async (desired): Promise<ScheduleStatus> => {
+      const seen = { schedule: desired.id.slice(SCHEDULE_PREFIX.length), sources: scheduledSources(config, desired) }
+      const due = dueAt(desired)
+      const lastDueAt = BACKUP_WORKFLOWS.includes(desired.workflowType) ? backupDueAt(desired) : due
+      const listed = found.get(desired.id)
+      if (listed && !listed.state.paused && ranSince(listed, lastDueAt)) return seen
+      // The listing is cheap but lags behind, so a problem is confirmed with the schedule itself.
+      const described = await describeSchedule(client, desired.id)
+      if (!described) return { ...seen, isMissing: true, ...missedAt(due) }
+      const { state, info } = described
+      const running = info.runningActions[0]?.workflow.workflowId
+      const isSkipping = running !== undefined && wasMissed(described, lastDueAt)
+      if (isSkipping && !state.paused && waitsForWindow(config, desired, lastDueAt)) return seen
+      return {
+        ...seen,
+        ...(state.paused && { isPaused: true }),
+        ...(isSkipping && { blockedBy: running }),
+        ...(wasMissed(described, due) && missedAt(due)),
+      }
+    }),
+  )
+}
+
+const missedAt = (due: number | undefined) => (due === undefined ? {} : { missedAt: new Date(due).toISOString() })
+
+function scheduledSources(config: Config, { input: { source, set } }: DesiredSchedule): string[] {
+  if (set !== undefined) return (config.sets[set]?.sources ?? []).map((member) => (typeof member === 'string' ? member : member.name))
+  return source === undefined ? [] : [source]
+}
+
+async function describeSchedule({ schedule }: Pick<Client, 'schedule'>, id: string): Promise<ScheduleDescription | undefined> {
+  try {
+    return await schedule.getHandle(id).describe()
+  } catch (error) {
+    // By name, because `status --repo-only` must start without loading the Temporal client.
+    if (error instanceof Error && error.name === 'ScheduleNotFoundError') return undefined
+    throw error
+  }
+}
+
+function ranSince({ info }: Pick<ScheduleSummary, 'info'>, due: number | undefined): boolean {
+  const last = info.recentActions.at(-1)
+  return due === undefined || (last !== undefined && last.takenAt.getTime() >= due)
+}
+
+/** A schedule that was created or changed after `due` was not due then. */
+function wasMissed({ info }: ScheduleDescription, due: number | undefined): boolean {
+  return due !== undefined && !ranSince({ info }, due) && (info.lastUpdatedAt ?? info.createdAt).getTime() <= due
+}
+
+/** Outside its backup windows, a source has one waiting run, and the later runs are skipped on purpose. */
+function waitsForWindow({ sources }: Config, { workflowType, input }: DesiredSchedule, due: number | undefined): boolean {
+  const windows = sources[input['source'] ?? '']?.windows
+  if (!windows || due === undefined || !['backup', 'backupWhenDue'].includes(workflowType)) return false
+  const { open, closed, timezone } = windows
+  return !getWindowState({ open: open.map(parseWeeklyWindow), closed: closed.map(parseDateRange), timezone }, new Date(due)).open
+}
+
+/** Returns a function that computes the last due time of a schedule. Results are cached, because most sources share a few calendars. */
+function createLastDueLookup(now: number): (schedule: DesiredSchedule) => number | undefined {
+  const known = new Map<string, number | undefined>()
+  return ({ calendar, timezone }) => {
+    const key = `${calendar.comment} ${timezone}`
+    if (!known.has(key)) known.set(key, findLastDueTime(calendar, timezone, now))
+    return known.get(key)
+  }
+}

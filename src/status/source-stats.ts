@@ -1,0 +1,86 @@
+/** Computes statistics and alerts for the recovery points of a source. Performs no I/O. */
+import { formatBytes, parseDurationSeconds, parseSizeBytes } from '../core/format.ts'
+import type { PointKind } from '../core/ids.ts'
+import { findUnclearedFailures, newestFirst } from '../core/select-point.ts'
+import type { PointSummary } from '../core/records.ts'
+import { findUnacceptedShrink, shrinkWarning } from '../core/shrink.ts'
+
+/** Statistics of a source. The field names follow the conventions of other backup systems. */
+export interface SourceStats {
+  total_backups: number
+  /** The sum of the uncompressed sizes of all recovery points. */
+  total_size_bytes: number
+  /** The compressed size in the repository. Data that incremental backups share counts once. */
+  total_stored_bytes: number
+  by_type: Record<string, number>
+  oldest_backup: string | null
+  newest_backup: string | null
+  verified_count: number
+  unverified_count: number
+  alerts: string[]
+}
+
+export interface AlertThresholds {
+  freshness?: string | undefined
+  sizeLimit?: string | undefined
+  autoVerify?: boolean | undefined
+}
+
+/** Computes the statistics for the recovery points of one source. `now` is in epoch milliseconds. */
+export function computeSourceStats(points: readonly PointSummary[], thresholds: AlertThresholds = {}, now = Date.now()): SourceStats {
+  const times = points.map(({ createdAt }) => new Date(createdAt).toISOString().replace('.000Z', 'Z')).sort()
+  const by_type: Record<string, number> = {}
+  for (const { kind } of points) by_type[kind] = (by_type[kind] ?? 0) + 1
+  const verified_count = points.filter(({ good }) => good).length
+  const stats = {
+    total_backups: points.length,
+    total_size_bytes: points.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0),
+    total_stored_bytes: points.reduce((sum, { storedBytes }) => sum + storedBytes, 0),
+    by_type,
+    oldest_backup: times[0] ?? null,
+    newest_backup: times.at(-1) ?? null,
+    verified_count,
+    unverified_count: points.length - verified_count,
+  }
+  const failed = findUnclearedFailures(points).map(({ id }) => `The verification of ${id} failed`)
+  return { ...stats, alerts: [...thresholdAlerts(stats, thresholds, now), ...failed, ...shrinkAlerts(points), ...growthAlerts(points)] }
+}
+
+const GROWTH_ALERT_RATIO = 0.5
+/** Relative growth is not meaningful below this size. */
+const SMALL_BYTES = 1_000_000
+/** Kinds without growth alerts. Incremental and differential sizes depend on the write volume, and the others are taken irregularly. */
+const IRREGULAR_KINDS: readonly PointKind[] = ['incremental', 'differential', 'pre_restore', 'adopted']
+
+function shrinkAlerts(points: readonly PointSummary[]): string[] {
+  const shrink = findUnacceptedShrink(points)
+  return shrink && points[0] ? [shrinkWarning(points[0].source, shrink)] : []
+}
+
+/** Compares the size of the newest recovery point of each kind with its predecessor. */
+function growthAlerts(points: readonly PointSummary[]): string[] {
+  const kinds = new Set(points.map(({ kind }) => kind).filter((kind) => !IRREGULAR_KINDS.includes(kind)))
+  return [...kinds].flatMap((kind) => {
+    const [newest, ...older] = points.filter((point) => point.kind === kind).sort(newestFirst)
+    const before = older.find(({ id }) => id !== newest?.id)
+    if (!newest || !before || before.sizeBytes < SMALL_BYTES) return []
+    if (newest.sizeBytes - before.sizeBytes <= before.sizeBytes * GROWTH_ALERT_RATIO) return []
+    return [
+      `Backup size changed more than ${GROWTH_ALERT_RATIO * 100}%: ${newest.id} has ${formatBytes(newest.sizeBytes)}, ${before.id} had ${formatBytes(before.sizeBytes)}`,
+    ]
+  })
+}
+
+const GB = 1024 ** 3
+
+function thresholdAlerts(stats: Omit<SourceStats, 'alerts'>, { freshness, sizeLimit, autoVerify }: AlertThresholds, now: number): string[] {
+  const { newest_backup: newest, unverified_count: unverified, total_stored_bytes: stored } = stats
+  const alerts: string[] = []
+  if (freshness !== undefined && (newest === null || (now - Date.parse(newest)) / 1000 > parseDurationSeconds(freshness)))
+    alerts.push(`No backup in ${parseDurationSeconds(freshness) / 3600} hours!`)
+  // Without automatic verification, unverified recovery points are expected.
+  if (autoVerify && unverified > 0) alerts.push(`${unverified} unverified backups`)
+  if (sizeLimit !== undefined && stored > parseSizeBytes(sizeLimit))
+    alerts.push(`Backup size ${(stored / GB).toFixed(2)}GB exceeds threshold`)
+  return alerts
+}

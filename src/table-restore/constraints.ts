@@ -1,0 +1,96 @@
+/** Restores the check constraints and foreign keys of a recreated table. */
+import { messageOf } from '../core/errors.ts'
+import type { Client } from '../postgres/client.ts'
+import { runAsOwner } from './run-as-owner.ts'
+import { LIVE_LOCK_TIMEOUT, queryColumn, type TableRestoreSessions } from './sessions.ts'
+import type { TableInfo } from './table-info.ts'
+
+const UNVALIDATED_CHECKS_SQL = `select conrelid::regclass::text as table, quote_ident(conname) as name, pg_get_userbyid(relowner) as owner
+  from pg_constraint k join pg_class c on c.oid = conrelid
+  where contype = 'c' and not convalidated and coninhcount = 0 and to_jsonb(k) ->> 'conenforced' is distinct from 'false'
+    and conrelid = any($1::regclass[]) order by 1, 2`
+
+/**
+ * Validates NOT VALID check constraints, without blocking readers or writers. A constraint that reads other tables is NOT VALID in an
+ * instance that has only this table's rows.
+ *
+ * @returns A warning for each failure, with the statement to retry.
+ */
+export async function validateCheckConstraints(live: Client, { tree }: TableInfo): Promise<string[]> {
+  const warnings: string[] = []
+  for (const { table, name, owner } of (await live.query<{ table: string; name: string; owner: string }>(UNVALIDATED_CHECKS_SQL, [tree]))
+    .rows) {
+    const validate = `alter table ${table} validate constraint ${name}`
+    try {
+      await live.query('begin')
+      await runAsOwner(live, owner, [validate])
+      await live.query('commit')
+    } catch (error) {
+      await live.query('rollback')
+      warnings.push(`the check ${name} of ${table} is NOT VALID: ${messageOf(error)}. To try again: ${validate};`)
+    }
+  }
+  return warnings
+}
+
+/**
+ * Returns statements that add the NOT VALID check constraints that a partition inherits from its parent. pg_dump omits them, but ATTACH
+ * PARTITION requires them, with the same validity as in the live parent.
+ */
+export async function buildInheritedCheckSql({ restored, live }: TableRestoreSessions, { name }: TableInfo): Promise<string[]> {
+  const { rows } = await restored.query<{ parent: string; check: string }>(
+    `select inhparent::regclass::text as parent, conname as check from pg_constraint join pg_inherits on inhrelid = conrelid
+     join pg_class c on c.oid = conrelid where conrelid = $1::regclass and relispartition and contype = 'c' and not convalidated and not conislocal`,
+    [name],
+  )
+  return queryColumn(
+    live,
+    `select format('alter table %s add constraint %I %s', $1::text, conname, pg_get_constraintdef(oid)) from pg_constraint
+     where conrelid = to_regclass($2) and conname = any($3::name[])`,
+    name,
+    rows[0]?.parent,
+    rows.map(({ check }) => check),
+  )
+}
+
+interface ForeignKey {
+  table: string
+  name: string
+  definition: string
+  /** An SQL literal. */
+  comment: string
+  /** Before PostgreSQL 18, a partitioned table does not accept a NOT VALID foreign key. */
+  isPartitioned: boolean
+}
+
+const FOREIGN_KEYS_SQL = `select k.conrelid::regclass::text as table, quote_ident(k.conname) as name, c.relkind = 'p' as "isPartitioned",
+    regexp_replace(pg_get_constraintdef(k.oid), ' NOT VALID$', '') as definition, quote_nullable(obj_description(k.oid, 'pg_constraint')) as comment
+  from pg_constraint k join pg_class c on c.oid = k.conrelid
+  where k.contype = 'f' and k.conparentid = 0 and k.conrelid = any($1::regclass[]) order by 1, 2`
+
+/**
+ * Adds and validates the foreign keys that the live table lacks. Each gets its own short transaction, because adding one blocks writes to
+ * the referenced table.
+ *
+ * @returns A warning for each failure, with the statement to retry.
+ */
+export async function addForeignKeys({ restored, live }: TableRestoreSessions, { tree }: TableInfo): Promise<string[]> {
+  const present = (await live.query<ForeignKey>(FOREIGN_KEYS_SQL, [tree])).rows
+  const warnings: string[] = []
+  for (const { table, name, definition, comment, isPartitioned } of (await restored.query<ForeignKey>(FOREIGN_KEYS_SQL, [tree])).rows) {
+    const add = `alter table ${table} add constraint ${name} ${definition}`
+    const validate = `alter table ${table} validate constraint ${name}`
+    let isAdded = present.some((key) => key.table === table && key.name === name)
+    try {
+      if (!isAdded)
+        await live.query(`set local statement_timeout = '${LIVE_LOCK_TIMEOUT}'; ${add}${isPartitioned ? '' : ' not valid'};
+          comment on constraint ${name} on ${table} is ${comment}`)
+      isAdded = true
+      if (!definition.endsWith(' NOT ENFORCED')) await live.query(validate)
+    } catch (error) {
+      const [state, sql] = isAdded ? ['NOT VALID', validate] : ['missing', add]
+      warnings.push(`the foreign key ${name} of ${table} is ${state}: ${messageOf(error)}. To try again: ${sql};`)
+    }
+  }
+  return warnings
+}

@@ -1,0 +1,231 @@
+/** Entry points that preview and perform the copy of tables from a restored instance into the live database. */
+import pg from 'pg'
+import { plural } from '../core/format.ts'
+import { HoldfastError, messageOf } from '../core/errors.ts'
+import { doubleQuote } from '../core/shell.ts'
+import type { Client } from '../postgres/client.ts'
+import { NO_EVENT_TRIGGERS } from '../postgres/session.ts'
+import { addForeignKeys, validateCheckConstraints } from './constraints.ts'
+import { buildTableDdl, type SchemaDumpOptions } from './ddl.ts'
+import { compareRows, type NewTableNaming, planTableRestore, requireOwnerPrivileges, type TableRestorePlan } from './plan.ts'
+import { requireLiveDiskSpace, type RowsToCopy, selectRowsToCopy, type StagedRows, stageRows } from './stage-rows.ts'
+import { advanceSequences, requireNoReusedKeys } from './sequences.ts'
+import {
+  countRows,
+  queryColumn,
+  type TableRestoreSessions,
+  toSuperuserConnection,
+  withLiveSession,
+  withRestoredSession,
+} from './sessions.ts'
+import { findTable, listUserTables, type TableInfo } from './table-info.ts'
+import { type CopiedTables, findCommittedResult, INTO_HINT, type PreparedTable, writeReceipt, writeTables } from './transaction.ts'
+
+export interface CopyTablesOptions extends TableRestoreDatabases, NewTableNaming, SchemaDumpOptions {
+  /** Table names as the user typed them. */
+  tables: readonly string[]
+  /** Set if only these tables were restored. All other tables are empty in the restored instance. */
+  restoredTables?: readonly string[] | undefined
+  /** If false, triggers do not fire. That requires a superuser. */
+  triggers: boolean
+  /** Path of the commit receipt file. It must be the same for all attempts of a run. */
+  receipt: string
+  /** Throwing from this hook prevents the commit. */
+  beforeCommit(): Promise<void>
+}
+
+/**
+ * Copies the rows of all given tables into the live database in one transaction. A retry after a commit does not insert them again.
+ *
+ * @throws NOT_FOUND if a table was not restored.
+ * @throws SOURCE_LOCKED if a lock is unavailable or an earlier attempt is still running.
+ * @throws SOURCE_UNFIT if the live database rejects the change.
+ * @throws SPACE_SHORT if the live server has too little disk space.
+ */
+export async function copyTablesBack(given: CopyTablesOptions): Promise<CopiedTables> {
+  const options = { ...given, restored: await toSuperuserConnection(given.restored) }
+  return withRestoredSession(options.restored, options.signal, async (restored) =>
+    withLiveSession(await options.live(), options.signal, async (live) => {
+      const sessions = { restored, live }
+      const tables = await resolveTables(restored, options)
+      const copied =
+        (await findCommittedResult<CopiedTables>(live, options.receipt)) ??
+        (await planAndWrite(sessions, tables, options).catch(rethrowDatabaseError(options)))
+      const recreated = tables.filter(({ name }) => copied.tables.some((one) => one.name === name && one.way === 'recreate'))
+      for (const table of recreated)
+        copied.warnings.push(...(await addForeignKeys(sessions, table)), ...(await validateCheckConstraints(live, table)))
+      for (const table of recreated) copied.warnings.push(...(await warnAboutLostDependents(live, table, options.restored)))
+      return copied
+    }),
+  )
+}
+
+/** Resolves the table names, removes duplicates, and sorts each table after the tables that it references. */
+async function resolveTables(restored: Client, { tables: names, restoredTables }: CopyTablesOptions): Promise<TableInfo[]> {
+  const found = new Map<string, TableInfo>()
+  for (const name of names) {
+    const table = await findTable(restored, name)
+    if (!table || restoredTables?.includes(table.name) === false)
+      throw new HoldfastError('NOT_FOUND', `Cannot copy ${name} back: this instance does not have its rows`, {
+        object: name,
+        next: 'name a table that the restore listed, or restore this one with --table',
+      })
+    found.set(table.name, table)
+  }
+  for (const { tree } of [...found.values()]) for (const part of tree.slice(1)) found.delete(part)
+  const take = (name: string): TableInfo[] => {
+    const table = found.get(name)
+    found.delete(name)
+    return table ? [...table.references.flatMap(take), table] : []
+  }
+  return [...found.keys()].flatMap(take)
+}
+
+async function planAndWrite(
+  sessions: TableRestoreSessions,
+  tables: readonly TableInfo[],
+  options: CopyTablesOptions,
+): Promise<CopiedTables> {
+  const { live } = sessions
+  const { triggers } = options
+  const [isSuperuser = false] = await queryColumn<boolean>(live, `select current_setting('is_superuser') = 'on'`)
+  const planned: (Omit<PreparedTable, 'rows'> & { wanted: RowsToCopy[] })[] = []
+  for (const table of tables) {
+    const plan = await planTableRestore(live, table, options)
+    await requireOwnerPrivileges(live, plan)
+    if (!triggers && plan.way === 'merge' && plan.existing.hasReplicaTriggers)
+      throw new HoldfastError('SOURCE_UNFIT', `Cannot switch off the triggers of ${table.name}: some are ENABLE ALWAYS or ENABLE REPLICA`, {
+        object: table.name,
+        next: `leave --no-triggers out. ${INTO_HINT}`,
+      })
+    planned.push({ plan, ...(await buildTableDdl(sessions, plan, options)), wanted: await selectRowsToCopy(sessions, plan) })
+  }
+  const everything = planned.flatMap(({ wanted }) => wanted)
+  if (isSuperuser) await requireLiveDiskSpace(sessions, everything)
+  // Up to this line, the live database was only read.
+  if (isSuperuser || !triggers) await live.query(NO_EVENT_TRIGGERS)
+  const all: PreparedTable[] = []
+  for (const { wanted, ...table } of planned) {
+    const rows: StagedRows[] = []
+    for (const one of wanted) rows.push(await stageRows(sessions, one))
+    all.push({ ...table, rows })
+  }
+  for (const { plan } of all) await advanceSequences(sessions, plan)
+  const beforeCommit = async (copied: CopiedTables) => {
+    await options.beforeCommit()
+    await writeReceipt(live, options.receipt, copied)
+  }
+  return writeTables(live, all, { isSuperuser, triggers, beforeCommit })
+}
+
+async function warnAboutLostDependents(live: Client, { name, dependents }: TableInfo, restored: string): Promise<string[]> {
+  const present = (await findTable(live, name))?.dependents ?? []
+  const lost = dependents.filter((one) => !present.includes(one))
+  if (lost.length === 0) return []
+  const print = `pg_dump --schema-only ${doubleQuote(restored)}`
+  return [
+    `${name} is back without what was dropped with it: ${lost.join(', ')}. Before you discard the instance, print their SQL: ${print}`,
+  ]
+}
+
+/** Hints for the user, by SQLSTATE. */
+const HINTS_BY_SQLSTATE: Record<string, string> = {
+  '23503': `copy the table that it refers to back in the same command: repeat --table. If you did, a live row has the unique value of an old one there, or the tables refer to each other. ${INTO_HINT}`,
+  '23514': `old rows violate that check; or their partition was dropped: restore that one by its own name. ${INTO_HINT}`,
+  '57014': 'attaching a large partition would block other tables for too long. Add --into NAME, and attach that table at a quiet time',
+  '42P07': 'choose a name that is free: --into NAME',
+  '42501': `grant that right to the table's owner. If it needs a superuser, make one the connection of the source, and restart the worker`,
+}
+
+const rethrowDatabaseError =
+  ({ tables }: CopyTablesOptions) =>
+  (error: unknown): never => {
+    // After a lost connection, the commit may have succeeded. The next attempt checks the receipt.
+    if (!(error instanceof pg.DatabaseError) || /^(?:08|57P)/.test(error.code ?? '')) throw error
+    const { code = '' } = error
+    const object = tables.join(', ')
+    const message = `Cannot copy ${object} back, and no row was written: ${messageOf(error)}`
+    if (['55P03', '40P01'].includes(code)) throw new HoldfastError('SOURCE_LOCKED', message, { object })
+    throw new HoldfastError('SOURCE_UNFIT', message, {
+      object,
+      next: HINTS_BY_SQLSTATE[code] ?? `correct that in the live database. ${INTO_HINT}`,
+    })
+  }
+
+export interface TableRestoreDatabases {
+  /** Connection string of the restored instance. `live()` resolves to the connection string of the live database. */
+  restored: string
+  live(): Promise<string>
+  /** Suffix for generated table names. */
+  suffix: string
+  signal: AbortSignal
+}
+
+export interface TablePreview {
+  name: string
+  rows: number
+  changes: string[]
+}
+
+/**
+ * Describes what copying the tables would change, without writing to the live database. If `names` is empty, it only counts the rows of all
+ * tables.
+ *
+ * @returns The previews, and in `unknown` the names that match no restored table.
+ */
+export async function previewTables(
+  given: TableRestoreDatabases,
+  names: readonly string[],
+): Promise<{ tables: TablePreview[]; unknown: string[] }> {
+  const databases = { ...given, restored: await toSuperuserConnection(given.restored) }
+  return withRestoredSession(databases.restored, given.signal, async (restored) => {
+    const tables: TablePreview[] = []
+    const unknown: string[] = []
+    if (names.length === 0)
+      for (const name of await listUserTables(restored)) tables.push({ name, rows: await countRows(restored, name), changes: [] })
+    for (const typed of names) {
+      const table = await findTable(restored, typed)
+      if (!table) unknown.push(typed)
+      else if (!tables.some(({ name }) => name === table.name))
+        tables.push({ name: table.name, rows: await countRows(restored, table.name), changes: await previewChanges(databases, table) })
+    }
+    return { tables, unknown }
+  })
+}
+
+/** Returns errors as messages instead of throwing, because a restore must succeed while the live database is down. */
+async function previewChanges({ signal, suffix, ...connections }: TableRestoreDatabases, table: TableInfo): Promise<string[]> {
+  const changes: string[] = []
+  try {
+    await withLiveSession(await connections.live(), signal, async (live) => {
+      const plan = await planTableRestore(live, table, { suffix })
+      changes.push(...(await withRestoredSession(connections.restored, signal, (restored) => describePlan({ restored, live }, plan))))
+      await requireOwnerPrivileges(live, plan)
+    })
+  } catch (error) {
+    if (signal.aborted) throw error
+    const isRefusal = error instanceof HoldfastError && error.code === 'SOURCE_UNFIT'
+    changes.push(isRefusal ? `${error.message}. First ${error.next}` : `Cannot compare it with the live table: ${messageOf(error)}`)
+  }
+  return changes
+}
+
+async function describePlan(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<string[]> {
+  if (plan.way === 'new table') return [`Copying it back creates ${plan.target} and leaves the live table alone, because ${plan.why}`]
+  if (plan.way === 'recreate') {
+    const { dependents } = plan.table
+    return [
+      'The live database does not have it. Copying it back creates it, with its indexes, triggers, rights and policies',
+      ...(dependents.length > 0 ? [`It does not bring back: ${dependents.join(', ')}`] : []),
+    ]
+  }
+  const rows = await compareRows(sessions, plan)
+  await requireNoReusedKeys(sessions, plan, rows.changed)
+  const [missing, changed] = [await countRows(sessions.restored, rows.missing), await countRows(sessions.restored, rows.changed)]
+  const { triggers } = plan.existing
+  return [
+    `Copying it back inserts ${plural(missing, 'row')} that the live table lacks, by the key (${plan.key.join(', ')})`,
+    ...(changed > 0 ? [`It leaves ${plural(changed, 'changed row')} alone. For the old values in a new table, add --into NAME`] : []),
+    ...(triggers.length > 0 ? [`These triggers fire, unless you add --no-triggers: ${triggers.join(', ')}`] : []),
+  ]
+}

@@ -1,0 +1,193 @@
+/**
+ * Builds the statements that create a table and its privileges in the live database, ordered to block applications as little as possible.
+ */
+import { join } from 'node:path'
+import { buffer } from 'node:stream/consumers'
+import type { Client } from '../postgres/client.ts'
+import { findBinDir } from '../postgres/programs.ts'
+import { blankAttverOptions } from '../postgres/attribute-options.ts'
+import { programEnvironment } from '../postgres/session.ts'
+import { quoteIdentifier } from '../postgres/sql.ts'
+import { type TocEntry, createTocParser, qualifiedEntryName } from '../drivers/postgres-logical/dump/toc.ts'
+import { readServerVersion } from '../drivers/postgres-logical/programs.ts'
+import { startChain } from '../process/chain.ts'
+import { buildInheritedCheckSql } from './constraints.ts'
+import type { TableRestorePlan } from './plan.ts'
+import { queryColumn, type TableRestoreSessions } from './sessions.ts'
+import { findTable, type TableInfo } from './table-info.ts'
+
+export interface TableDdl {
+  /** Tables and sequences that `beforeRows` creates. */
+  relations: string[]
+  /** Creates the schema. Empty unless the schema is missing too. */
+  schema: string[]
+  beforeRows: string[]
+  afterRows: string[]
+  grants: string[]
+  /** ATTACH PARTITION statements. They run last because they lock the parent table. */
+  attach: string[]
+  warnings: string[]
+}
+
+const EMPTY_DDL: TableDdl = { relations: [], schema: [], beforeRows: [], afterRows: [], grants: [], attach: [], warnings: [] }
+
+export interface SchemaDumpOptions {
+  /** Superuser connection string of the restored instance. */
+  restored: string
+  binDir?: string | undefined
+  signal: AbortSignal
+}
+
+const KINDS_BEFORE_ROWS = new Set(['TABLE', 'TABLE ATTACH', 'SEQUENCE', 'SEQUENCE OWNED BY', 'DEFAULT'])
+/** Dump entries for pg_restore's session settings and for the database itself. */
+const UNRELATED_KINDS = /^(?:ENCODING|STDSTRINGS|SEARCHPATH|DATABASE|DATABASE PROPERTIES)$/
+
+/** Returns the DDL for a plan, without foreign keys. `addForeignKeys` adds those after the commit. */
+export async function buildTableDdl(sessions: TableRestoreSessions, plan: TableRestorePlan, dumper: SchemaDumpOptions): Promise<TableDdl> {
+  if (plan.way === 'merge') return EMPTY_DDL
+  const { restored, live } = sessions
+  const { table, target } = plan
+  const [hasSchema] = await queryColumn<boolean>(live, 'select to_regnamespace($1) is not null', table.schema)
+  const schema = hasSchema || !target.startsWith(`${table.schema}.`) ? [] : await buildSchemaSql(restored, table.schema)
+  const own =
+    plan.way === 'recreate'
+      ? await buildRecreateDdl(sessions, table, await dumpSchemaEntries(table, dumper))
+      : await buildNewTableDdl(sessions, plan)
+  return { ...EMPTY_DDL, schema, ...own }
+}
+
+async function buildNewTableDdl(
+  { restored, live }: TableRestoreSessions,
+  { table, target, why }: Extract<TableRestorePlan, { way: 'new table' }>,
+): Promise<Partial<TableDdl>> {
+  const { name, columns, tree, isPartitioned, access, bareOwner } = table
+  const warnings = why ? [`the rows of ${name} are in ${target} only, because ${why}`] : []
+  if (tree.length > 1 && !isPartitioned)
+    warnings.push(
+      `${target} lacks any columns that these tables add to ${name}; restore them by their own names: ${tree.slice(1).join(', ')}`,
+    )
+  const beforeRows = [`create table ${target} (${columns.map((column) => `${column.name} ${column.type}`).join(', ')})`]
+  const created = { relations: [target], beforeRows, warnings }
+  if (((await findTable(live, name))?.access ?? access) === access)
+    return { ...created, afterRows: await buildPolicySql(restored, table, target), grants: await buildGrantSql(restored, name, target) }
+  warnings.push(`only its owner may use ${target}, because the rights or policies of ${name} have changed since the backup`)
+  return { ...created, grants: [`grant all on ${target} to ${quoteIdentifier(bareOwner)}`] }
+}
+
+async function buildRecreateDdl(
+  sessions: TableRestoreSessions,
+  table: TableInfo,
+  entries: readonly TocEntry[],
+): Promise<Partial<TableDdl>> {
+  const { restored } = sessions
+  const indexes = await queryColumn(
+    restored,
+    'select indexrelid::regclass::text from pg_index where indrelid = any($1::regclass[])',
+    table.tree,
+  )
+  const stages = Object.groupBy(entries, ({ kind, name, sql }) => {
+    if (kind === 'TABLE ATTACH' && name === table.bareName) return 'attach'
+    // ATTACH PARTITION itself attaches the partition's indexes to the parent's current indexes.
+    if (kind === 'INDEX ATTACH' && !indexes.some((index) => sql.startsWith(`ALTER INDEX ${index} `))) return 'never'
+    return KINDS_BEFORE_ROWS.has(kind) ? 'before' : 'after'
+  })
+  // `pg_dump --table` omits extended statistics.
+  const statistics = await queryColumn(
+    restored,
+    'select pg_get_statisticsobjdef(oid) from pg_statistic_ext where stxrelid = any($1::regclass[])',
+    table.tree,
+  )
+  const sqlOf = (stage: TocEntry[] = []) => stage.map(({ sql }) => sql)
+  const owners = entries
+    .filter(({ kind, owner }) => kind === 'TABLE' && owner !== table.bareOwner)
+    .map((one) => `alter table ${qualifiedEntryName(one)} owner to ${quoteIdentifier(one.owner)}`)
+  const relations = [...table.tree, ...table.sequences]
+  const grants = [...owners]
+  for (const name of relations) grants.push(...(await buildGrantSql(restored, name)))
+  const positions: string[] = []
+  for (const name of table.sequences)
+    positions.push(
+      ...(await queryColumn(restored, `select format('select setval(%L, %L, %L)', $1::text, last_value, is_called) from ${name}`, name)),
+    )
+  return {
+    relations,
+    beforeRows: [...sqlOf(stages.before), ...positions],
+    afterRows: [...sqlOf(stages.after), ...statistics, ...(await buildInheritedCheckSql(sessions, table))],
+    grants,
+    attach: sqlOf(stages.attach),
+  }
+}
+
+async function dumpSchemaEntries({ tree }: TableInfo, { restored, binDir, signal }: SchemaDumpOptions): Promise<TocEntry[]> {
+  const folder = binDir ?? (await findBinDir({ version: await readServerVersion(restored), newer: true }))
+  const args = ['--format=custom', '--schema-only', '--no-privileges', '--no-publications', '--no-subscriptions', '--encoding=UTF8']
+  const tables = tree.map((name) => `--table=${name}`)
+  const env = programEnvironment(restored, { role: 'none' })
+  const head = createTocParser(blankAttverOptions)
+  head.take(await buffer(startChain([{ program: join(folder, 'pg_dump'), args: [...args, ...tables], env }], { signal }).stdout))
+  const leftOut = new Set(
+    head.entries.filter(({ kind }) => UNRELATED_KINDS.test(kind) || ['FK CONSTRAINT', 'STATISTICS'].includes(kind)).map(({ id }) => id),
+  )
+  // Also omit entries that depend on an omitted entry, such as comments.
+  return head.entries.filter(({ id, needs }) => ![id, ...needs].some((one) => leftOut.has(one)))
+}
+
+const GRANTEE_SQL = `case a.grantee when 0 then 'public' else a.grantee::regrole::text end`
+const GRANT_TARGET_SQL = `${GRANTEE_SQL} || case when a.is_grantable then ' with grant option' else '' end`
+const ACL_ENTRIES_SQL = `aclexplode(coalesce(c.relacl, acldefault(case c.relkind when 'S' then 's' else 'r' end::"char", c.relowner))) a`
+
+/** Revokes all privileges on a new relation, because default privileges may grant access that was revoked from the original. */
+export async function revokeAllPrivileges(live: Client, name: string): Promise<void> {
+  const roles = await queryColumn(
+    live,
+    `select distinct ${GRANTEE_SQL} from pg_class c, ${ACL_ENTRIES_SQL} where c.oid = $1::regclass`,
+    name,
+  )
+  if (roles.length > 0) await live.query(`revoke all on ${name} from ${roles.join(', ')} cascade`)
+}
+
+/** Returns statements that give `target` the privileges of the table or sequence `name`, including column privileges. */
+const buildGrantSql = (restored: Client, name: string, target = name): Promise<string[]> =>
+  queryColumn(
+    restored,
+    `select format('grant %s on %s to %s', string_agg(what, ', '), $2::text, whom) from (
+       select a.privilege_type as what, ${GRANT_TARGET_SQL} as whom from pg_class c, ${ACL_ENTRIES_SQL} where c.oid = $1::regclass
+       union all select format('%s (%I)', a.privilege_type, attname), ${GRANT_TARGET_SQL} from pg_attribute, aclexplode(attacl) a
+         where attrelid = $1::regclass and not attisdropped) rights group by whom`,
+    name,
+    target,
+  )
+
+/** Returns statements that create a schema with its original owner and privileges. */
+const buildSchemaSql = (restored: Client, schema: string): Promise<string[]> =>
+  queryColumn(
+    restored,
+    `select format('create schema if not exists %I authorization %s', nspname, nspowner::regrole) from pg_namespace where oid = $1::regnamespace
+     union all select format('grant %s on schema %I to %s', a.privilege_type, nspname, ${GRANT_TARGET_SQL}) from pg_namespace, aclexplode(nspacl) a
+       where oid = $1::regnamespace`,
+    schema,
+  )
+
+/** Returns statements that give `target` the row-level security settings and policies of a table. */
+async function buildPolicySql(restored: Client, { name, bareName }: TableInfo, target: string): Promise<string[]> {
+  const [oid] = await queryColumn<number>(restored, 'select $1::regclass::oid', name)
+  const [[, newName = ''] = []] = await queryColumn<string[]>(restored, 'select parse_ident($1)', target)
+  const hasPolicies = (await queryColumn(restored, 'select 1 from pg_policy where polrelid = $1', oid)).length > 0
+  await restored.query('begin')
+  try {
+    // A subquery in a policy can refer to its own table. Rename the table temporarily so that PostgreSQL prints the new name.
+    if (hasPolicies && newName !== bareName) await restored.query(`alter table ${name} rename to ${restored.escapeIdentifier(newName)}`)
+    return await queryColumn(
+      restored,
+      `select format('alter table %s enable row level security', $2::text) from pg_class where oid = $1 and relrowsecurity
+       union all select format('alter table %s force row level security', $2::text) from pg_class where oid = $1 and relforcerowsecurity
+       union all select format('create policy %I on %s as %s for %s to %s %s %s', policyname, $2::text, permissive, cmd,
+           (select string_agg(quote_ident(role), ', ') from unnest(roles) role), 'using (' || qual || ')', 'with check (' || with_check || ')')
+         from pg_policies where format('%I.%I', schemaname, tablename) = $1::regclass::text`,
+      oid,
+      target,
+    )
+  } finally {
+    await restored.query('rollback')
+  }
+}

@@ -1,0 +1,77 @@
+/**
+ * Runs statements with the privileges of a table's owner. All functions need an open transaction.
+ *
+ * Triggers, defaults, check constraints and generated columns execute code that the owner controls. They run inside a SECURITY DEFINER
+ * function, because after SET ROLE that code could switch back to the session's role.
+ */
+import type { Client } from '../postgres/client.ts'
+import { NO_EVENT_TRIGGERS, USER_SEARCH_PATH } from '../postgres/session.ts'
+import { quoteIdentifier } from '../postgres/sql.ts'
+import { generateTempName, queryColumn } from './sessions.ts'
+
+/** Both options require a superuser. */
+export interface RunAsOwnerOptions {
+  /** If true, enables triggers for these statements in a session that has them disabled. */
+  wakeTriggers?: boolean
+  /** If true, bypasses row-level security through a role that is dropped before the commit. Disabling the policies would lock the table. */
+  bypassPolicies?: boolean
+}
+
+/** Restores the settings that applications use, but puts `pg_catalog` first so that built-in names cannot be shadowed. */
+const ENTER_OWNER_SQL = `reset timezone; set row_security = on; select set_config('search_path', concat_ws(',', 'pg_catalog',
+  (select string_agg(quote_ident(path.schema), ',' order by path.at) from ${USER_SEARCH_PATH}), 'pg_temp'), false)`
+/** Also closes cursors, because a WITH HOLD cursor would be evaluated at commit time. */
+const LEAVE_OWNER_SQL = 'set search_path = pg_catalog, pg_temp; close all'
+
+/** Runs the statements as `owner` and returns the row count of the last one. */
+export async function runAsOwner(
+  live: Client,
+  owner: string,
+  statements: readonly string[],
+  options: RunAsOwnerOptions = {},
+): Promise<number> {
+  if (statements.length === 0) return 0
+  const name = generateTempName()
+  const role = options.bypassPolicies ? name : quoteIdentifier(owner)
+  const steps = statements.map((sql) => `execute ${live.escapeLiteral(sql)};`).join(' ')
+  const body = `declare count int8; begin ${steps} get diagnostics count = row_count; return count; end`
+  if (options.bypassPolicies) await live.query(`create role ${role} bypassrls in role ${quoteIdentifier(owner)}`)
+  await live.query(`create function pg_temp.${name}() returns int8 language plpgsql security definer as ${live.escapeLiteral(body)};
+    alter function pg_temp.${name}() owner to ${role}; ${options.wakeTriggers ? 'reset session_replication_role;' : ''} ${ENTER_OWNER_SQL}`)
+  const [count] = await queryColumn(live, `select pg_temp.${name}()`)
+  await live.query(`${LEAVE_OWNER_SQL}; ${options.wakeTriggers ? `${NO_EVENT_TRIGGERS};` : ''} drop function pg_temp.${name}()`)
+  if (options.bypassPolicies) await live.query(`drop role ${role}`)
+  return Number(count)
+}
+
+/**
+ * Fires deferred triggers as the owner; at commit they would run as the session's role. Repeats until no rows change, because a trigger can
+ * defer others.
+ */
+export async function fireDeferredTriggers(live: Client, owner: string, options: RunAsOwnerOptions): Promise<void> {
+  const written = async () => String(await queryColumn(live, 'select sum(n_tup_ins + n_tup_upd + n_tup_del) from pg_stat_xact_user_tables'))
+  for (let before = '', now = await written(); now !== before; before = now, now = await written())
+    await runAsOwner(live, owner, ['set constraints all immediate'], options)
+}
+
+/**
+ * Grants the owner missing privileges on the tables' schemas, and returns the statements that revoke them. A superuser may have put a table
+ * in a schema that its owner cannot use.
+ */
+export async function grantTemporarySchemaAccess(
+  live: Client,
+  owner: string,
+  tables: readonly string[],
+  rights: readonly string[],
+): Promise<string[]> {
+  const lacking = await queryColumn(
+    live,
+    `select distinct format('%s on schema %I', what, (parse_ident(name))[1]) from unnest($2::text[]) name, unnest($3::text[]) what
+     where not has_schema_privilege($1::name, (parse_ident(name))[1], what)`,
+    owner,
+    tables,
+    rights,
+  )
+  for (const right of lacking) await live.query(`grant ${right} to ${quoteIdentifier(owner)}`)
+  return lacking.map((right) => `revoke ${right} from ${quoteIdentifier(owner)}`)
+}

@@ -1,0 +1,72 @@
+/** Handles live sequences that were restarted since the backup and would otherwise generate the keys of the restored rows again. */
+import { HoldfastError } from '../core/errors.ts'
+import { plural } from '../core/format.ts'
+import type { Client } from '../postgres/client.ts'
+import type { TableRestorePlan } from './plan.ts'
+import { countRows, type TableRestoreSessions, queryColumn } from './sessions.ts'
+import type { TableInfo } from './table-info.ts'
+
+/** Selects the sequence of each column of the given tables and of their partitioned ancestors. */
+const COLUMN_SEQUENCES_SQL = `with tables (oid) as (
+    select to_regclass(name)::oid from unnest($1::text[]) name union select pg_partition_ancestors(to_regclass(name)) from unnest($1::text[]) name
+  )
+  select attrelid::regclass::text as table, attname as column, seqrelid::regclass::text as name from (
+    select refobjid, refobjsubid, objid from pg_depend
+      where classid = 'pg_class'::regclass and refclassid = 'pg_class'::regclass and refobjid in (table tables) and deptype in ('a', 'i')
+    union select adrelid, adnum, refobjid from pg_attrdef join pg_depend on classid = 'pg_attrdef'::regclass and objid = oid
+      where adrelid in (table tables) and refclassid = 'pg_class'::regclass
+  ) used (relid, number, seqid) join pg_sequence on seqrelid = seqid join pg_attribute on (attrelid, attnum) = (relid, number) order by 3`
+
+/** Pairs each restored sequence with the live sequences that have the same name or serve the same column. */
+async function pairSequences({ restored, live }: TableRestoreSessions, { tree }: TableInfo): Promise<{ old: string; name: string }[]> {
+  const sequencesOf = async (client: Client, tables: readonly string[]) =>
+    (await client.query<{ table: string; column: string; name: string }>(COLUMN_SEQUENCES_SQL, [tables])).rows
+  const before = await sequencesOf(restored, tree)
+  const now = await sequencesOf(live, [...new Set(before.map(({ table }) => table))])
+  return before.flatMap(({ table, column, name: old }) => {
+    const ofColumn = now.filter((one) => one.table === table && one.column === column).map(({ name }) => name)
+    return [...new Set([old, ...ofColumn])].map((name) => ({ old, name }))
+  })
+}
+
+/** Returns the live sequences that are behind their restored counterparts, each with a statement that only moves it forward. */
+async function findRestartedSequences(
+  sessions: TableRestoreSessions,
+  { table }: TableRestorePlan,
+): Promise<{ name: string; advance: string }[]> {
+  const { restored, live } = sessions
+  const found = []
+  const pairs = new Map((await pairSequences(sessions, table)).map((pair) => [JSON.stringify(pair), pair]))
+  for (const { old, name } of pairs.values()) {
+    const [oid] = await queryColumn<number>(
+      live,
+      'select seqrelid from pg_sequence where seqrelid = to_regclass($1) and not seqcycle',
+      name,
+    )
+    if (oid === undefined) continue
+    const [last] = await queryColumn<string | null>(restored, 'select pg_sequence_last_value($1)', old)
+    const isBehind = `from ${name} join pg_sequence on seqrelid = ${oid}
+      where sign(${last}::numeric - last_value) = sign(seqincrement::numeric) or last_value = ${last} and not is_called`
+    if ((await live.query(`select ${isBehind}`)).rowCount) found.push({ name, advance: `select setval(${oid}, ${last}) ${isBehind}` })
+  }
+  return found
+}
+
+/** Throws SOURCE_UNFIT if new rows appear to reuse the keys of old rows. References to an old row would then resolve to the new one. */
+export async function requireNoReusedKeys(sessions: TableRestoreSessions, plan: TableRestorePlan, changed: string): Promise<void> {
+  const [sequence] = await findRestartedSequences(sessions, plan)
+  const count = sequence ? await countRows(sessions.restored, changed) : 0
+  if (count === 0) return
+  const why = `${sequence?.name} was restarted, and the live table has ${plural(count, 'other row')} under old keys`
+  throw new HoldfastError('SOURCE_UNFIT', `Cannot merge the rows of ${plan.target}: ${why}`, {
+    object: plan.target,
+    next: 'give the new rows other keys, or get the old rows in a new table: --into NAME',
+  })
+}
+
+/** Advances restarted sequences to their restored values. For a merge, it locks the table against concurrent inserts. */
+export async function advanceSequences(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<void> {
+  if (plan.way === 'new table') return
+  const lock = plan.way === 'merge' ? `lock table ${plan.target} in share row exclusive mode;` : ''
+  for (const { advance } of await findRestartedSequences(sessions, plan)) await sessions.live.query(`begin; ${lock} ${advance}; commit`)
+}

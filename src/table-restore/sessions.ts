@@ -1,0 +1,70 @@
+/** Opens the sessions on the restored instance and the live database, and transfers rows between them as text. */
+import { randomBytes } from 'node:crypto'
+import { pipeline } from 'node:stream/promises'
+import { from as copyFrom, to as copyTo } from 'pg-copy-streams'
+import { type Client, formatConnection, parseConnection, withClient } from '../postgres/client.ts'
+import { NO_EVENT_TRIGGERS } from '../postgres/session.ts'
+
+export interface TableRestoreSessions {
+  restored: Client
+  live: Client
+}
+
+/**
+ * Makes both sessions format values identically. The connection check ends a query and releases its locks soon after the worker dies. JIT
+ * is off because it would compile code for each of thousands of partitions.
+ */
+const SESSION_SETTINGS_SQL = `set timezone = 'UTC'; set intervalstyle = postgres; set extra_float_digits = 3; set bytea_output = hex; set xmloption = content;
+  set lc_monetary = 'C'; set client_encoding = 'UTF8'; set jit = off;
+  select set_config(name, '2000', false) from pg_settings where name = 'client_connection_check_interval'`
+
+/** Kept short because applications queue behind a session that waits for a lock. */
+export const LIVE_LOCK_TIMEOUT = '1s'
+
+/**
+ * Returns the connection string with a superuser's name, because policies hide rows from other roles. A restored instance trusts its
+ * private socket.
+ */
+export async function toSuperuserConnection(connection: string): Promise<string> {
+  const { rows } = await withClient(connection, {}, (client) =>
+    client.query<{ user: string }>('select rolname::text as user from pg_roles where rolsuper and rolcanlogin order by oid limit 1'),
+  )
+  return formatConnection(parseConnection(connection), rows[0])
+}
+
+export async function withRestoredSession<T>(connection: string, signal: AbortSignal, use: (restored: Client) => Promise<T>): Promise<T> {
+  return withClient(connection, { signal }, async (client) => {
+    await client.query(`${SESSION_SETTINGS_SQL}; set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
+    return use(client)
+  })
+}
+
+export async function withLiveSession<T>(connection: string, signal: AbortSignal, use: (live: Client) => Promise<T>): Promise<T> {
+  return withClient(connection, { signal, applicationName: 'holdfast copy-back', timeoutMs: 5_000 }, async (client) => {
+    await client.query(
+      `${SESSION_SETTINGS_SQL}; set lock_timeout = '${LIVE_LOCK_TIMEOUT}'; set idle_in_transaction_session_timeout = '30s'`,
+    )
+    return use(client)
+  })
+}
+
+/** Streams a query result into a table of the other session and returns the row count. After a failure, both sessions are unusable. */
+export async function transferRows(from: Client, query: string, to: Client, table: string): Promise<number> {
+  const into = to.query(copyFrom(`copy ${table} from stdin`))
+  await pipeline(from.query(copyTo(`copy (${query}) to stdout`)), into)
+  return into.rowCount
+}
+
+/** Returns SQL that formats columns of the row `t` as one text value. It avoids a cast, because a table's owner can redefine casts. */
+export const buildRowTextSql = (columns: readonly string[]): string =>
+  `textin(record_out(row(${columns.map((name) => `t.${name}`).join(', ')})))`
+
+/** Runs a query and returns the first column of each row. */
+export async function queryColumn<T = string>(client: Client, text: string, ...values: unknown[]): Promise<T[]> {
+  return (await client.query<[T]>({ text, values, rowMode: 'array' })).rows.map(([value]) => value)
+}
+
+export const countRows = async (client: Client, from: string): Promise<number> =>
+  Number(await queryColumn(client, `select count(*) from ${from}`))
+
+export const generateTempName = (): string => `holdfast_${randomBytes(6).toString('hex')}`

@@ -1,0 +1,76 @@
+/** Selects the rows to copy and loads them into a temporary table in the live database, where they lock nothing until the final INSERT. */
+import { formatBytes } from '../core/format.ts'
+import { HoldfastError } from '../core/errors.ts'
+import { readTablespaceFreeSpace } from '../postgres/server-space.ts'
+import { quoteIdentifier } from '../postgres/sql.ts'
+import { compareRows, type TableRestorePlan } from './plan.ts'
+import { requireNoReusedKeys } from './sequences.ts'
+import { buildRowTextSql, generateTempName, queryColumn, type TableRestoreSessions, transferRows } from './sessions.ts'
+import { type TableColumn, findTable, type TableInfo } from './table-info.ts'
+
+export interface StagedRows {
+  count: number
+  /** The statement that inserts the staged rows into the target table. */
+  insert: string
+}
+
+export interface RowsToCopy {
+  /** A FROM clause for the restored instance, with the table alias `t`. */
+  from: string
+  to: TableInfo
+  isMerged?: boolean
+}
+
+/** Returns one row selection for each live table that receives rows. */
+export async function selectRowsToCopy(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<RowsToCopy[]> {
+  const { table, target } = plan
+  if (plan.way === 'new table') return [{ from: `${table.name} t`, to: { ...table, name: target } }]
+  if (plan.way === 'merge') {
+    const columns = getWritableColumns(plan.existing).filter(({ name }) => table.columns.some((column) => column.name === name))
+    const { missing, changed } = await compareRows(sessions, plan)
+    await requireNoReusedKeys(sessions, plan, changed)
+    return [{ from: missing, to: { ...plan.existing, columns }, isMerged: true }]
+  }
+  const all: RowsToCopy[] = []
+  // PostgreSQL routes inserted rows to partitions, but not to inheritance children.
+  for (const name of table.isPartitioned ? [table.name] : table.tree) {
+    const one = await findTable(sessions.restored, name)
+    if (one) all.push({ from: `${one.isPartitioned ? '' : 'only '}${name} t`, to: { ...table, name, columns: getWritableColumns(one) } })
+  }
+  return all
+}
+
+const getWritableColumns = ({ columns }: TableInfo): TableColumn[] => columns.filter(({ isGenerated }) => !isGenerated)
+
+/** Stages the rows as text. Parsing them evaluates domain constraints, so it is deferred to the INSERT, which runs as the owner. */
+export async function stageRows({ restored, live }: TableRestoreSessions, { from, to, isMerged }: RowsToCopy): Promise<StagedRows> {
+  const { name, columns, bareOwner } = to
+  const lines = `pg_temp.${generateTempName()}`
+  const names = columns.map((column) => column.name)
+  await live.query(`create table ${lines} (line text); grant select on ${lines} to ${quoteIdentifier(bareOwner)};
+    create type ${lines}_row as (${columns.map((column) => `${column.name} ${column.type}`).join(', ')})`)
+  const count = await transferRows(restored, `select ${buildRowTextSql(names)} from ${from}`, live, lines)
+  const values = `select (r).* from (select line::${lines}_row as r from ${lines} offset 0) parsed`
+  return {
+    count,
+    insert: `insert into ${name} ${names.length > 0 ? `(${names.join(', ')})` : ''} overriding system value ${values}${isMerged ? ' on conflict do nothing' : ''}`,
+  }
+}
+
+/** Estimated disk usage as a multiple of the row size: the temporary table, the target table, its indexes, and the WAL for the last two. */
+const DISK_USAGE_FACTOR = 5
+
+/** Throws SPACE_SHORT if the rows could fill the live server's disk and stop its applications. Requires a superuser. */
+export async function requireLiveDiskSpace({ restored, live }: TableRestoreSessions, all: readonly RowsToCopy[]): Promise<void> {
+  let need = 0
+  for (const { from } of all)
+    need += DISK_USAGE_FACTOR * Number(await queryColumn(restored, `select coalesce(sum(pg_column_size(t.*)), 0) from ${from}`))
+  // A server without a shell or `df` cannot report its free space. Skip the check in that case.
+  const space = await readTablespaceFreeSpace(live).catch(() => undefined)
+  if (space && space.free < need)
+    throw new HoldfastError(
+      'SPACE_SHORT',
+      `Cannot copy back: ${space.name} on the live server has ${formatBytes(space.free)} free, and the rows need about ${formatBytes(need)}`,
+      { object: space.name, next: 'free space there or enlarge the disk, then copy back again' },
+    )
+}

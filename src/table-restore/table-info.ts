@@ -1,0 +1,139 @@
+/** Reads the description of a table from the system catalogs of the restored instance or the live database. */
+import type { Client } from '../postgres/client.ts'
+import { USER_SEARCH_PATH } from '../postgres/session.ts'
+import { queryColumn } from './sessions.ts'
+
+/** Names are quoted for SQL, except in the fields that start with `bare`. */
+export interface TableInfo {
+  /** `schema.table`. */
+  name: string
+  schema: string
+  bareName: string
+  bareOwner: string
+  isPartitioned: boolean
+  /** True if row-level security also applies to the owner. */
+  forcesPolicies: boolean
+  /** True if an INSERT trigger is ENABLE ALWAYS or ENABLE REPLICA, and so fires in a session that has triggers disabled. */
+  hasReplicaTriggers: boolean
+  /** True if attaching it as a partition locks a default partition or tables related by a foreign key. */
+  attachBlocksOthers: boolean
+  /** Privileges and policies as one string, for detecting changes. */
+  access: string
+  /** The table itself, followed by its partitions or inheritance children. */
+  tree: string[]
+  columns: TableColumn[]
+  /** The columns of each unique key that identifies a row, with the primary key first. */
+  keys: string[][]
+  /** Sequences that its columns own. */
+  sequences: string[]
+  /** Triggers that fire on INSERT. */
+  triggers: string[]
+  /** Rules that make PostgreSQL reject INSERT … ON CONFLICT. */
+  rules: string[]
+  /** Tables that its foreign keys refer to. */
+  references: string[]
+  /**
+   * Objects that DROP … CASCADE also removes: views, publication memberships, and foreign keys, policies, defaults or functions that use
+   * the table.
+   */
+  dependents: string[]
+}
+
+export interface TableColumn {
+  name: string
+  /** The type and collation in CREATE TABLE syntax. */
+  type: string
+  isGenerated: boolean
+}
+
+const USER_TABLES_SQL = `select c.oid::regclass::text from pg_class c join pg_namespace n on n.oid = c.relnamespace
+  where c.relkind in ('r', 'p') and n.nspname !~ '^pg_' and n.nspname <> 'information_schema'`
+
+/** Returns the names of all user tables, excluding partitions. */
+export const listUserTables = (client: Client): Promise<string[]> =>
+  queryColumn(client, `${USER_TABLES_SQL} and not c.relispartition order by 1`)
+
+/**
+ * Resolves a table name typed by the user. An unqualified name matches the only table of that name, or else the first on the search path.
+ */
+export async function findTable(client: Client, typed: string): Promise<TableInfo | undefined> {
+  const [parts = []] = await queryColumn<string[]>(client, 'select parse_ident($1)', typed).catch((error: { code?: string }) => {
+    // The input is not a valid identifier, for example because of an unclosed quote.
+    if (error.code === '22023') return []
+    throw error
+  })
+  if (parts.length > 2) return undefined
+  const matchingTables = `${USER_TABLES_SQL} and c.relname = $1::name and n.nspname = coalesce($2::name, n.nspname)`
+  const searchPathPosition = `(select min(path.at) from ${USER_SEARCH_PATH} where path.schema = n.nspname)`
+  const values = [parts.at(-1), parts.at(-2)]
+  const all = await queryColumn(client, matchingTables, ...values)
+  const [name] =
+    all.length > 1
+      ? await queryColumn(client, `${matchingTables} and ${searchPathPosition} > 0 order by ${searchPathPosition}`, ...values)
+      : all
+  return name === undefined ? undefined : (await client.query<TableInfo>(TABLE_INFO_SQL, [name])).rows[0]
+}
+
+/**
+ * Selects the unique keys that are usable for a merge. Partial keys, expression keys and keys with nullable columns are excluded because
+ * they allow duplicates. No key qualifies if the table has a deferrable key, which ON CONFLICT rejects, or inheritance children other than
+ * partitions, which keys do not cover.
+ */
+const MERGE_KEYS_SQL = `select array_agg(quote_ident(a.attname) order by a.attname::text) as columns
+  from pg_index i join pg_attribute a on a.attrelid = c.oid and a.attnum = any ((i.indkey::int2[])[0:i.indnkeyatts - 1])
+  where i.indrelid = c.oid and i.indisunique and i.indisvalid and i.indpred is null and i.indexprs is null
+    and not exists (select from pg_index d where d.indrelid = c.oid and not d.indimmediate)
+    and (c.relkind = 'p' or not exists (select from pg_inherits h where h.inhparent = c.oid))
+  group by i.indexrelid, i.indisprimary, to_jsonb(i) ->> 'indnullsnotdistinct'
+  having bool_and(a.attnotnull) or to_jsonb(i) ->> 'indnullsnotdistinct' = 'true'
+  order by i.indisprimary desc, i.indexrelid`
+
+/** Selects external objects that depend on the table, its views, their row types or its sequences. The names are not localized. */
+const OTHER_DEPENDENTS_SQL = `with dropped (classid, objid) as (
+    select 'pg_class'::regclass, oid from views
+    union select 'pg_type'::regclass, unnest(array[oid, typarray]) from pg_type where oid in (select reltype from pg_class where oid in (table views))
+    union select classid, objid from pg_depend where refclassid = 'pg_class'::regclass and refobjid in (table views) and deptype in ('a', 'i')
+  )
+  select concat_ws(' ', named.type, named.identity)
+  from dropped join pg_depend d on (d.refclassid, d.refobjid) = (dropped.classid, dropped.objid) and d.deptype = 'n',
+    pg_identify_object(d.classid, d.objid, d.objsubid) named
+  where (d.classid, d.objid) not in (table dropped)
+    and not exists (select from pg_constraint k where d.classid = 'pg_constraint'::regclass and k.oid = d.objid and k.contype = 'f')`
+
+const TABLE_INFO_SQL = `with recursive tree (oid) as (
+    select $1::regclass::oid union select h.inhrelid from tree join pg_inherits h on h.inhparent = tree.oid
+  ), views (oid) as (
+    select oid from tree union select w.ev_class from views
+      join pg_depend d on d.refclassid = 'pg_class'::regclass and d.refobjid = views.oid and d.classid = 'pg_rewrite'::regclass
+      join pg_rewrite w on w.oid = d.objid join pg_class v on v.oid = w.ev_class and v.relkind in ('v', 'm')
+  )
+  select c.oid::regclass::text as name, c.relnamespace::regnamespace::text as schema, c.relname as "bareName",
+    pg_get_userbyid(c.relowner) as "bareOwner", c.relkind = 'p' as "isPartitioned", c.relrowsecurity and c.relforcerowsecurity as "forcesPolicies",
+    exists (select from pg_trigger t where t.tgrelid in (table tree) and t.tgenabled in ('A', 'R') and t.tgtype & 4 <> 0) as "hasReplicaTriggers",
+    exists (select from pg_inherits h join pg_partitioned_table p on p.partrelid = h.inhparent where h.inhrelid = c.oid and (p.partdefid <> 0
+      or exists (select from pg_constraint k where k.contype = 'f' and p.partrelid in (k.conrelid, k.confrelid)))) as "attachBlocksOthers",
+    array(select unnest(coalesce(c.relacl, acldefault('r', c.relowner)))::text collate "C" union select c.relrowsecurity::text
+      union select concat(attname, unnest(attacl)) from pg_attribute where attrelid = c.oid and not attisdropped
+      union select concat(permissive, roles, cmd, qual, with_check) from pg_policies where format('%I.%I', schemaname, tablename) = c.oid::regclass::text
+      order by 1)::text as access,
+    array(select oid::regclass::text from tree) as tree,
+    array(select json_build_object('name', quote_ident(a.attname), 'isGenerated', a.attgenerated <> '', 'type', format_type(a.atttypid, a.atttypmod)
+        || case when a.attcollation = t.typcollation then '' else ' collate ' || a.attcollation::regcollation::text end)
+      from pg_attribute a join pg_type t on t.oid = a.atttypid where a.attrelid = c.oid and a.attnum > 0 order by a.attnum) as columns,
+    array(select to_json(columns) from (${MERGE_KEYS_SQL}) keys) as keys,
+    array(select d.objid::regclass::text from pg_depend d join pg_sequence s on s.seqrelid = d.objid
+      where d.classid = 'pg_class'::regclass and d.refclassid = 'pg_class'::regclass and d.refobjid in (table tree) and d.deptype in ('a', 'i')
+      order by 1) as sequences,
+    array(select distinct quote_ident(t.tgname) || case t.tgenabled when 'A' then ' (ENABLE ALWAYS)' else '' end from pg_trigger t
+      where t.tgrelid in (table tree) and not t.tgisinternal and t.tgenabled in ('O', 'A') and t.tgtype & 4 <> 0 order by 1) as triggers,
+    array(select quote_ident(w.rulename) from pg_rewrite w
+      where w.ev_class = c.oid and (w.ev_type = '2' or w.ev_type = '3' and w.ev_enabled in ('O', 'A')) order by 1) as rules,
+    array(select distinct k.confrelid::regclass::text from pg_constraint k where k.contype = 'f' and k.conrelid in (table tree)) as references,
+    array(select format('foreign key %I of %s', k.conname, k.conrelid::regclass) from pg_constraint k
+        where k.contype = 'f' and k.conparentid = 0 and k.confrelid in (table tree) and k.conrelid not in (table tree)
+      union select 'view ' || oid::regclass::text from views where oid not in (table tree)
+      union select format('its place in the publication %I', p.pubname) from pg_publication_rel r join pg_publication p on p.oid = r.prpubid
+        where r.prrelid in (table tree)
+      union (${OTHER_DEPENDENTS_SQL})
+      order by 1) as dependents
+  from pg_class c where c.oid = $1::regclass`

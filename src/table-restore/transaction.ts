@@ -1,0 +1,115 @@
+/** Writes the staged tables in one transaction, and keeps a receipt so that a retry can tell whether it committed. */
+import { readFile, rename, writeFile } from 'node:fs/promises'
+import type { CopyBackResult } from '../contract/results.ts'
+import { plural } from '../core/format.ts'
+import { HoldfastError, messageOf } from '../core/errors.ts'
+import type { Client } from '../postgres/client.ts'
+import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from './run-as-owner.ts'
+import { revokeAllPrivileges, type TableDdl } from './ddl.ts'
+import { getTargetOwner, type TableRestorePlan } from './plan.ts'
+import type { StagedRows } from './stage-rows.ts'
+import { LIVE_LOCK_TIMEOUT, queryColumn } from './sessions.ts'
+
+export type CopiedTables = Pick<CopyBackResult, 'tables' | 'warnings'>
+
+export interface PreparedTable extends TableDdl {
+  plan: TableRestorePlan
+  rows: StagedRows[]
+}
+
+interface WriteTablesOptions {
+  isSuperuser: boolean
+  triggers: boolean
+  /** Throwing from this hook prevents the commit. */
+  beforeCommit(copied: CopiedTables): Promise<void>
+}
+
+export const INTO_HINT = 'To get all rows in a new table, add --into NAME'
+
+/** Creates and fills all tables, then commits. It never waits for the restored instance, whose data was read beforehand. */
+export async function writeTables(live: Client, all: readonly PreparedTable[], options: WriteTablesOptions): Promise<CopiedTables> {
+  await live.query('begin')
+  const revokes: string[] = []
+  for (const { plan, schema, relations, beforeRows } of all) {
+    for (const sql of schema) await live.query(sql)
+    const rights = plan.way === 'merge' ? ['usage'] : ['usage', 'create']
+    if (options.isSuperuser)
+      revokes.push(...(await grantTemporarySchemaAccess(live, getTargetOwner(plan), [plan.target, ...relations], rights)))
+    await runAsOwner(live, getTargetOwner(plan), beforeRows)
+  }
+  const copied = await insertRows(live, all, options)
+  for (const one of all) {
+    await runAsOwner(live, getTargetOwner(one.plan), one.afterRows)
+    copied.warnings.push(...one.warnings, ...(await applyGrants(live, one)))
+  }
+  await options.beforeCommit(copied)
+  for (const { plan, attach } of all) {
+    if (attach.length > 0 && plan.table.attachBlocksOthers) await live.query(`set local statement_timeout = '${LIVE_LOCK_TIMEOUT}'`)
+    await runAsOwner(live, getTargetOwner(plan), attach)
+  }
+  await live.query([...revokes, 'set local statement_timeout = 0', 'commit'].join('; '))
+  return copied
+}
+
+async function insertRows(
+  live: Client,
+  all: readonly PreparedTable[],
+  { isSuperuser, triggers }: WriteTablesOptions,
+): Promise<CopiedTables> {
+  const copied: CopiedTables = { tables: [], warnings: [] }
+  const owners = all.map(({ plan }) => getTargetOwner(plan))
+  for (const [at, { plan, rows }] of all.entries()) {
+    const { table, target, way } = plan
+    const owner = getTargetOwner(plan)
+    const options = {
+      wakeTriggers: isSuperuser && triggers,
+      bypassPolicies: isSuperuser && way === 'merge' && plan.existing.forcesPolicies,
+    }
+    let inserted = 0
+    for (const { insert } of rows) inserted += await runAsOwner(live, owner, [insert], options)
+    // Fire deferred triggers as late as possible, because deferred foreign keys may form a cycle.
+    if (owners[at + 1] !== owner) await fireDeferredTriggers(live, owner, options)
+    const skipped = rows.reduce((sum, { count }) => sum + count, 0) - inserted
+    const why = 'a live row has the same unique value, or a trigger left it out'
+    if (skipped > 0) copied.warnings.push(`${plural(skipped, 'row')} of ${target} did not come back: ${why}. ${INTO_HINT}`)
+    copied.tables.push({ name: table.name, target, way, rows: inserted })
+  }
+  return copied
+}
+
+/**
+ * Applies the original privileges. A failed grant, for example to a dropped role, is returned as a warning and does not stop the restore.
+ */
+async function applyGrants(live: Client, { relations, grants }: PreparedTable): Promise<string[]> {
+  for (const name of relations) await revokeAllPrivileges(live, name)
+  const warnings: string[] = []
+  for (const sql of grants)
+    await live.query(`savepoint attempt; ${sql}; release attempt`).catch(async (error: unknown) => {
+      await live.query('rollback to attempt')
+      warnings.push(`cannot ${sql}: ${messageOf(error)}`)
+    })
+  return warnings
+}
+
+/**
+ * Records the open transaction's ID and result in a file. Call it before the commit: if the worker dies, the next attempt asks the server
+ * whether that transaction committed.
+ */
+export async function writeReceipt(live: Client, file: string, result: unknown): Promise<void> {
+  const [transaction] = await queryColumn(live, 'select txid_current()')
+  await writeFile(`${file}.${transaction}`, JSON.stringify({ transaction, result }), { flush: true })
+  await rename(`${file}.${transaction}`, file)
+}
+
+/** Returns the result of an earlier attempt if it committed. Throws SOURCE_LOCKED while its transaction is still open. */
+export async function findCommittedResult<T>(live: Client, file: string): Promise<T | undefined> {
+  const text = await readFile(file, 'utf8').catch((error: NodeJS.ErrnoException) => {
+    if (error.code !== 'ENOENT') throw error
+  })
+  if (text === undefined) return undefined
+  const { transaction, result } = JSON.parse(text) as { transaction: string; result: T }
+  const [status] = await queryColumn(live, 'select txid_status($1)', transaction)
+  if (status === 'in progress')
+    throw new HoldfastError('SOURCE_LOCKED', `An earlier attempt to copy back is still open, as transaction ${transaction}`)
+  return status === 'committed' ? result : undefined
+}

@@ -1,0 +1,180 @@
+/** Starts, updates and cancels runs for the CLI, the API, the web UI and MCP. */
+import { createHash } from 'node:crypto'
+import { type Client, WorkflowExecutionAlreadyStartedError, type WorkflowHandle, WorkflowNotFoundError } from '@temporalio/client'
+import { z } from 'zod'
+import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
+import type { UpdateResponse, UPDATES } from '../../contract/messages.ts'
+import { SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
+import { CONTROL_QUEUE } from '../../contract/constants.ts'
+import { HoldfastError } from '../../core/errors.ts'
+import { quoteShellArg } from '../../core/shell.ts'
+
+/** Workflow ID prefixes for types that allow one run per failover group. The ID is fixed, so Temporal rejects a concurrent second run. */
+const SINGLETON_ID_PREFIXES: Partial<Record<WorkflowType, string>> = {
+  failover: 'failover',
+  failback: 'failback',
+  rebuildStandby: 'rebuild-standby',
+}
+
+export interface StartRunOptions {
+  /** A repeated request with the same key returns the run that the first request started. */
+  idempotencyKey?: string | undefined
+}
+
+/**
+ * Validates the input and starts a workflow on the control task queue.
+ *
+ * @throws INPUT_INVALID if the input is invalid, or the idempotency key belongs to a different request.
+ * @throws NOT_READY if the namespace lacks the search attributes.
+ * @throws BUSY if a run with the same workflow ID is in progress.
+ */
+export async function startRun(
+  client: Client,
+  type: WorkflowType,
+  input: Record<string, unknown>,
+  { idempotencyKey }: StartRunOptions = {},
+): Promise<WorkflowHandle> {
+  const definedInput = omitUndefined(input)
+  validateWorkflowInput(type, definedInput)
+  await requireSearchAttributes(client)
+  const idempotency =
+    idempotencyKey === undefined ? undefined : { key: shortHash(idempotencyKey), request: shortHash(JSON.stringify([type, definedInput])) }
+  const workflowId = buildWorkflowId(type, definedInput, idempotency?.key)
+  const existing = idempotency && (await findIdempotentRun(client, workflowId, idempotency))
+  if (existing) return existing
+  try {
+    return await client.workflow.start(type, {
+      taskQueue: CONTROL_QUEUE,
+      workflowId,
+      args: [definedInput],
+      ...(idempotency && {
+        memo: { ...idempotency },
+        ...(!SINGLETON_ID_PREFIXES[type] && { workflowIdReusePolicy: 'REJECT_DUPLICATE' as const }),
+      }),
+    })
+  } catch (error) {
+    if (!(error instanceof WorkflowExecutionAlreadyStartedError)) throw error
+    // A concurrent request with the same idempotency key may have started the run.
+    const same = idempotency && (await findIdempotentRun(client, workflowId, idempotency))
+    if (same) return same
+    throw new HoldfastError('BUSY', `Cannot start ${workflowId}: it already runs`, {
+      object: workflowId,
+      next: `holdfast follow ${quoteShellArg(workflowId)}`,
+      cause: error,
+    })
+  }
+}
+
+/**
+ * Validates workflow input locally, with the same schema that the workflow uses.
+ *
+ * @throws INPUT_INVALID if the input does not match.
+ */
+export function validateWorkflowInput(type: WorkflowType, input: unknown): void {
+  const { schema, example } = WORKFLOWS[type]
+  const { success, error } = schema.safeParse(input)
+  if (success) return
+  throw new HoldfastError('INPUT_INVALID', z.prettifyError(error), {
+    object: type,
+    next: `correct the input of ${type}, for example ${JSON.stringify(example)}`,
+  })
+}
+
+const omitUndefined = (input: Record<string, unknown>) =>
+  Object.fromEntries(Object.entries(input).filter(([, value]) => value !== undefined))
+
+function buildWorkflowId(type: WorkflowType, { source, group, set, projection }: Record<string, unknown>, key?: string): string {
+  const about = String(source ?? group ?? set ?? projection ?? 'all')
+  const singletonPrefix = SINGLETON_ID_PREFIXES[type]
+  return singletonPrefix ? `${singletonPrefix}/${about}` : `${type}/${about}/${key ?? new Date().toISOString()}`
+}
+
+const shortHash = (text: string): string => createHash('sha256').update(text).digest('hex').slice(0, 32)
+
+/**
+ * Returns the run that an earlier request with this idempotency key started, if any.
+ *
+ * @throws INPUT_INVALID if the key was used for a different request.
+ */
+async function findIdempotentRun(client: Client, workflowId: string, { key, request }: { key: string; request: string }) {
+  const handle = client.workflow.getHandle(workflowId)
+  try {
+    const { memo } = await handle.describe()
+    if (memo?.['key'] !== key) return undefined
+    if (memo['request'] === request) return handle
+  } catch (error) {
+    if (error instanceof WorkflowNotFoundError) return undefined
+    throw error
+  }
+  throw new HoldfastError('INPUT_INVALID', 'this Idempotency-Key was already used for a different request', {
+    object: 'Idempotency-Key',
+    next: 'use a new key for each request; use the same key only to repeat a request unchanged',
+  })
+}
+
+/** Returns the names of Holdfast's search attributes that the namespace lacks. */
+export async function listMissingSearchAttributes(client: Client): Promise<string[]> {
+  const { customAttributes } = await client.connection.operatorService.listSearchAttributes({ namespace: client.options.namespace })
+  return Object.values(SEARCH_ATTRIBUTES).flatMap(({ name }) => (name in customAttributes ? [] : [name]))
+}
+
+/**
+ * Checks the search attributes before a start, because a run that sets an unregistered attribute stalls without an error. Passes if the
+ * server does not list them.
+ *
+ * @throws NOT_READY if attributes are missing.
+ */
+async function requireSearchAttributes(client: Client): Promise<void> {
+  const missing = await listMissingSearchAttributes(client).catch(() => [])
+  if (missing.length === 0) return
+  const { namespace } = client.options
+  throw new HoldfastError('NOT_READY', `the Temporal namespace "${namespace}" lacks the search attributes ${missing.join(', ')}`, {
+    object: namespace,
+    next: 'holdfast apply',
+  })
+}
+
+/** Sends an update to a run and returns its answer. Throws the workflow's error if it rejects the update. */
+export async function updateRun(client: Client, run: string, update: keyof typeof UPDATES, input: object): Promise<UpdateResponse> {
+  const handle = client.workflow.getHandle(run)
+  requireHoldfastRun((await handle.describe()).type, run)
+  return handle.executeUpdate<UpdateResponse, [object]>(update, { args: [input] })
+}
+
+/**
+ * Requests the cancellation of a run.
+ *
+ * @throws NOT_FOUND if the run has ended or is not a Holdfast run.
+ * @throws INPUT_INVALID for a failover, failback or standby rebuild, which must be aborted with a reason instead.
+ */
+export async function cancelRun(client: Client, run: string): Promise<void> {
+  const handle = client.workflow.getHandle(run)
+  await requireCancellable(handle)
+  await handle.cancel()
+}
+
+/**
+ * Rejects internal lock workflows and workflows of other applications in the namespace.
+ *
+ * @throws NOT_FOUND if `type` is not a public Holdfast workflow.
+ */
+export function requireHoldfastRun(type: string, workflowId: string): void {
+  if (Object.hasOwn(WORKFLOWS, type)) return
+  throw new HoldfastError('NOT_FOUND', `${workflowId} is not a run of Holdfast`, { object: workflowId, next: 'holdfast status' })
+}
+
+async function requireCancellable(handle: WorkflowHandle): Promise<void> {
+  const { workflowId } = handle
+  const { status, type } = await handle.describe()
+  requireHoldfastRun(type, workflowId)
+  if (status.name !== 'RUNNING')
+    throw new HoldfastError('NOT_FOUND', `Cannot change ${workflowId}: it has already ended (${status.name})`, {
+      object: workflowId,
+      next: `holdfast status --run ${quoteShellArg(workflowId)}`,
+    })
+  if (type === 'failover' || type === 'failback' || type === 'rebuildStandby')
+    throw new HoldfastError('INPUT_INVALID', `Cannot cancel a ${type}: it must be aborted, with a reason`, {
+      object: workflowId,
+      next: `holdfast abort ${quoteShellArg(workflowId)} --reason <text>`,
+    })
+}

@@ -1,0 +1,102 @@
+/** Reads the state and progress of one run from Temporal and, if a worker answers, from the workflow's query handler. */
+import type { Client, WorkflowExecutionDescription, WorkflowHandle } from '@temporalio/client'
+import { defaultPayloadConverter } from '@temporalio/common'
+import { type RunView, viewQuery } from '../../contract/messages.ts'
+import { formatBytes } from '../../core/format.ts'
+import { messageOf } from '../../core/errors.ts'
+import type { Progress } from '../../drivers/driver.ts'
+import { type Failure, failureOf } from './failure.ts'
+import { requireHoldfastRun } from './control.ts'
+
+/** The state of one run. Times are in ISO 8601 format. */
+export interface RunDescription {
+  workflowId: string
+  type: string
+  /** The Temporal status, such as RUNNING, COMPLETED or FAILED. */
+  status: string
+  /** The workflow input. */
+  input?: Record<string, unknown>
+  startedAt: string
+  endedAt?: string
+  failure?: Failure
+  /** The workflow result, with the shape that src/contract/results.ts defines for the type. */
+  result?: unknown
+  /** The progress of the running activities. */
+  progress?: ActivityProgress[]
+  view?: RunView
+  /** The error of the query if `view` is missing, usually because no worker answered. */
+  viewProblem?: string
+}
+
+/** A running worker answers a query quickly. Without a worker, the server would hold the request for 30 seconds. */
+const QUERY_TIMEOUT_MS = 10_000
+
+/**
+ * Returns the state of the run with this workflow ID. Works without a worker, but then omits `view`.
+ *
+ * @throws NOT_FOUND if the workflow is not a Holdfast run.
+ * @throws WorkflowNotFoundError if the ID is unknown.
+ */
+export async function describeRun(client: Client, run: string): Promise<RunDescription> {
+  const handle = client.workflow.getHandle(run)
+  const description = await handle.describe()
+  const { status, type, startTime, closeTime } = description
+  requireHoldfastRun(type, run)
+  const progress = readActivityProgress(description)
+  const [end, view, input] = await Promise.all([
+    status.name === 'RUNNING' ? {} : readOutcome(handle),
+    queryView(client, handle),
+    readInput(client, run),
+  ])
+  return {
+    workflowId: run,
+    type,
+    status: status.name,
+    ...(input && { input }),
+    startedAt: startTime.toISOString(),
+    ...(closeTime && { endedAt: closeTime.toISOString() }),
+    ...end,
+    ...(progress.length > 0 && { progress }),
+    ...view,
+  }
+}
+
+async function readInput({ connection, options }: Client, workflowId: string): Promise<Record<string, unknown> | undefined> {
+  const request = { namespace: options.namespace, execution: { workflowId }, maximumPageSize: 1 }
+  const { history } = await connection.workflowService.getWorkflowExecutionHistory(request)
+  const [payload] = history?.events?.[0]?.workflowExecutionStartedEventAttributes?.input?.payloads ?? []
+  return payload ? defaultPayloadConverter.fromPayload(payload) : undefined
+}
+
+/** Reads the result or failure from the workflow history, which needs no worker. */
+async function readOutcome(handle: WorkflowHandle): Promise<Pick<RunDescription, 'failure' | 'result'>> {
+  try {
+    return { result: await handle.result() }
+  } catch (error) {
+    return { failure: failureOf(error) }
+  }
+}
+
+async function queryView({ connection }: Client, handle: WorkflowHandle): Promise<Pick<RunDescription, 'view' | 'viewProblem'>> {
+  try {
+    return { view: await connection.withDeadline(Date.now() + QUERY_TIMEOUT_MS, () => handle.query(viewQuery)) }
+  } catch (error) {
+    return { viewProblem: messageOf(error) }
+  }
+}
+
+export type ActivityProgress = Partial<Pick<Progress, 'phase' | 'bytes' | 'totalBytes' | 'behind'>>
+
+/** Decodes the progress from the last heartbeat of each pending activity. */
+export function readActivityProgress({ raw }: Pick<WorkflowExecutionDescription, 'raw'>): ActivityProgress[] {
+  return (raw.pendingActivities ?? []).flatMap(({ heartbeatDetails }) => {
+    const data = heartbeatDetails?.payloads?.[0]?.data
+    return data ? [JSON.parse(Buffer.from(data).toString('utf8')) as ActivityProgress] : []
+  })
+}
+
+/** Formats the phase, the processed bytes and the runs that an activity waits behind. */
+export function formatProgress({ phase, bytes: done, totalBytes, behind }: ActivityProgress): string {
+  const amount = done === undefined ? '' : totalBytes ? `${formatBytes(done)} of about ${formatBytes(totalBytes)}` : formatBytes(done)
+  return [phase, amount, behind && `behind ${behind.join(', ')}`].filter(Boolean).join(' ')
+}

@@ -1,0 +1,45 @@
+/** Converts any error, including Temporal and gRPC errors, to the `Failure` that users see. */
+import { ApplicationFailure, CancelledFailure, TerminatedFailure, WorkflowFailedError, WorkflowNotFoundError } from '@temporalio/client'
+import { ERRORS, type ErrorCode, HoldfastError, messageOf, readFailureParts } from '../../core/errors.ts'
+import { missingNamespace } from '../connection.ts'
+import { type Failure, createFailure as failure } from './plain-failure.ts'
+
+export type { Failure }
+
+/** gRPC status codes. */
+const GRPC_INVALID_ARGUMENT = 3
+const GRPC_DEADLINE_EXCEEDED = 4
+const GRPC_UNAVAILABLE = 14
+
+/** Returns the code, message, hint and exit code for an error. Unrecognized errors get the code UNEXPECTED. */
+export function failureOf(error: unknown): Failure {
+  if (error instanceof WorkflowNotFoundError) {
+    const next = 'see the runs under way: holdfast status'
+    return failure('NOT_FOUND', `There is no run ${error.workflowId}, or it has ended`, { object: error.workflowId, next })
+  }
+  const rootCause = missingNamespace(error) ?? findRootCause(error)
+  if (rootCause instanceof HoldfastError) return failure(rootCause.code, rootCause.message, rootCause)
+  if (rootCause instanceof ApplicationFailure && isErrorCode(rootCause.type)) {
+    const { reason, fingerprint, ...about } = readFailureParts(rootCause)
+    return { ...failure(rootCause.type, reason, about), ...(fingerprint !== undefined && { fingerprint }) }
+  }
+  if (rootCause instanceof CancelledFailure) return failure('CANCELLED', 'the run was cancelled')
+  if (rootCause instanceof TerminatedFailure) return failure('CANCELLED', `the run was terminated: ${messageOf(rootCause)}`)
+  const grpc = (rootCause as { code?: unknown } | undefined)?.code
+  if (grpc === GRPC_UNAVAILABLE || grpc === GRPC_DEADLINE_EXCEEDED)
+    return failure('TEMPORAL_UNREACHABLE', `Temporal does not answer: ${messageOf(rootCause)}`)
+  if (grpc === GRPC_INVALID_ARGUMENT) return failure('INPUT_INVALID', `Temporal rejects the request: ${messageOf(rootCause)}`)
+  return failure('UNEXPECTED', messageOf(rootCause))
+}
+
+/** Unwraps Temporal's wrapper errors and returns the original cause. */
+function findRootCause(error: unknown): unknown {
+  let current = error instanceof WorkflowFailedError && error.cause ? error.cause : error
+  const isRoot = () => current instanceof ApplicationFailure || current instanceof HoldfastError || current instanceof CancelledFailure
+  while (current instanceof Error && !isRoot() && current.cause instanceof Error) current = current.cause
+  return current
+}
+
+function isErrorCode(type: string | null | undefined): type is ErrorCode {
+  return typeof type === 'string' && Object.hasOwn(ERRORS, type)
+}

@@ -1,0 +1,203 @@
+/** Formats the names and results of runs as text for the terminal, the web UI and notifications. */
+import type { FailbackReport, FailoverReport, LostWrites, StandbyReport } from '../../contract/failover.ts'
+import type { WorkflowType } from '../../contract/inputs.ts'
+import type {
+  BackupResult,
+  CopyBackResult,
+  RecoveryReport,
+  RestoreReport,
+  RestoredTable,
+  VerificationResult,
+  WorkflowResults,
+} from '../../contract/results.ts'
+import { formatBytes, plural, formatDuration } from '../../core/format.ts'
+import { omissionLines } from '../../core/omissions.ts'
+import { doubleQuote, formatCopyBackCommand } from '../../core/shell.ts'
+
+type ResultFormatter<T extends WorkflowType> = (result: WorkflowResults[T]) => (string | undefined)[]
+
+const RESULT_FORMATTERS: { [T in WorkflowType]?: ResultFormatter<T> } = {
+  backup: (result) => formatBackupResult(result),
+  verifyRestore: (result) => formatVerificationResult(result),
+  restore: (result) => formatRestoreReport(result),
+  pointInTimeRecovery: (result) => formatRecoveryReport(result),
+  copyBack: (result) => [...formatCopyBackResult(result), formatDiscardHint(result)],
+  failover: (result) => formatFailoverReport(result),
+  failback: (result) => formatFailbackReport(result),
+  rebuildStandby: (result) => formatStandbyReport(result),
+}
+
+/** Formats the result of a run. Returns an empty list if the result is undefined or the workflow type has no formatter. */
+export function formatWorkflowResult(type: string, result: unknown): string[] {
+  const lines = RESULT_FORMATTERS[type as WorkflowType] as ((result: unknown) => (string | undefined)[]) | undefined
+  return result === undefined || !lines ? [] : lines(result).filter((line) => line !== undefined)
+}
+
+function formatBackupResult({
+  id,
+  storedBytes,
+  seconds,
+  warnings,
+  omissions,
+  notes = [],
+  proof,
+  copies = [],
+}: BackupResult): (string | undefined)[] {
+  return [
+    `Recovery point ${id}: ${formatBytes(storedBytes)} stored in ${formatDuration(seconds)}`,
+    proof && `Verification ${proof.ok ? 'passed' : 'FAILED'}`,
+    copies.length > 0 ? `Copied to ${copies.join(', ')}` : undefined,
+    ...warnings.map((warning) => `Warning: ${warning}`),
+    ...omissionLines(omissions),
+    ...notes.map((note) => `Note: ${note}`),
+  ]
+}
+
+function formatVerificationResult({ id, passed, assertions, seconds, failures, notes = [], warnings = [] }: VerificationResult): string[] {
+  return [
+    `${id} was restored and compared: ${passed} of ${assertions} checks passed, in ${formatDuration(seconds)}`,
+    ...failures.map((failure) => `FAILED ${failure}`),
+    ...notes.map((note) => `Note: ${note}`),
+    ...warnings.map((warning) => `Warning: ${warning}`),
+  ]
+}
+
+/** Formats the report of a restore. Undefined entries are skipped on output. */
+export function formatRestoreReport(result: RestoreReport): (string | undefined)[] {
+  const { source, id, target, repository, warnings = [], host, connection, connect, safetyBackup, notes = [], instance } = result
+  const isInPlace = target === 'live'
+  return [
+    `restored ${id} ${repository ? `from ${repository} ` : ''}${isInPlace ? 'in place' : 'to a new instance'}`,
+    ...warnings.map((warning) => `warning: ${warning}`),
+    connection && `connect${formatHostSuffix(host)}: ${connect ?? `psql ${doubleQuote(connection)}`}`,
+    ...formatRestoredTables(result),
+    safetyBackup && `safety backup ${safetyBackup}`,
+    ...notes,
+    !isInPlace && instance ? formatDiscardHint({ source, instance }) : undefined,
+  ]
+}
+
+/** Suggests a single copy-back command for all tables, so that they are copied in one transaction. */
+function formatRestoredTables({ source, instance, tables = [] }: Pick<RestoreReport, 'source' | 'instance' | 'tables'>): string[] {
+  if (tables.length === 0) return []
+  const changedTables = listTablesToCopyBack(tables)
+  return [
+    ...tables.flatMap(({ name, rows, changes = [] }) => [`${name}: ${plural(rows, 'row')}`, ...changes.map((change) => `  ${change}`)]),
+    `to copy back: ${formatCopyBackCommand(source, instance, changedTables.length > 0 ? changedTables : ['NAME'])}`,
+  ]
+}
+
+/** Returns the names of the restored tables that have a copy-back preview. */
+export const listTablesToCopyBack = (tables: readonly RestoredTable[] = []): string[] =>
+  tables.filter(({ changes }) => changes?.length).map(({ name }) => name)
+
+/** Formats the result of a copy-back. */
+export const formatCopyBackResult = ({ tables, warnings }: CopyBackResult): string[] => [
+  ...tables.map(({ way, target, rows }) =>
+    way === 'merge' ? `inserted ${plural(rows, 'missing row')} into ${target}` : `created ${target} with ${plural(rows, 'row')}`,
+  ),
+  ...warnings.map((warning) => `warning: ${warning}`),
+]
+
+/** Returns the hint for removing a restored instance. */
+export const formatDiscardHint = ({ source, instance }: { source: string; instance: string }): string =>
+  `to remove the restored instance: holdfast discard ${source} ${instance}`
+
+/** Returns ` on <host>`, or an empty string. Restored instances listen only on a Unix socket, so the user needs the host name. */
+export const formatHostSuffix = (host: string | undefined) => (host === undefined ? '' : ` on ${host}`)
+
+/** Formats the report of a point-in-time recovery. */
+export function formatRecoveryReport(recovered: RecoveryReport): string[] {
+  const { source, base, repository, stoppedAt, seconds, connection, notes = [], warnings = [], instance, host } = recovered
+  return [
+    `recovered from ${base} ${repository ? `in ${repository} ` : ''}to ${formatStopPosition(stoppedAt)} in ${seconds.toFixed(1)} s`,
+    `connect${formatHostSuffix(host)}: psql ${doubleQuote(connection)}`,
+    ...formatRestoredTables(recovered),
+    ...notes,
+    ...warnings.map((warning) => `warning: ${warning}`),
+    formatDiscardHint({ source, instance }),
+  ]
+}
+
+const formatStopPosition = ({ time = '', lsn = '', sequence }: RecoveryReport['stoppedAt']) =>
+  sequence === undefined ? `${time} ${lsn}` : `event ${sequence}`
+
+const DISPLAY_NAMES: Record<string, string> = {
+  backupSet: 'Backup of the set',
+  checkKeys: 'Key check',
+  copyBack: 'Copy-back',
+  copyPoints: 'Copy',
+  discardInstance: 'Removal of an instance',
+  evaluateReadiness: 'Readiness check',
+  pointInTimeRecovery: 'Point-in-time recovery',
+  recoverSite: 'Recovery of the site',
+  rotateKeys: 'Key rotation',
+  verifyRestore: 'Verification',
+  walSwitch: 'WAL switch',
+}
+
+/** Returns the display name of a run, such as `Verification of orders`. `about` is its source, set or failover group. */
+export function runName({ type, about }: { type: string; about?: string | undefined }): string {
+  const words = type.replace(/[A-Z]/g, (letter) => ` ${letter.toLowerCase()}`)
+  const name = DISPLAY_NAMES[type] ?? `${words.charAt(0).toUpperCase()}${words.slice(1)}`
+  return about === undefined ? name : name.endsWith(' set') ? `${name} ${about}` : `${name} of ${about}`
+}
+
+function formatRtoObjective({ rtoObjective: wanted }: FailoverReport): string {
+  return wanted ? `, ${wanted.met ? 'within' : 'OVER'} the objective of ${wanted.seconds} s` : ''
+}
+
+/** Formats the report of a failover. */
+export function formatFailoverReport(report: FailoverReport): string[] {
+  const phases = Object.entries(report.phases).map(([name, seconds]) => `${name} ${seconds.toFixed(1)} s`)
+  return [
+    `${report.to} is the primary of ${report.group}; RTO ${report.rtoSeconds.toFixed(1)} s${formatRtoObjective(report)} (${phases.join(', ')})`,
+    report.fenceProven
+      ? 'The old primary is fenced'
+      : `The old primary is fenced according to ${report.fence.attestedBy}; Holdfast could not check it`,
+    `Loss: ${report.loss.text}`,
+    ...formatFailoverNotes(report),
+    ...formatLostGuarantees(report),
+  ]
+}
+
+/** Formats the report of a standby rebuild. Undefined entries are skipped on output. */
+export function formatStandbyReport(report: StandbyReport): (string | undefined)[] {
+  const { group, primary, standby, method, lost, kept } = report
+  const streams = `${standby} streams from ${primary} in ${group}`
+  if (method === 'none') return [`${streams}: there was nothing to do`, formatOldDataDir(standby, kept)]
+  return [
+    `${streams} again, ${formatRebuildMethod(report)}`,
+    ...(lost.transactions === 0 && lost.known ? [] : formatLostWrites(lost)),
+    formatOldDataDir(standby, kept),
+  ]
+}
+
+const formatRebuildMethod = ({ method, methodReason, seconds }: Pick<StandbyReport, 'method' | 'methodReason' | 'seconds'>): string =>
+  `by ${method}${methodReason ? ` (${methodReason})` : ''}, in ${seconds.toFixed(1)} s`
+
+const formatOldDataDir = (site: string, kept: string | undefined): string | undefined =>
+  kept && `the old data of ${site} is kept in ${kept}: delete it when nobody needs it`
+
+const formatLostWrites = (lost: LostWrites): string[] => [
+  lost.known ? `${lost.transactions} transactions existed only on the old primary` : `Holdfast cannot tell what was lost: ${lost.why}`,
+  ...lost.tables.map(({ name, rows, deletes }) => `  ${name}: ${rows} rows, ${deletes} deletes`),
+  ...lost.exported.map((key) => `  exported ${key}`),
+  ...(lost.warnings ?? []).map((warning) => `  not exported: ${warning}`),
+]
+
+/** Formats the report of a failback. Undefined entries are skipped on output. */
+export function formatFailbackReport(report: FailbackReport): (string | undefined)[] {
+  const { kept, backup } = report
+  return [
+    `${report.to} is the primary of ${report.group} again, ${formatRebuildMethod(report)}`,
+    ...formatLostWrites(report.lost),
+    formatOldDataDir(report.to, kept),
+    backup && `backup ${backup}`,
+    ...formatFailoverNotes(report.switch),
+    ...formatLostGuarantees(report),
+  ]
+}
+
+const formatFailoverNotes = ({ notes = [] }: Pick<FailoverReport, 'notes'>) => notes.map((note) => `check: ${note}`)
+const formatLostGuarantees = ({ guaranteesLost }: { guaranteesLost: string[] }) => guaranteesLost.map((one) => `guarantee lost: ${one}`)

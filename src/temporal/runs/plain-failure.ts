@@ -1,0 +1,29 @@
+/**
+ * Defines the `Failure` that users see. Unlike failure.ts, this module does not load the Temporal client, so the WAL commands can use it.
+ */
+import { ERRORS, type ErrorCode, type HoldfastError } from '../../core/errors.ts'
+
+/** An error as the CLI, the API and MCP report it. `next` tells the user how to proceed. */
+export interface Failure {
+  code: string
+  message: string
+  next: string
+  /** The name of the affected object, or null. */
+  object: string | null
+  exitCode: number
+  /** Set if the run requires confirmation: the value that the user must pass to confirm. */
+  fingerprint?: string
+}
+
+/** Creates a `Failure` with the exit code of `code`. `next` defaults to the standard hint for that code. */
+export function createFailure(
+  code: ErrorCode,
+  message: string,
+  { object, next }: { object?: string | undefined; next?: string | undefined } = {},
+): Failure {
+  const { exitCode, next: defaultHint } = ERRORS[code]
+  return { code, message, next: next ?? defaultHint, object: object ?? null, exitCode }
+}
+
+/** Converts a `HoldfastError` to a `Failure`. */
+export const failureFromHoldfastError = (error: HoldfastError): Failure => createFailure(error.code, error.message, error)
