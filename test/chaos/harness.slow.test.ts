@@ -63,14 +63,14 @@ function crash(activity: string, when: CrashTime, secondKill?: SecondKill): Prom
   })
 }
 
-/** Which attempt's completion the run took. */
+/** Returns the number of the attempt whose completion the workflow accepted. */
 const attemptOf = (outcome: CrashResult['outcome'], activity: 'append' | 'create') =>
   'value' in outcome ? (outcome.value as Record<typeof activity, number>)[activity] : undefined
 
 const lines = (name: string) => readFile(join(folder, name), 'utf8').then((text) => text.trim().split('\n'))
 
 describe('the crash harness', () => {
-  it('kills a worker before the effect: the second attempt has it, once', async () => {
+  it('applies the side effect once, in the second attempt, if the worker is killed before the effect', async () => {
     const { handle, outcome, crashed, late } = await crash('append#2', 'before')
     killedRun = handle
     expect(outcome).toEqual({ value: { append: 2, create: 1 } })
@@ -79,14 +79,14 @@ describe('the crash harness', () => {
     expect(await lines('appended')).toEqual(['2'])
   })
 
-  it('kills two workers after an effect: an idempotent activity does not double it, and one that is not is found out', async () => {
+  it('repeats only the non-idempotent side effect if two workers are each killed after an effect', async () => {
     const { outcome } = await crash('create', 'after', { activity: 'append', when: 'after' })
     expect(outcome).toEqual({ value: { append: 2, create: 2 } })
     expect(await lines('created')).toEqual(['1'])
     expect(await lines('appended')).toEqual(['1', '2'])
   })
 
-  it('freezes a worker before the effect: thawed, it has its effect late and its completion is ignored', async () => {
+  it('applies the side effect late and ignores the completion if the worker is suspended before the effect', async () => {
     const { handle, outcome, late } = await crash('append', 'freeze')
     const attempt = attemptOf(outcome, 'append')
     expect(attempt).toBeGreaterThan(1)
@@ -99,20 +99,20 @@ describe('the crash harness', () => {
     })
   })
 
-  it('freezes a worker after the effect: only its completion is late, and ignored', async () => {
+  it('applies the side effect once and accepts a later attempt if the worker is suspended after the effect', async () => {
     const { outcome, late } = await crash('create', 'freeze-after')
     expect(attemptOf(outcome, 'create')).toBeGreaterThan(1)
     expect(late).toBe('resolved')
     expect(await lines('created')).toEqual(['1'])
   })
 
-  it('says so where the run never comes to the activity', async () => {
+  it('throws if the workflow never reaches the activity', async () => {
     await expect(crash('vanish', 'before')).rejects.toThrow('the run ended without this activity')
   })
 })
 
-describe('the activities of a history', () => {
-  it('are the same from the server and from what the command line prints', async () => {
+describe('activitiesOf', () => {
+  it('returns the same activities for a history from the server and from the Temporal CLI', async () => {
     const handle = killedRun ?? (await crash('append#2', 'before')).handle
     const expected = [
       { type: 'create', id: '1', local: false, name: 'create' },
@@ -126,7 +126,7 @@ describe('the activities of a history', () => {
     expect(activitiesOf(JSON.parse(shown.stdout))).toEqual(expected)
   })
 
-  it('are named with their id where several are of one type, and include local ones', () => {
+  it('appends the ID to activities of the same type and includes local activities', () => {
     const scheduled = (activityId: string) => ({ activityTaskScheduledEventAttributes: { activityId, activityType: { name: 'dump' } } })
     const data = Buffer.from(JSON.stringify({ activity_type: 'read', activity_id: '3' })).toString('base64')
     const local = { markerRecordedEventAttributes: { markerName: 'core_local_activity', details: { data: { payloads: [{ data }] } } } }

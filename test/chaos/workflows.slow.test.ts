@@ -1,6 +1,6 @@
 /**
- * A sample of what `npm run crash` does for every activity: a worker is killed in the middle of a run, another takes over,
- * and the state of clusters and repository is what it is after an undisturbed run. The two lanes go side by side.
+ * A sample of the crash tests that `npm run crash` runs for every activity. A worker is killed during a workflow and another worker takes
+ * over. The clusters and the repository must end in the same state as after an undisturbed run. The two lanes run concurrently.
  */
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { SecondKill } from '../support/crash/harness.ts'
@@ -22,7 +22,7 @@ beforeAll(async () => {
 }, 4 * MINUTES)
 afterAll(async () => stage?.close(), MINUTES)
 
-/** One round after the other within a lane. */
+/** The latest round of each lane. Rounds within a lane run sequentially. */
 const lanes = new Map<string, Promise<unknown>>()
 function round(scenario: Scenario, activity: string, when: CrashTime, secondKill?: SecondKill): Promise<string[]> {
   const before = lanes.get(scenario.lane.name) ?? Promise.resolve()
@@ -31,20 +31,20 @@ function round(scenario: Scenario, activity: string, when: CrashTime, secondKill
   return now
 }
 
-describe.concurrent('a worker that is killed', { timeout: 10 * MINUTES }, () => {
-  it('after the fence and after the promotion: one primary, promoted once, the other side streams, no row lost', async () => {
+describe.concurrent('killing a worker', { timeout: 10 * MINUTES }, () => {
+  it('after the fence and the promotion leaves one primary, a streaming standby and no lost rows', async () => {
     expect(await round(pair.failoverPlanned, 'fenceOldPrimary', 'after', { activity: 'promoteReplica', when: 'after' })).toEqual([])
   })
 
-  it('after the dump and after the publication: one new point, nothing of the first try below it, one record of evidence', async () => {
+  it('after the dump and the publication leaves one recovery point, one evidence record and no stale objects', async () => {
     expect(await round(books.backup, 'dump', 'after', { activity: 'publish', when: 'after' })).toEqual([])
   })
 
-  it('before a proof: one proof, no instance', async () => {
+  it('before a verification leaves one verification record and no instance', async () => {
     expect(await round(books.verifyRestore, 'proveRestore', 'before')).toEqual([])
   })
 
-  it('after an expiry: just what the report listed is gone', async () => {
+  it('after pruning deletes exactly the recovery points that the report listed', async () => {
     expect(await round(books.retention, 'deletePoints', 'after')).toEqual([])
   })
 })

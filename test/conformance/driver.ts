@@ -1,4 +1,7 @@
-/** What every driver promises, asked of a real source. A driver's own test gives the harness and adds what is its own. */
+/**
+ * Conformance suite that every driver must pass against a real source. Each driver's test file supplies the harness and adds
+ * driver-specific tests.
+ */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -19,7 +22,7 @@ import { createMemoryStore, type MemoryStore } from '../../src/repository/stores
 import { type Identity, makeIdentity } from '../support/age.ts'
 import { manifestOf } from '../support/manifest.ts'
 
-/** A change to what was restored that a proof must see, and its undoing. */
+/** A reversible change to a restored instance that verification must detect. `red` matches the names of the checks that must fail. */
 export interface Tampering {
   name: string
   change(target: RestoredInstance): Promise<void>
@@ -29,18 +32,18 @@ export interface Tampering {
 
 export interface DriverHarness {
   driver: SourceDriver
-  /** The source as it stands, as text: equal before and after what must change nothing. */
+  /** Returns the source's contents as text, for comparison before and after a read-only operation. */
   state(): Promise<string>
-  /** What Holdfast left on the source: sessions, slots, locks, files. */
+  /** Lists the sessions, slots, locks and files that Holdfast left on the source. */
   leftovers(): Promise<string[]>
-  /** An existing folder for scratch instances that the engine's user can reach. */
+  /** An existing directory for scratch instances that the engine's user can access. */
   scratchRoot: string
-  /** Whether anything of the instance is there: a process, or where it has none, its files. */
+  /** Returns true if the instance has a running process or, for drivers without a server, if its files exist. */
   alive(dir: string): Promise<boolean>
   tamperings: Tampering[]
-  /** What a restored instance says of its quarantine; empty when it is sealed. */
+  /** Lists the gaps in the isolation of a restored instance. Empty if the instance is fully quarantined. */
   leaks(target: RestoredInstance): Promise<string[]>
-  /** Questions of a user: one that holds of the source's contents, and some that do not, or cannot be asked. */
+  /** User-defined checks: `holds` passes on the source's contents, and each of `red` fails or cannot be run. */
   assertions: { holds: UserDefinedCheck; red: UserDefinedCheck[] }
   close(): Promise<void>
 }
@@ -56,7 +59,7 @@ export async function openRepository(): Promise<Repository> {
   return { store: createMemoryStore(), identity: await makeIdentity(dir), dir }
 }
 
-/** A context that aborts when told by its own progress. */
+/** Creates a driver context that records progress events and aborts when `abortAt` returns true. */
 export function contextFor(abortAt?: (progress: Progress, count: number) => boolean): DriverContext & { seen: Progress[] } {
   const cancel = new AbortController()
   const seen: Progress[] = []
@@ -70,7 +73,7 @@ export function contextFor(abortAt?: (progress: Progress, count: number) => bool
   }
 }
 
-/** Capture and the manifest around it. */
+/** Runs preflight and a backup, and returns the manifest without publishing it. */
 export async function takePoint(
   driver: SourceDriver,
   { store, identity }: Repository,
@@ -91,7 +94,7 @@ export async function takePoint(
     const snapshot = await driver.snapshot?.(context, request)
     return driver.capture(context, { ...request, ...(snapshot && { snapshot }) }, sink)
   }
-  // Removed by a workflow whatever happened, when it was cancelled too.
+  // Like the workflow, remove the snapshot after every outcome, including cancellation.
   const captured = await capture().finally(() => driver.removeSnapshot?.(contextFor(), request.id))
   return manifestOf(driver.kind, request, captured, versions)
 }
@@ -106,7 +109,7 @@ export const nextRequest = (attempt = 1): BackupRequest => ({
 })
 
 export function describeDriver(name: string, open: () => Promise<DriverHarness>): void {
-  describe(`${name}, as every driver`, () => {
+  describe(`driver conformance: ${name}`, () => {
     let harness: DriverHarness
     let repository: Repository
     let manifest: Manifest
@@ -124,7 +127,7 @@ export function describeDriver(name: string, open: () => Promise<DriverHarness>)
     const prove = (target: RestoredInstance, assertions: UserDefinedCheck[] = []) =>
       harness.driver.verify(contextFor(), manifest, target, { depth: 'full', assertions })
 
-    it('preflight finds nothing against it and changes nothing', async () => {
+    it('passes preflight without changing the source', async () => {
       const before = await harness.state()
       const found = await harness.driver.preflight(contextFor())
       expect(found.findings.filter(({ ok, required }) => required && !ok)).toEqual([])
@@ -134,7 +137,7 @@ export function describeDriver(name: string, open: () => Promise<DriverHarness>)
       expect(await harness.leftovers()).toEqual([])
     })
 
-    it('a capture that is stopped leaves nothing behind', async () => {
+    it('leaves no uploads or leftovers if a backup is cancelled', async () => {
       const before = await harness.state()
       const context = contextFor(({ phase }) => phase !== 'preflight')
       await expect(takePoint(harness.driver, repository, nextRequest(), context)).rejects.toMatchObject({ code: 'CANCELLED' })
@@ -145,7 +148,7 @@ export function describeDriver(name: string, open: () => Promise<DriverHarness>)
       expect(await harness.state()).toBe(before)
     })
 
-    it('a capture leaves the source as it was and describes what it took', async () => {
+    it('returns a manifest that describes the backup, without changing the source', async () => {
       const before = await harness.state()
       manifest = await takePoint(harness.driver, repository, nextRequest())
       expect(manifest.content ?? manifest.reference ?? manifest.inventory).toBeDefined()
@@ -155,14 +158,14 @@ export function describeDriver(name: string, open: () => Promise<DriverHarness>)
       expect(await harness.state()).toBe(before)
     })
 
-    describe('restored', () => {
+    describe('a restored instance', () => {
       let target: RestoredInstance
       const dir = () => join(harness.scratchRoot, 'restored')
       beforeAll(async () => {
         target = (await restore(dir())).target
       })
 
-      it('into a quarantined instance proves equal, and may be asked again', async () => {
+      it('is quarantined and passes verification repeatedly', async () => {
         expect(await harness.leaks(target)).toEqual([])
         for (let round = 1; round <= 2; round += 1) {
           const { holds } = harness.assertions
@@ -172,12 +175,12 @@ export function describeDriver(name: string, open: () => Promise<DriverHarness>)
         }
       })
 
-      it('assertions of the user that do not hold or cannot be asked are red, and are results', async () => {
+      it('reports user-defined checks that fail or cannot run as failed results, without throwing', async () => {
         const { red } = harness.assertions
         expect(failures(await prove(target, red)).map(({ name }) => name)).toEqual(red.map(({ name }) => name))
       })
 
-      it('each alteration turns the proof red, by name, and only that', async () => {
+      it('fails only the expected checks for each tampering', async () => {
         for (const { name, change, undo, red } of harness.tamperings) {
           await change(target)
           const found = failures(await prove(target)).map((assertion) => assertion.name)
@@ -188,12 +191,12 @@ export function describeDriver(name: string, open: () => Promise<DriverHarness>)
         expect(failures(await prove(target))).toEqual([])
       })
 
-      it('again over a first that was left running, it proves equal', async () => {
+      it('passes verification after a second restore into the directory of a running instance', async () => {
         target = (await restore(dir())).target
         expect(failures(await prove(target))).toEqual([])
       })
 
-      it('is destroyed once and again, with its processes', async () => {
+      it('is destroyed idempotently, including its processes', async () => {
         expect(await harness.alive(dir())).toBe(true)
         await harness.driver.destroy({ dir: dir() })
         await harness.driver.destroy({ dir: dir() })
@@ -201,7 +204,7 @@ export function describeDriver(name: string, open: () => Promise<DriverHarness>)
       })
     })
 
-    it('a restore that is stopped halfway leaves no process, and a second try succeeds', async () => {
+    it('leaves no process if a restore is cancelled halfway, and succeeds on retry', async () => {
       const dir = join(harness.scratchRoot, 'halfway')
       let steps = 0
       await restore(

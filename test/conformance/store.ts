@@ -1,4 +1,4 @@
-/** What src/repository/stores/store.ts promises, as tests: every store passes all of them. */
+/** Conformance suite for the contract in src/repository/stores/store.ts. Every store must pass it. */
 import { randomBytes } from 'node:crypto'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import {
@@ -16,7 +16,7 @@ export interface StoreUnderTest {
   stop(): Promise<void>
 }
 
-const whole = (body: Buffer) => ({ size: body.length, crc32: computeCrc32(body) })
+const sizeAndChecksum = (body: Buffer) => ({ size: body.length, crc32: computeCrc32(body) })
 
 async function collect<T>(items: AsyncIterable<T>): Promise<T[]> {
   const all: T[] = []
@@ -26,9 +26,12 @@ async function collect<T>(items: AsyncIterable<T>): Promise<T[]> {
 
 interface Expectations {
   keepsChecksum: boolean
-  /** False for SeaweedFS: it lists a folder before its neighbours, and does not check a whole against what was announced. */
+  /**
+   * False for SeaweedFS, which lists a folder before its siblings and does not validate a completed upload against the declared size and
+   * checksum.
+   */
   strict?: boolean
-  /** Of a store whose listing has pages, more than one page holds. */
+  /** Number of keys in the listing test. If the store paginates listings, it must exceed one page. */
   many?: number
 }
 
@@ -56,7 +59,7 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
     })
 
     describe('small objects', () => {
-      it('gives back the bytes that were put, with size and time', async () => {
+      it('returns the stored bytes, size and modification time', async () => {
         const key = `${fresh()}/deep/er/object.json`
         const body = randomBytes(100_000)
         const before = Date.now() - 5_000
@@ -67,14 +70,14 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         expect(found.modified.getTime()).toBeGreaterThan(before)
       })
 
-      it('keeps what stands at a key: a second conditional put answers exists', async () => {
+      it('returns exists for a second conditional put and keeps the first object', async () => {
         const key = fresh()
         expect(await put(key, 'first')).toBe('created')
         expect(await put(key, 'second')).toBe('exists')
         expect(String(await readObject(store, key))).toBe('first')
       })
 
-      it('lets one of many conditional puts at once win', async () => {
+      it('lets exactly one of several concurrent conditional puts succeed', async () => {
         const key = fresh()
         const bodies = Array.from({ length: 8 }, (_, number) => `writer ${number}`)
         const outcomes = await Promise.all(bodies.map((body) => put(key, body).catch(() => 'failed' as const)))
@@ -83,28 +86,28 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         expect(String(await readObject(store, key))).toBe(winners[0])
       })
 
-      it('replaces the object where that was asked for', async () => {
+      it('replaces the object on an unconditional put', async () => {
         const key = fresh()
         await store.put(key, Buffer.from('first'), { ifAbsent: false })
         expect(await store.put(key, Buffer.from('second'), { ifAbsent: false })).toBe('created')
         expect(String(await readObject(store, key))).toBe('second')
       })
 
-      it('keeps an empty object', async () => {
+      it('stores an empty object', async () => {
         const key = fresh()
         await put(key, '')
         expect((await store.head(key))?.size).toBe(0)
         expect(await readObject(store, key)).toHaveLength(0)
       })
 
-      it('knows nothing of what is not there', async () => {
+      it('reports a missing key from head, delete and get', async () => {
         const key = fresh()
         expect(await store.head(key)).toBeUndefined()
         expect(await store.delete(key)).toBe('absent')
         await expect(store.get(key)).rejects.toMatchObject({ code: 'NOT_FOUND', object: key })
       })
 
-      it('reads from a position on, and nothing from the end on', async () => {
+      it('reads from an offset, and returns no bytes if the offset is at the end', async () => {
         const key = fresh()
         const body = randomBytes(300_000)
         await store.put(key, body, { ifAbsent: true })
@@ -113,7 +116,7 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         expect(await collect(await store.get(key, { start: body.length }))).toEqual([])
       })
 
-      it('stops a download when it is told to', async () => {
+      it('stops a download if the signal is aborted', async () => {
         const key = fresh()
         await store.put(key, randomBytes(3_000_000), { ifAbsent: true })
         const stop = new AbortController()
@@ -122,7 +125,7 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         await expect(collect(stream)).rejects.toMatchObject({ name: 'AbortError' })
       })
 
-      it('forgets what was deleted', async () => {
+      it('deletes an object and allows its key to be reused', async () => {
         const key = `${fresh()}/a/b`
         await put(key, 'x')
         expect(await store.delete(key)).toBe('deleted')
@@ -140,13 +143,13 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
       )
     })
 
-    it('refuses a key that is too long for one of the stores', async () => {
+    it('refuses a key that exceeds the length limit of any store type', async () => {
       for (const key of [`${'a/'.repeat(500)}a`, 'a'.repeat(251)])
         await expect(put(key, 'x')).rejects.toMatchObject({ code: 'INPUT_INVALID' })
     })
 
     describe('list', () => {
-      it.skipIf(expectations.strict === false)('gives every key with the prefix once, in byte order, across folders', async () => {
+      it.skipIf(expectations.strict === false)('returns each key with the prefix once, in byte order, across folders', async () => {
         const below = fresh()
         const keys = ['a', 'a-b/x', 'a.b', 'a/', 'a0', 'B', 'a/b/c', 'ab', 'a/b-c', 'a_b', 'b']
           .filter((key) => !key.endsWith('/') && key !== 'a')
@@ -160,7 +163,7 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         expect((await collect(store.list(`${below}/ab`)))[0]).toMatchObject({ key: `${below}/ab`, size: 1 })
       })
 
-      it('goes beyond one page of a thousand', async () => {
+      it('returns all keys of a listing that exceeds one page', async () => {
         const below = fresh()
         const keys = Array.from({ length: expectations.many ?? 1_050 }, (_, number) => `${below}/${String(number).padStart(5, '0')}`)
         for (let at = 0; at < keys.length; at += 50) await Promise.all(keys.slice(at, at + 50).map((key) => put(key, '')))
@@ -169,7 +172,7 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
     })
 
     describe('uploads', () => {
-      it('joins growing parts to one object that is invisible until complete', async () => {
+      it('joins parts of different sizes into an object that is invisible until the upload completes', async () => {
         const key = `${fresh()}/data/part`
         const parts = [part(10), part(200_000), part(400_000 + store.minPartBytes), randomBytes(7)]
         const body = Buffer.concat(parts)
@@ -177,70 +180,70 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         await send(upload, parts)
         expect(await store.head(key)).toBeUndefined()
         expect(await keysBelow(key)).toEqual([])
-        const info = await upload.complete(whole(body))
+        const info = await upload.complete(sizeAndChecksum(body))
         expect(info).toMatchObject({ key, size: body.length })
-        expect(await measureStream(await store.get(key))).toEqual(whole(body))
+        expect(await measureStream(await store.get(key))).toEqual(sizeAndChecksum(body))
         expect(await pendingBelow(key)).toEqual([])
       })
 
-      it('takes parts out of order, at once and again', async () => {
+      it('accepts out-of-order, concurrent and repeated parts', async () => {
         const key = fresh()
         const parts = [part(1000), part(2000), part(3000)] as [Buffer, Buffer, Buffer]
         const upload = await store.startUpload(key)
         await upload.part(2, part(999))
         await Promise.all([upload.part(3, parts[2]), upload.part(1, parts[0]), upload.part(2, parts[1])])
         await upload.part(1, parts[0])
-        await upload.complete(whole(Buffer.concat(parts)))
+        await upload.complete(sizeAndChecksum(Buffer.concat(parts)))
         expect((await readObject(store, key)).equals(Buffer.concat(parts))).toBe(true)
       })
 
-      it('is done with a buffer once its part resolves', async () => {
+      it('allows a buffer to be reused once its part has been uploaded', async () => {
         const key = fresh()
         const buffer = part(5000)
         const sent = Buffer.from(buffer)
         const upload = await store.startUpload(key)
         await upload.part(1, buffer)
         buffer.fill(0)
-        await upload.complete(whole(sent))
+        await upload.complete(sizeAndChecksum(sent))
         expect((await readObject(store, key)).equals(sent)).toBe(true)
       })
 
-      it.skipIf(expectations.strict === false)('keeps the checksum of the whole, where it keeps one', async () => {
+      it.skipIf(expectations.strict === false)('returns the checksum of the whole object if the store keeps checksums', async () => {
         const key = fresh()
         const parts = [part(1000), part(1000)]
         const upload = await store.startUpload(key)
         await send(upload, parts)
-        const { crc32 } = whole(Buffer.concat(parts))
-        const info = await upload.complete(whole(Buffer.concat(parts)))
+        const { crc32 } = sizeAndChecksum(Buffer.concat(parts))
+        const info = await upload.complete(sizeAndChecksum(Buffer.concat(parts)))
         expect(info.crc32).toBe(expectations.keepsChecksum ? crc32 : undefined)
         expect((await store.head(key))?.crc32).toBe(expectations.keepsChecksum ? crc32 : undefined)
       })
 
-      it.skipIf(expectations.strict === false)('refuses a whole with another checksum or size and shows nothing', async () => {
+      it.skipIf(expectations.strict === false)('refuses to complete with a wrong checksum or size, and creates no object', async () => {
         for (const lie of [{ crc32: computeCrc32(Buffer.from('other')) }, { size: 17 }]) {
           const key = fresh()
           const body = part(1000)
           const upload = await store.startUpload(key)
           await upload.part(1, body)
-          await expect(upload.complete({ ...whole(body), ...lie })).rejects.toMatchObject({ code: 'INTEGRITY', object: key })
+          await expect(upload.complete({ ...sizeAndChecksum(body), ...lie })).rejects.toMatchObject({ code: 'INTEGRITY', object: key })
           await upload.abort()
           expect(await store.head(key)).toBeUndefined()
         }
       })
 
-      it('keeps what stands at the key: a late complete is a conflict', async () => {
+      it('fails to complete with STORE_CONFLICT if the key was written meanwhile, and keeps that object', async () => {
         const key = fresh()
         const body = part(1000)
         const upload = await store.startUpload(key)
         await upload.part(1, body)
         await put(key, 'first')
-        await expect(upload.complete(whole(body))).rejects.toMatchObject({ code: 'STORE_CONFLICT', object: key })
+        await expect(upload.complete(sizeAndChecksum(body))).rejects.toMatchObject({ code: 'STORE_CONFLICT', object: key })
         expect(String(await readObject(store, key))).toBe('first')
         await upload.abort()
         expect(await pendingBelow(key)).toEqual([])
       })
 
-      it('lets one of two uploads to a key win', async () => {
+      it('lets exactly one of two uploads to the same key succeed', async () => {
         const key = fresh()
         const bodies = [part(1000), part(2000)]
         const uploads = await Promise.all(
@@ -250,14 +253,14 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
             return upload
           }),
         )
-        const outcomes = await Promise.allSettled(uploads.map((upload, index) => upload.complete(whole(bodies[index] as Buffer))))
+        const outcomes = await Promise.allSettled(uploads.map((upload, index) => upload.complete(sizeAndChecksum(bodies[index] as Buffer))))
         expect(outcomes.map(({ status }) => status).sort()).toEqual(['fulfilled', 'rejected'])
         const winner = outcomes.findIndex(({ status }) => status === 'fulfilled')
         expect((await readObject(store, key)).equals(bodies[winner] as Buffer)).toBe(true)
         for (const upload of uploads) await upload.abort()
       })
 
-      it('shows uploads that were left, and aborts them from anywhere, twice', async () => {
+      it('lists pending uploads and aborts them idempotently by key and ID', async () => {
         const below = fresh()
         const started = Date.now()
         const left = await store.startUpload(`${below}/left`)
@@ -271,12 +274,12 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         expect(await pendingBelow(`${below}/`)).toEqual([])
         await left.abort()
         await expect(left.part(2, part(10))).rejects.toMatchObject({ code: 'NOT_FOUND' })
-        await expect(left.complete(whole(part(10)))).rejects.toMatchObject({ code: expect.stringMatching(/NOT_FOUND|INTEGRITY/) })
+        await expect(left.complete(sizeAndChecksum(part(10)))).rejects.toMatchObject({ code: expect.stringMatching(/NOT_FOUND|INTEGRITY/) })
         expect(await keysBelow(below)).toEqual([])
       })
     })
 
-    it('passes the probes of doctor and is as empty afterwards as before', async () => {
+    it('passes the doctor probes and leaves no probe objects or uploads', async () => {
       const findings = await probeStore(store)
       const mayFail = expectations.strict === false ? ['store: damaged uploads are refused', 'store: checksums are kept'] : []
       expect(findings.filter(({ ok, name }) => !ok && !mayFail.includes(name))).toEqual([])

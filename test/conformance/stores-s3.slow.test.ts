@@ -1,4 +1,4 @@
-/** The store conformance suite on each S3 server that is installed. */
+/** Runs the store conformance suite against each installed S3 server. */
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { startS3 } from '../../scripts/toolbox/s3.ts'
 import { createS3Store } from '../../src/repository/stores/s3.ts'

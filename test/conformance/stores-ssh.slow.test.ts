@@ -1,4 +1,4 @@
-/** The store conformance suite over SSH. */
+/** Runs the store conformance suite over SSH. */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -13,5 +13,6 @@ async function ssh(): Promise<StoreUnderTest> {
   return { store, stop: async () => stop().finally(() => rm(path, { recursive: true })) }
 }
 
-// A session for each write: its listing has no pages. Twenty exceed the ten sessions that one connection may carry.
+// SSH listings are not paginated and each write opens a session, so few keys are used. Twenty writes exceed the limit of ten sessions per
+// connection.
 storeConformance('ssh', ssh, { keepsChecksum: false, many: 20 })

@@ -1,6 +1,6 @@
 /**
- * WAL that expires before the recoverable window, on a real cluster and real pgBackRest: what is restorable stays so. Its
- * segments have 1 MB instead of the usual 16.
+ * Tests that pruning WAL older than the recovery window keeps all recovery points restorable. Uses a real cluster and real pgBackRest, with
+ * 1 MB segments instead of the default 16 MB.
  */
 import { readdir } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -12,7 +12,7 @@ import { hasBundledWal } from '../../src/drivers/postgres-physical/bundled-wal.t
 import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest/engine.ts'
 import { segmentNumberBefore, parseLsn, segmentName } from '../../src/core/wal.ts'
 import { until } from '../../src/process/wait.ts'
-import { createPhysicalSource, inCopy, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
+import { createPhysicalSource, withRestoredInstance, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
 
 interface Moment {
   time: string
@@ -23,10 +23,10 @@ interface Moment {
 const WINDOW = '60s'
 const SEGMENT_BYTES = 1024 * 1024
 let source: PhysicalSource
-/** Kept for years, on a full one; the one that the window begins with; and the newest. */
+/** `old` and `oldIncremental` are retained for years. `base` is the recovery point at the start of the recovery window. */
 const points: Record<'old' | 'oldIncremental' | 'base' | 'newest', Manifest> = {} as never
 const moments: Record<'between' | 'inside', Moment> = {} as never
-/** The first moment that has to stay recoverable. */
+/** Start of the recovery window, in milliseconds since the epoch. */
 let begins: number
 
 const engine = () => createPgbackrest({ configFile: source.configFile, stanza: STANZA })
@@ -53,7 +53,7 @@ async function moment(): Promise<Moment> {
   return { time: new Date(String(row?.time)).toISOString(), lsn: String(row?.lsn), rows: Number(row?.rows) }
 }
 
-/** Until the clock has left the second that it is in: times of backups and of an archive are whole seconds. */
+/** Waits for at least one full second, because backup and archive timestamps have one-second resolution. */
 async function nextSecond(): Promise<void> {
   const before = Math.floor(Date.now() / 1000)
   await until(() => Math.floor(Date.now() / 1000) > before + 1, { timeoutMs: 60_000, what: 'the next second' })
@@ -81,18 +81,18 @@ beforeAll(async () => {
 })
 afterAll(async () => source?.destroy())
 
-test('segments of another size than the usual are counted as what they are', async () => {
+test('detects a non-default WAL segment size', async () => {
   expect((await engine().archive()).segmentBytes).toBe(SEGMENT_BYTES)
   expect(points.base.reference?.['segmentBytes']).toBe(SEGMENT_BYTES)
 })
 
-test('a point has the WAL to its mark, and nothing of its making is left on the host', async () => {
+test('bundles WAL with each recovery point and leaves no temporary files on the host', async () => {
   for (const { artifacts } of all()) expect(artifacts.filter(({ role }) => role === 'wal').length).toBeGreaterThan(0)
   expect(all().every(hasBundledWal)).toBe(true)
   expect((await readdir(tmpdir())).filter((name) => name.startsWith(`holdfast-wal-${STANZA}-2025`))).toEqual([])
 })
 
-test('of a point without the WAL to its mark the archive is not taken away', async () => {
+test('prunes no WAL if a retained recovery point has no bundled WAL', async () => {
   const before = await archived()
   const older = { ...points.old, artifacts: [] }
   const kept = [older, points.oldIncremental, points.base, points.newest].map((manifest) => ({ manifest, sound: true }))
@@ -100,7 +100,7 @@ test('of a point without the WAL to its mark the archive is not taken away', asy
   expect(await archived()).toEqual(before)
 })
 
-test('nothing goes while what the window begins with is not sound', async () => {
+test('prunes no WAL if no verified recovery point is older than the window', async () => {
   const doubted = all().map((manifest) => ({ manifest, sound: manifest === points.newest }))
   expect(await expire({ points: doubted })).toMatchObject({
     segments: 0,
@@ -108,14 +108,14 @@ test('nothing goes while what the window begins with is not sound', async () => 
   })
 })
 
-test('a point that was not complete when the window begins is not what it begins with: retention would keep an older one', async () => {
+test('prunes less WAL if the base backup completed only after the window began', async () => {
   const completedAt = new Date(begins + 1000).toISOString()
   const late = all().map((manifest) => ({ manifest: manifest === points.base ? { ...manifest, completedAt } : manifest, sound: true }))
   const { segments } = await expire({ points: late, dryRun: true })
   expect(segments).toBeLessThan((await expire({ dryRun: true })).segments)
 })
 
-test('what a dry run lists goes, and nothing else; what makes each kept backup consistent stays', async () => {
+test('prunes the segments that a dry run reports and keeps the WAL that makes each backup consistent', async () => {
   const before = await archived()
   const dry = await expire({ dryRun: true })
   expect(dry.left).toBeUndefined()
@@ -132,34 +132,37 @@ test('what a dry run lists goes, and nothing else; what makes each kept backup c
   expect(await expire()).toEqual({ segments: 0, bytes: 0 })
 })
 
-test.each(['old', 'oldIncremental'] as const)('the kept point "%s" is restored to its mark, and holds what it held', async (name) => {
-  const point = points[name]
-  const { lsn, timeline = 1 } = point.consistency
-  const marked = segmentName({ timeline, number: segmentNumberBefore(parseLsn(String(lsn)), SEGMENT_BYTES) }, SEGMENT_BYTES)
-  expect(await archived()).not.toContain(marked)
-  await inCopy(source, point, {}, async ({ target }) => {
-    const assertions = await source.driver.verify(quiet(), point, target, { depth: 'full', assertions: [] })
-    expect(assertions.filter(({ ok }) => !ok)).toEqual([])
-    expect(assertions.map((one) => one.name)).toEqual(
-      expect.arrayContaining(['restore point', 'position', 'sequence public.orders_id_seq']),
-    )
-  })
-})
+test.each(['old', 'oldIncremental'] as const)(
+  'restores and verifies the retained recovery point %s after its last segment is pruned',
+  async (name) => {
+    const point = points[name]
+    const { lsn, timeline = 1 } = point.consistency
+    const marked = segmentName({ timeline, number: segmentNumberBefore(parseLsn(String(lsn)), SEGMENT_BYTES) }, SEGMENT_BYTES)
+    expect(await archived()).not.toContain(marked)
+    await withRestoredInstance(source, point, {}, async ({ target }) => {
+      const assertions = await source.driver.verify(quiet(), point, target, { depth: 'full', assertions: [] })
+      expect(assertions.filter(({ ok }) => !ok)).toEqual([])
+      expect(assertions.map((one) => one.name)).toEqual(
+        expect.arrayContaining(['restore point', 'position', 'sequence public.orders_id_seq']),
+      )
+    })
+  },
+)
 
-test('the engine finds nothing wrong with what is left, for any of the points', async () => {
+test('passes pgBackRest verification for every recovery point after pruning', async () => {
   for (const point of all()) expect(await source.driver.verifyRepository(quiet(), point)).toEqual({ ok: true, problems: [] })
 })
 
-test('a moment inside the window is reached', async () => {
+test('recovers to a time inside the window', async () => {
   const { time, rows } = moments.inside
   const { pointId } = await source.driver.plan({ time }, all())
   expect(pointId).toBe(points.base.id)
-  await inCopy(source, points.base, { to: { time }, promote: true }, async (_, query) => {
+  await withRestoredInstance(source, points.base, { to: { time }, promote: true }, async (_, query) => {
     expect(Number((await query('select count(*) as n from orders'))[0]?.n)).toBe(rows)
   })
 })
 
-test('a moment before it is refused, naming the window', async () => {
+test('refuses a target before the window and reports the recoverable range', async () => {
   const { time, lsn } = moments.between
   const { windows, gaps } = await source.driver.window()
   const window = windows.filter(({ alone }) => !alone)

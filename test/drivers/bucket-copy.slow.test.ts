@@ -30,7 +30,12 @@ const versionsOf = async (prefix: string) => {
 const incremental = (driver: SourceDriver, base: Manifest) =>
   takePoint(driver, bench.repository, { ...nextRequest(), kind: 'incremental', base, baseSource: bench.source() })
 
-async function prove(driver: SourceDriver, manifest: Manifest, depth: 'restore' | 'full' = 'full', assertions: UserDefinedCheck[] = []) {
+async function listFailedChecks(
+  driver: SourceDriver,
+  manifest: Manifest,
+  depth: 'restore' | 'full' = 'full',
+  assertions: UserDefinedCheck[] = [],
+) {
   const dir = join(shop.scratchRoot, 'proof')
   const { target } = await driver.restore(contextFor(), manifest, bench.source(), { dir })
   const found = await driver.verify(contextFor(), manifest, target, { depth, assertions })
@@ -38,13 +43,13 @@ async function prove(driver: SourceDriver, manifest: Manifest, depth: 'restore' 
   return failures(found).map(({ name }) => name)
 }
 
-/** As the store does it by itself, and through this process. */
-const WAYS = [
+/** Copy methods: server-side copy, and streaming through this process. */
+const COPY_METHODS = [
   ['copied by the store', {}, false],
   ['streamed to another one', { accessKeyId: 'other accessKeyId', secretAccessKey: 'other secretAccessKey' }, true],
 ] as const
 
-describe.each(WAYS)('a bucket %s', (_, keys, digested) => {
+describe.each(COPY_METHODS)('a bucket %s', (_, keys, digested) => {
   let driver: SourceDriver
   beforeEach(async () => {
     bench = await openBench()
@@ -55,13 +60,13 @@ describe.each(WAYS)('a bucket %s', (_, keys, digested) => {
   })
   afterEach(() => bench?.close())
 
-  it('is there with metadata and tags, and comes back from there', async () => {
+  it('keeps metadata and tags in the copy, and is restored from the copy', async () => {
     await putObject(shop.client, 'big.bin', { body: Buffer.alloc(12_000_000, 'abcdefg'), metadata: { a: 'b' }, tags: 'c=d' })
     const before = await shop.contents()
     const manifest = await takePoint(driver, bench.repository, nextRequest())
     expect(manifest.artifacts.map(({ part }) => part)).toEqual(['index'])
     expect(await shop.contents(DR, 'copies/')).toBe(before)
-    expect(await prove(driver, manifest)).toEqual([])
+    expect(await listFailedChecks(driver, manifest)).toEqual([])
     const { ETag } = await shop.client.send(new HeadObjectCommand({ Bucket: DR, Key: 'copies/big.bin' }))
     expect(ETag).toMatch(/-3"$/)
     // The ETag of a multipart copy differs from that of its source, which must not count as a change.
@@ -70,7 +75,7 @@ describe.each(WAYS)('a bucket %s', (_, keys, digested) => {
     const options = { dir: join(shop.scratchRoot, 'beside'), promote: true, choice: { parts: ['readme.txt', 'photos/3/'] } }
     const { target } = await driver.restore(contextFor(), manifest, bench.source(), options)
     expect(await readFile(join(target.connection, keyToPath('readme.txt')), 'utf8')).toBe('a shop')
-    // Only what passed through Holdfast has its digest.
+    // Only objects streamed through Holdfast have a digest.
     expect((await readFile(join(target.dir, 'index.ndjson'), 'utf8')).split('"blake3"')).toHaveLength(digested ? 5 : 1)
 
     await putObject(shop.client, 'readme.txt', { body: 'a ship' })
@@ -78,14 +83,14 @@ describe.each(WAYS)('a bucket %s', (_, keys, digested) => {
     await remove('big.bin')
     await bench.restoreLive(driver, manifest)
     expect(await shop.contents()).toBe(before)
-    // Also where the source names copies no more.
+    // The restore also works if the source no longer configures `copyTo`.
     await remove('photos/1/0001.jpg')
     await bench.restoreLive(shop.driver(), manifest)
     expect(await shop.contents()).toBe(before)
     expect(await shop.leftovers()).toEqual([])
   })
 
-  it('copies what changed and nothing else; what is deleted gets a marker, and older points keep what they name', async () => {
+  it('copies only changed objects, marks deleted ones, and keeps older recovery points restorable', async () => {
     const before = await shop.contents()
     const first = await takePoint(driver, bench.repository, nextRequest())
     const all = (await versionsOf('copies/')).versions
@@ -101,12 +106,12 @@ describe.each(WAYS)('a bucket %s', (_, keys, digested) => {
     expect(await listKeys(shop.client, DR)).toEqual(expect.arrayContaining(['copies/of-somebody-else', 'of-somebody-else']))
     await remove('copies/of-somebody-else', undefined, DR)
     expect(await shop.contents(DR, 'copies/')).toBe(await shop.contents())
-    expect([await prove(driver, first), await prove(driver, second)]).toEqual([[], []])
+    expect([await listFailedChecks(driver, first), await listFailedChecks(driver, second)]).toEqual([[], []])
     await bench.restoreLive(driver, first)
     expect(await shop.contents()).toBe(before)
   })
 
-  it('a try after one that was killed, and a point without a base, copy nothing again that is there', async () => {
+  it('does not copy existing objects again on a retry or in a backup without a base', async () => {
     const killed = contextFor(({ phase, parts = 0 }) => phase === 'objects' && parts >= 6)
     // One object at a time, so that no copy is still on its way when the next attempt begins.
     const serial = shop.driver({ copyTo: { bucket: DR, prefix: 'copies/', ...keys }, concurrency: 1 })
@@ -114,7 +119,7 @@ describe.each(WAYS)('a bucket %s', (_, keys, digested) => {
     const half = await versionsOf('copies/photos/')
     expect(half.versions).toBeGreaterThan(3)
     const manifest = await takePoint(driver, bench.repository, nextRequest(2))
-    expect(await prove(driver, manifest)).toEqual([])
+    expect(await listFailedChecks(driver, manifest)).toEqual([])
     const all = await versionsOf('copies/photos/')
     expect(all.ids).toEqual(expect.arrayContaining(half.ids))
     expect(new Set(await listKeys(shop.client, DR)).size).toBe(14)
@@ -124,7 +129,7 @@ describe.each(WAYS)('a bucket %s', (_, keys, digested) => {
   })
 })
 
-describe('copies', () => {
+describe('a bucket source with copyTo', () => {
   let driver: SourceDriver
   beforeEach(async () => {
     // Twice as many objects as a verification samples, so that it skips some.
@@ -136,18 +141,18 @@ describe('copies', () => {
   })
   afterEach(() => bench?.close())
 
-  it('a proof finds what is removed, and is not misled by what is written over', async () => {
+  it('fails verification and restore if a copied version is deleted, but verifies if it is only overwritten', async () => {
     const manifest = await takePoint(driver, bench.repository, nextRequest())
     const holds = [
       { name: 'readme', key: 'readme.txt', text: 'a shop' },
       { name: 'many', prefix: 'photos/', atLeast: 41 },
     ]
     await putObject(shop.client, 'readme.txt', { body: 'a ship' }, DR)
-    expect(await prove(driver, manifest, 'restore', holds)).toEqual([])
-    expect(await prove(driver, manifest, 'full', [{ name: 'other', key: 'readme.txt', text: 'a ship' }])).toEqual(['other'])
+    expect(await listFailedChecks(driver, manifest, 'restore', holds)).toEqual([])
+    expect(await listFailedChecks(driver, manifest, 'full', [{ name: 'other', key: 'readme.txt', text: 'a ship' }])).toEqual(['other'])
     const { ids } = await versionsOf('photos/large.bin')
     await remove('photos/large.bin', ids[0], DR)
-    expect(await prove(driver, manifest, 'restore')).toEqual(['objects', 'bytes', 'contents'])
+    expect(await listFailedChecks(driver, manifest, 'restore')).toEqual(['objects', 'bytes', 'contents'])
     const before = await shop.contents()
     await putObject(shop.client, 'readme.txt', { body: 'changed' })
     await expect(bench.restoreLive(driver, manifest)).rejects.toMatchObject({ code: 'INTEGRITY', object: 'photos/large.bin' })
@@ -155,7 +160,7 @@ describe('copies', () => {
     expect(await shop.contents()).toBe(before)
   })
 
-  it('a source without versions is copied as well, and comes back as it was', async () => {
+  it('copies and restores an unversioned source', async () => {
     await shop.createBucket('plain')
     await putObject(shop.client, 'one', { body: 'first', metadata: { a: 'b' } }, 'plain')
     await putObject(shop.client, 'two', { body: 'second' }, 'plain')
@@ -165,13 +170,13 @@ describe('copies', () => {
     await putObject(shop.client, 'one', { body: 'first, changed' }, 'plain')
     await remove('two', undefined, 'plain')
     const second = await incremental(plain, first)
-    expect([await prove(plain, first), await prove(plain, second)]).toEqual([[], []])
+    expect([await listFailedChecks(plain, first), await listFailedChecks(plain, second)]).toEqual([[], []])
     expect(await versionsOf('plain/')).toMatchObject({ versions: 3, markers: 1 })
     await bench.restoreLive(plain, first)
     expect(await shop.contents('plain')).toBe(before)
   })
 
-  it('a bucket for copies without versions, or the source itself, is refused before a backup', async () => {
+  it('fails preflight if the destination is unversioned or is the source bucket', async () => {
     const refused = async (bucket: string) => {
       const { findings } = await shop.driver({ copyTo: { bucket } }).preflight(contextFor())
       return findings.filter(({ required, ok }) => required && !ok).map(({ name }) => name)

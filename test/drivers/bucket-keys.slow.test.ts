@@ -17,7 +17,7 @@ import { createArtifactSource } from '../../src/repository/stream/artifact-sourc
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { driverOn } from '../support/bucket.ts'
 
-/** The stand-in keeps keys as they are; a server on a file system takes most of these for no keys. */
+/** The S3 stand-in (moto) accepts these keys unchanged. Servers backed by a file system reject most of them. */
 const KEYS = [
   'a',
   'a/b',
@@ -56,7 +56,7 @@ afterAll(async () => {
   for (const folder of [scratch, repository?.dir]) if (folder) await rm(folder, { recursive: true, force: true })
 })
 
-it('keys of any shape, and empty objects, are captured, each restored to a file of its own, and put back as they were', async () => {
+it('backs up unusual keys and empty objects, and restores them both to files and in place', async () => {
   const driver = driverOn(access, {})
   const before = await bucketContents(client)
   const manifest = await takePoint(driver, repository, nextRequest())
@@ -75,7 +75,7 @@ it('keys of any shape, and empty objects, are captured, each restored to a file 
   expect(await bucketContents(client)).toBe(before)
 })
 
-it('no key leaves the folder, and no two have the same file', () => {
+it('maps keys to distinct paths inside the restore directory', () => {
   const keys = [
     ...KEYS,
     'two\nlines',
@@ -97,13 +97,13 @@ it('no key leaves the folder, and no two have the same file', () => {
     expect(path.split('/')).not.toContain('..')
     expect(path.split('/')).not.toContain('')
     expect(Math.max(...path.split('/').map((name) => name.length))).toBeLessThan(256)
-    // A file is no folder of another one.
+    // No file path may be the parent directory of another.
     expect(paths.filter((other) => other.startsWith(`${path}/`))).toEqual([])
   }
 })
 
 describe('replication', () => {
-  // The stand-in answers the calls and replicates nothing: the test does.
+  // The stand-in accepts replication calls but replicates nothing, so the test writes the replicas itself.
   const REPLICATED = 'replicated'
   beforeAll(async () => {
     for (const Bucket of [REPLICATED, 'far-away']) {
@@ -120,7 +120,7 @@ describe('replication', () => {
     return Object.fromEntries(findings.filter(({ name }) => name.startsWith('replication')).map(({ name, ok }) => [name, ok]))
   }
 
-  it('preflight says whether the bucket replicates, and whether what it replicates has arrived', async () => {
+  it('preflight reports whether replication is configured and whether the destination is up to date', async () => {
     expect(await replication()).toEqual({ replication: false, 'replication keeps up': false })
     const Rules = [
       { ID: 'all', Status: 'Enabled' as const, Priority: 1, Filter: { Prefix: '' }, Destination: { Bucket: 'arn:aws:s3:::far-away' } },

@@ -32,7 +32,7 @@ const incremental = (base: Manifest, baseSource = source()) =>
   takePoint(driver, repository, { ...nextRequest(), kind: 'incremental', base, baseSource })
 const restoreLive = (manifest: Manifest, choice?: DriverRestoreOptions) => bench.restoreLive(driver, manifest, choice)
 
-it('an incremental stores only what is new, takes over the packs that it still needs, and restores by itself', async () => {
+it('an incremental backup stores only new objects, reuses the packs that it needs, and restores on its own', async () => {
   const full = await takePoint(driver, repository, nextRequest())
   await putObject(shop.client, 'photos/new.jpg', { body: 'new' })
   await putObject(shop.client, 'readme.txt', { body: 'another shop' })
@@ -57,7 +57,7 @@ it('an incremental stores only what is new, takes over the packs that it still n
   expect(await shop.contents()).toBe(then)
 })
 
-it('a worker without an identity stores everything anew, and says so', async () => {
+it('an incremental backup without an age identity stores all objects again and warns', async () => {
   const full = await takePoint(driver, repository, nextRequest())
   const second = await incremental(full, createArtifactSource({ store: repository.store }))
   expect(second.warnings).toEqual([expect.stringContaining('no age identity')])
@@ -65,11 +65,11 @@ it('a worker without an identity stores everything anew, and says so', async () 
   expect(second.sizeBytes).toBe(full.sizeBytes)
 })
 
-it('a restore over the bucket brings back bytes, metadata and tags, deletes what is too many, and leaves the rest as it is', async () => {
+it('a restore in place restores contents, metadata and tags, and deletes extra objects', async () => {
   const before = await shop.contents()
   const manifest = await takePoint(driver, repository, nextRequest())
   await putObject(shop.client, 'readme.txt', { body: 'a ship' })
-  // The same bytes: only what is beside them differs.
+  // Same contents, different metadata.
   await putObject(shop.client, 'photos/1/0001.jpg', { body: 'photo 1 '.repeat(50), type: 'image/png' })
   await putObject(shop.client, 'photos/added.jpg', { body: 'added' })
   await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key: 'photos/large.bin' }))
@@ -79,7 +79,7 @@ it('a restore over the bucket brings back bytes, metadata and tags, deletes what
   expect(await shop.leftovers()).toEqual([])
 })
 
-it('large objects are written in parts, and no upload is left open', async () => {
+it('restores a large object by multipart upload and leaves no pending upload', async () => {
   driver = shop.driver({ partSize: '5MB' })
   await putObject(shop.client, 'big.bin', {
     body: Buffer.alloc(12_000_000, 'abcdefg'),
@@ -96,7 +96,7 @@ it('large objects are written in parts, and no upload is left open', async () =>
   expect(await shop.leftovers()).toEqual([])
 })
 
-it('single keys and prefixes are restored beside, and into the bucket without touching anything else', async () => {
+it('restores selected keys and prefixes to a new instance, or in place without touching other keys', async () => {
   const manifest = await takePoint(driver, repository, nextRequest())
   const parts = ['readme.txt', 'photos/3/']
   const { target } = await driver.restore(contextFor(), manifest, source(), { dir: join(shop.scratchRoot, 'some'), choice: { parts } })
@@ -118,7 +118,7 @@ it('single keys and prefixes are restored beside, and into the bucket without to
   expect(after).toContain('photos/1/added.jpg')
 })
 
-it('a restore that nobody confirmed, a bucket that is not empty and a damaged pack change nothing', async () => {
+it('leaves the bucket unchanged on a wrong confirmation, a non-empty target in mode empty, or a damaged pack', async () => {
   const manifest = await takePoint(driver, repository, nextRequest())
   await putObject(shop.client, 'readme.txt', { body: 'a ship' })
   const before = await shop.contents()
@@ -132,7 +132,7 @@ it('a restore that nobody confirmed, a bucket that is not empty and a damaged pa
   expect(await shop.contents()).toBe(before)
 })
 
-it('a restore that is cancelled while it reads has changed nothing, and says that it was cancelled', async () => {
+it('a restore that is cancelled during staging throws CANCELLED and leaves the bucket unchanged', async () => {
   const manifest = await takePoint(driver, repository, nextRequest())
   const before = await shop.contents()
   const context = contextFor(({ phase }) => phase.startsWith('pack-'))
@@ -140,7 +140,7 @@ it('a restore that is cancelled while it reads has changed nothing, and says tha
   expect(await shop.contents()).toBe(before)
 })
 
-describe('a restore to another place', () => {
+describe('a restore to another bucket or prefix', () => {
   let manifest: Manifest
   beforeEach(async () => {
     manifest = await takePoint(driver, repository, nextRequest())
@@ -148,7 +148,7 @@ describe('a restore to another place', () => {
 
   const restoreLive = (choice: DriverRestoreOptions) => bench.restoreLive(driver, manifest, choice)
 
-  it('a point goes below a prefix of the bucket, and touches nothing else', async () => {
+  it('restores below a prefix of the source bucket without touching other keys', async () => {
     const before = await shop.contents()
     await putObject(shop.client, 'zz', { body: 'after the point' })
     await restoreLive({ into: `${SHOP_BUCKET}/restored/` })
@@ -158,7 +158,7 @@ describe('a restore to another place', () => {
     expect(rest.at(-1)).toContain('"zz"')
   })
 
-  it('elsewhere, what is there already is refused, written over or deleted as asked', async () => {
+  it('refuses a non-empty target by default, keeps extra keys with upsert and deletes them with replace', async () => {
     await shop.createBucket('other')
     await putObject(shop.client, 'photos/3/mine.jpg', { body: 'mine' }, 'other')
     await putObject(shop.client, 'photos/1/mine.jpg', { body: 'mine' }, 'other')
@@ -175,7 +175,7 @@ describe('a restore to another place', () => {
     expect(await shop.contents('other', 'photos/3/')).toBe(await shop.contents(SHOP_BUCKET, 'photos/3/'))
   })
 
-  it('what would be replaced elsewhere is confirmed as what it is: the source has another fingerprint', async () => {
+  it('does not accept the fingerprint of the source as confirmation for another target', async () => {
     await shop.createBucket('other')
     await putObject(shop.client, 'mine.txt', { body: 'mine' }, 'other')
     const before = await shop.contents('other')
@@ -193,7 +193,7 @@ describe('a restore to another place', () => {
     expect(await shop.contents('other')).toBe(before)
   })
 
-  it('no restore goes over a repository, or over the copies that points name, whoever confirms it', async () => {
+  it('refuses a target that overlaps a repository or the copyTo bucket, even if confirmed', async () => {
     await shop.createBucket('other')
     await putObject(shop.client, 'backups/holdfast/v1/orders/20260101_000000_full/manifest.json', { body: '{}' }, 'other')
     const before = await shop.contents('other')
@@ -210,7 +210,7 @@ describe('a restore to another place', () => {
     })
   })
 
-  it('a restore into an empty place that was killed goes on over what it had written itself', async () => {
+  it('resumes an interrupted restore into a target that was empty', async () => {
     await shop.createBucket('other')
     const confirm = (await driver.live?.fingerprint()) ?? ''
     const swap = (context = contextFor()) =>
@@ -224,7 +224,7 @@ describe('a restore to another place', () => {
     expect(await shop.contents('other')).toBe(await shop.contents())
   })
 
-  it('a bucket that is lost is restored into another one', async () => {
+  it('restores a deleted bucket into another existing bucket', async () => {
     const before = await shop.contents()
     const versions = await shop.removeBucket(SHOP_BUCKET)
     expect(versions).toBeGreaterThan(0)
@@ -238,7 +238,7 @@ describe('a restore to another place', () => {
     expect(await shop.contents('new-shop')).toBe(before)
   })
 
-  it('a key that has no room below a prefix is refused before anything is written', async () => {
+  it('refuses a prefix that makes a key too long, and a target without a bucket name', async () => {
     const choice = { into: `${SHOP_BUCKET}/${'deep/'.repeat(203)}`, parts: ['readme.txt'] }
     await expect(restoreLive(choice)).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'readme.txt' })
     await expect(restoreLive({ into: '/restored' })).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'into' })
@@ -252,14 +252,14 @@ describe('a diff', () => {
     manifest = await takePoint(driver, repository, nextRequest())
   })
 
-  async function look(choice: DriverRestoreOptions = {}) {
+  async function runDiff(choice: DriverRestoreOptions = {}) {
     const found = await driver.diff?.(manifest, choice, { context: contextFor(), source: bench.source() })
     if (!found) throw new Error('the driver compares nothing')
     return { found, lines: formatChangeLines(found) }
   }
 
-  /** As somebody might leave it: less, more, and other bytes. */
-  async function harm(): Promise<void> {
+  /** Changes, adds and deletes objects in the live bucket. */
+  async function modifyBucket(): Promise<void> {
     await putObject(shop.client, 'readme.txt', { body: 'an entirely other text' })
     await putObject(shop.client, 'photos/1/0001.jpg', { body: 'PHOTO 1 '.repeat(50) })
     await putObject(shop.client, 'photos/added.jpg', { body: 'added' })
@@ -267,11 +267,11 @@ describe('a diff', () => {
     await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key: 'photos/large.bin' }))
   }
 
-  it('what a restore would change in the bucket is told by key, size and ETag, and nothing is written', async () => {
-    expect((await look()).lines).toEqual([])
-    await harm()
+  it('reports changes by key, size and ETag without writing to the bucket', async () => {
+    expect((await runDiff()).lines).toEqual([])
+    await modifyBucket()
     const before = await shop.contents()
-    const { found, lines } = await look()
+    const { found, lines } = await runDiff()
     expect(lines).toEqual([
       '~ photos/1/0001.jpg  (another ETag)',
       '- photos/added.jpg',
@@ -281,7 +281,7 @@ describe('a diff', () => {
     expect(found).toMatchObject({ target: expect.stringContaining(`the live bucket ${SHOP_BUCKET}`), added: 1, changed: 2, removed: 1 })
     expect(await shop.contents()).toBe(before)
     await bench.restoreLive(driver, manifest)
-    expect(await look()).toMatchObject({ lines: [], found: { same: found.same + 3 } })
+    expect(await runDiff()).toMatchObject({ lines: [], found: { same: found.same + 3 } })
   })
 
   it('keys that the backup excluded are listed, and are not removed even if the source selects them now', async () => {
@@ -289,25 +289,25 @@ describe('a diff', () => {
     manifest = await takePoint(driver, bench.repository, nextRequest())
     expect(manifest.omissions).toMatchObject([{ cause: 'configured', names: expect.arrayContaining(['cache/added.jpg']) }])
     driver = shop.driver({})
-    expect((await look()).lines).toEqual([])
+    expect((await runDiff()).lines).toEqual([])
     const before = await shop.contents()
     await bench.restoreLive(driver, manifest)
     expect(await shop.contents()).toEqual(before)
   })
 
-  it('of chosen keys and with upsert nothing would be removed; a key that the point has not is refused', async () => {
-    await harm()
-    expect((await look({ parts: ['photos/'] })).lines).toEqual(['~ photos/1/0001.jpg  (another ETag)', '+ photos/large.bin'])
-    expect((await look({ mode: 'upsert' })).found).toMatchObject({ removed: 0, added: 1, changed: 2 })
-    expect((await look({ parts: ['photos/'], mode: 'replace' })).found).toMatchObject({ removed: 1 })
+  it('reports no removals for selected keys or upsert, and refuses a key that is not in the recovery point', async () => {
+    await modifyBucket()
+    expect((await runDiff({ parts: ['photos/'] })).lines).toEqual(['~ photos/1/0001.jpg  (another ETag)', '+ photos/large.bin'])
+    expect((await runDiff({ mode: 'upsert' })).found).toMatchObject({ removed: 0, added: 1, changed: 2 })
+    expect((await runDiff({ parts: ['photos/'], mode: 'replace' })).found).toMatchObject({ removed: 1 })
     for (const part of ['nowhere/', 'photos/added.jpg'])
-      await expect(look({ parts: [part] })).rejects.toMatchObject({ code: 'NOT_FOUND', object: part })
+      await expect(runDiff({ parts: [part] })).rejects.toMatchObject({ code: 'NOT_FOUND', object: part })
   })
 
-  it('a live bucket that is gone, refuses the keys or is not trusted is what is named: no repository is at fault', async () => {
+  it('names the live bucket in the error if it is missing, rejects the credentials or is not trusted', async () => {
     const failed = async (more: object) => {
       driver = shop.driver({ exclude: ['cache/'], ...more })
-      return look().then(
+      return runDiff().then(
         () => undefined,
         (error: HoldfastError) => error,
       )
@@ -332,7 +332,7 @@ describe('a diff', () => {
     })
   })
 
-  it('a repository that fails is what is named, and an index that cannot be read whole is no answer', async () => {
+  it('names the repository if reading it fails, and throws INTEGRITY for a truncated index', async () => {
     for (const code of ['STORE_UNREACHABLE', 'STORE_DENIED'] as const) {
       const read = async () => {
         throw new HoldfastError(code, 'the repository has other things to do', { object: 'hot' })
@@ -343,20 +343,20 @@ describe('a diff', () => {
     const { store } = bench.repository
     const key = manifest.artifacts.find(({ part }) => part === 'index')?.key ?? ''
     store.overwrite(key, (await readObject(store, key)).subarray(0, -1))
-    await expect(look()).rejects.toMatchObject({ code: 'INTEGRITY' })
+    await expect(runDiff()).rejects.toMatchObject({ code: 'INTEGRITY' })
   })
 })
 
 const readme = await readFile('src/drivers/bucket/README.md', 'utf8')
 const block = (language: string) => new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``).exec(readme)?.[1] ?? ''
 
-describe('the README of bucket', () => {
-  it('shows a configuration that holds', () => {
+describe('the README of the bucket driver', () => {
+  it('shows a valid configuration', () => {
     const { sources } = parse(block('yaml')) as { sources: Record<string, unknown> }
     expect(sourceSchema.parse(sources['photos'])).toMatchObject({ driver: 'bucket', tags: true, packSize: '256MB' })
   })
 
-  it('takes one object out of a point by hand', async () => {
+  it('shows commands that extract one object from a recovery point', async () => {
     const dir = shop.scratchRoot
     await putObject(shop.client, 'photos/logo.png', { body: 'the logo' })
     const manifest = await takePoint(shop.driver(), repository, nextRequest())

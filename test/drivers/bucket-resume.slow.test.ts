@@ -29,8 +29,8 @@ beforeEach(() => {
   kept = undefined
 })
 
-/** One more try of the same run: stopped once it has packed so many objects, or never. */
-function tryOnce(attempt: number, stopAt = Number.POSITIVE_INFINITY, source: ArtifactSource = bench.source()): Promise<Manifest> {
+/** Runs one attempt of the current backup. The attempt is cancelled after it has packed `stopAt` objects. */
+function runAttempt(attempt: number, stopAt = Number.POSITIVE_INFINITY, source: ArtifactSource = bench.source()): Promise<Manifest> {
   const context = contextFor(({ phase, parts = 0 }) => phase === 'objects' && parts >= stopAt)
   const earlier = kept && { kept: { checkpoint: kept, source } }
   const keep = (checkpoint: Artifact) => {
@@ -39,26 +39,26 @@ function tryOnce(attempt: number, stopAt = Number.POSITIVE_INFINITY, source: Art
   return takePoint(driver, bench.repository, { ...request, attempt, keep, ...earlier }, context)
 }
 
-/** Keys of later tries have their number. */
-const tryOf = (key: string) => Number(/\.(\d+)\.zst/.exec(key)?.[1] ?? 1)
+/** Returns the attempt that wrote a key. Keys contain the number from the second attempt on. */
+const parseAttempt = (key: string) => Number(/\.(\d+)\.zst/.exec(key)?.[1] ?? 1)
 const packsOf = ({ artifacts }: Manifest, attempt: number) =>
-  artifacts.filter(({ role, key }) => role === 'pack' && tryOf(key) === attempt).map(({ part }) => part)
+  artifacts.filter(({ role, key }) => role === 'pack' && parseAttempt(key) === attempt).map(({ part }) => part)
 
-async function prove(manifest: Manifest): Promise<void> {
+async function expectVerified(manifest: Manifest): Promise<void> {
   const dir = join(shop.scratchRoot, 'proof')
   const { target } = await driver.restore(contextFor(), manifest, bench.source(), { dir })
   expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
   await driver.destroy({ dir })
 }
 
-it('a capture that was killed goes on after the packs that it had stored, also the third time', async () => {
-  await expect(tryOnce(1, 15)).rejects.toMatchObject({ code: 'CANCELLED' })
+it('an interrupted backup resumes after the stored packs, across three attempts', async () => {
+  await expect(runAttempt(1, 15)).rejects.toMatchObject({ code: 'CANCELLED' })
   expect(kept).toBeDefined()
   const first = kept
-  await expect(tryOnce(2, 30)).rejects.toMatchObject({ code: 'CANCELLED' })
+  await expect(runAttempt(2, 30)).rejects.toMatchObject({ code: 'CANCELLED' })
   expect(kept).not.toEqual(first)
   const before = await shop.contents()
-  const manifest = await tryOnce(3)
+  const manifest = await runAttempt(3)
   const counts = [1, 2, 3].map((attempt) => packsOf(manifest, attempt).length)
   for (const count of counts) expect(count).toBeGreaterThan(0)
   const names = [1, 2, 3].flatMap((attempt) => packsOf(manifest, attempt))
@@ -66,14 +66,14 @@ it('a capture that was killed goes on after the packs that it had stored, also t
   expect(manifest.artifacts.filter(({ role }) => role === 'checkpoint')).toEqual([])
   const packed = manifest.artifacts.filter(({ role }) => role === 'pack').reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0)
   expect(packed).toBe(manifest.sizeBytes)
-  await prove(manifest)
+  await expectVerified(manifest)
   for (const Key of ['photos/0/0004.jpg', 'photos/2/0018.jpg', 'readme.txt'])
     await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key }))
   await bench.restoreLive(driver, manifest)
   expect(await shop.contents()).toBe(before)
 })
 
-it('the steps of a backup hand on what was kept, by their heartbeats', async () => {
+it('the dump activity passes its checkpoint to the next attempt in heartbeat details', async () => {
   const { store, identity } = bench.repository
   const catalog = catalogOn(store)
   const services = {
@@ -99,25 +99,25 @@ it('the steps of a backup hand on what was kept, by their heartbeats', async () 
   await expect(inActivity(() => dump(input), 1, { heartbeat, signal: stopping.signal })).rejects.toMatchObject({ code: 'CANCELLED' })
   const { attempt, digest } = await inActivity(() => dump(input), 2, { heartbeatDetails: last })
   const { artifacts } = await readStagedBackup(store, { source: 'orders', id, attempt, digest })
-  expect(new Set(artifacts.map(({ key }) => tryOf(key)))).toEqual(new Set([1, 2]))
+  expect(new Set(artifacts.map(({ key }) => parseAttempt(key)))).toEqual(new Set([1, 2]))
 })
 
-it('a worker that cannot read what was kept packs all of it anew', async () => {
-  await expect(tryOnce(1, 25)).rejects.toMatchObject({ code: 'CANCELLED' })
-  const manifest = await tryOnce(2, undefined, createArtifactSource({ store: bench.repository.store }))
+it('a retry packs all objects again if the worker cannot read the checkpoint', async () => {
+  await expect(runAttempt(1, 25)).rejects.toMatchObject({ code: 'CANCELLED' })
+  const manifest = await runAttempt(2, undefined, createArtifactSource({ store: bench.repository.store }))
   expect(packsOf(manifest, 1)).toEqual([])
-  await prove(manifest)
+  await expectVerified(manifest)
 })
 
 // Last, because it changes the bucket.
-it('what changed between the tries is packed anew, what was deleted is not in the point', async () => {
-  await expect(tryOnce(1, 25)).rejects.toMatchObject({ code: 'CANCELLED' })
+it('a retry packs objects that changed between attempts again and omits deleted objects', async () => {
+  await expect(runAttempt(1, 25)).rejects.toMatchObject({ code: 'CANCELLED' })
   await putObject(shop.client, 'photos/0/0004.jpg', { body: 'changed' })
   await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key: 'photos/0/0008.jpg' }))
-  const manifest = await tryOnce(2)
+  const manifest = await runAttempt(2)
   expect(packsOf(manifest, 1).length).toBeGreaterThan(0)
   expect(manifest.fileCount).toBe(41)
-  await prove(manifest)
+  await expectVerified(manifest)
   const now = await shop.contents()
   await putObject(shop.client, 'photos/0/0004.jpg', { body: 'changed once more' })
   await bench.restoreLive(driver, manifest)

@@ -1,4 +1,4 @@
-/** SeaweedFS as a source: its listings have an order of their own, and gaps where a page ends. */
+/** Tests SeaweedFS as a source. Its listings use a non-standard order and can skip keys at page boundaries. */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -12,7 +12,7 @@ import { until } from '../../src/process/wait.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { driverOn } from '../support/bucket.ts'
 
-describe.skipIf(!lookUpProgram('weed'))('a bucket of SeaweedFS', () => {
+describe.skipIf(!lookUpProgram('weed'))('a SeaweedFS bucket', () => {
   let server: S3Server
   let client: S3Client
   let repository: Repository
@@ -34,7 +34,7 @@ describe.skipIf(!lookUpProgram('weed'))('a bucket of SeaweedFS', () => {
   const fill = async (Bucket: string, keys: readonly string[]) => {
     await server.createBucket(Bucket)
     if (Bucket !== 'plain') await client.send(new PutBucketVersioningCommand({ Bucket, VersioningConfiguration: { Status: 'Enabled' } }))
-    // A new bucket refuses some writes, until it has a volume.
+    // A new bucket rejects some writes until a volume is assigned to it.
     const write = (key: string) =>
       until(
         () =>
@@ -46,7 +46,7 @@ describe.skipIf(!lookUpProgram('weed'))('a bucket of SeaweedFS', () => {
       )
     const flat = keys.filter((key) => key.startsWith('k'))
     for (let at = 0; at < flat.length; at += 8) await Promise.all(flat.slice(at, at + 8).map(write))
-    // A key that is a folder as well is not to be written at the same time as what is below it.
+    // A key that is also a folder must not be written concurrently with the keys below it.
     for (const key of keys) if (!flat.includes(key)) await write(key)
   }
   const many = (count: number) => Array.from({ length: count }, (_, number) => `k${String(number).padStart(4, '0')}`)
@@ -55,7 +55,7 @@ describe.skipIf(!lookUpProgram('weed'))('a bucket of SeaweedFS', () => {
     ['where a page ends between a key and those below it', 'border', [...many(999), 'q', 'q/a', 'q/b']],
     ['where keys are not ASCII, or also folders', 'words', ['Grad', 'Grüße', 'Gr', 'Gr%C3', 'Gr-1', 'Gr/1', 'ähnlich', '日本語/🙂', 'z']],
     ['without versions', 'plain', ['q', 'q-x', 'q/a', 'q/a/b', 'q/b', 'q0']],
-  ])('is backed up whole, %s', async (_, bucket, keys) => {
+  ])('is backed up completely (%s)', async (_, bucket, keys) => {
     await fill(bucket, keys)
     const driver = driverOn(server, { bucket })
     const manifest = await takePoint(driver, repository, nextRequest())

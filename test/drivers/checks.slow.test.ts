@@ -1,4 +1,4 @@
-/** Checks by HTTP and SQL, on real servers. */
+/** Tests HTTP and SQL service checks against real servers. */
 import { createServer as createHttpServer, type Server } from 'node:http'
 import { type AddressInfo, createServer, type Server as TcpServer, type Socket } from 'node:net'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
@@ -6,11 +6,11 @@ import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { CheckConfig } from '../../src/config/schema.ts'
 import { type ServiceCheckOptions, runServiceChecks } from '../../src/failover/checks/service-checks.ts'
-import { setTraps, sprungIn } from '../support/traps.ts'
+import { setTraps, readTriggeredTraps } from '../support/traps.ts'
 import { until } from '../../src/process/wait.ts'
 
 const { signal } = new AbortController()
-/** For checks that must get their answer. The default of 10 s is too short for a busy machine. */
+/** Options for checks that must not time out. The default of 10 s is too short for a busy machine. */
 const PATIENT = { timeoutMs: 120_000 }
 const check = async (one: CheckConfig, options: ServiceCheckOptions = {}) => {
   const [result] = await runServiceChecks([one], { ...PATIENT, ...options }, signal)
@@ -18,7 +18,7 @@ const check = async (one: CheckConfig, options: ServiceCheckOptions = {}) => {
   return result
 }
 
-/** Accepts connections and never says a word, like a host whose disk hangs. */
+/** Accepts connections but never responds, like a host with a hung disk. */
 let mute: TcpServer
 let mutePort: number
 const sockets = new Set<Socket>()
@@ -39,7 +39,7 @@ async function listening(server: TcpServer | Server): Promise<number> {
   return (server.address() as AddressInfo).port
 }
 
-describe('by HTTP', () => {
+describe('an HTTP check', () => {
   let server: Server
   let url: string
   let connections = 0
@@ -59,25 +59,25 @@ describe('by HTTP', () => {
     server.close()
   })
 
-  test('the wanted status is well, any other is not, and a redirect is not followed', async () => {
+  test('passes only on the expected status and does not follow redirects', async () => {
     expect(await check({ http: `${url}/well`, status: 200 })).toMatchObject({ name: `GET ${url}/well`, ok: true, detail: 'status 200' })
     expect(await check({ http: `${url}/ill`, status: 200 })).toMatchObject({ ok: false, detail: 'status 503, wanted 200' })
     expect(await check({ http: `${url}/ill`, status: 503 })).toMatchObject({ ok: true })
     expect(await check({ http: `${url}/moved`, status: 200 })).toMatchObject({ ok: false, detail: 'status 302, wanted 200' })
   })
 
-  test('a body without end does not hold it up', async () => {
+  test('does not wait for the response body to end', async () => {
     expect(await check({ http: `${url}/endless`, status: 200 }, { timeoutMs: 600_000 })).toMatchObject({ ok: true })
   })
 
-  test('each look opens a connection of its own: an old one would lead to the old side', async () => {
+  test('opens a new connection each time, so that it cannot reach the old primary site', async () => {
     const before = connections
     await check({ http: `${url}/well`, status: 200 })
     await check({ http: `${url}/well`, status: 200 })
     expect(connections - before).toBe(2)
   })
 
-  test('a host that says nothing ends with the time, one that refuses at once', async () => {
+  test('fails with a timeout if the host is silent, and with ECONNREFUSED if the port is closed', async () => {
     expect(await check({ http: `http://127.0.0.1:${mutePort}/`, status: 200 }, { timeoutMs: 500 })).toMatchObject({
       ok: false,
       detail: 'no answer within 0.5 s',
@@ -87,7 +87,7 @@ describe('by HTTP', () => {
     expect(refused.detail).toContain('ECONNREFUSED')
   })
 
-  test('with time to settle it is looked at again until it is well', async () => {
+  test('retries until it passes if settleMs is set', async () => {
     looks = 0
     expect(await check({ http: `${url}/settles`, status: 200 })).toMatchObject({ ok: false })
     expect(await check({ http: `${url}/settles`, status: 200 }, { settleMs: 30_000 })).toMatchObject({
@@ -96,12 +96,12 @@ describe('by HTTP', () => {
     })
   })
 
-  test('the name shows no password and no query of the URL', async () => {
+  test('omits the password and query string of the URL from its name', async () => {
     const secret = url.replace('http://', 'http://user:hunter2@')
     expect((await check({ http: `${secret}/well?token=hunter2`, status: 200 })).name).toBe(`GET ${url}/well`)
   })
 
-  test('a cancelled run throws, also while a host says nothing', async () => {
+  test('throws CANCELLED if it is aborted while the host is silent', async () => {
     const cancelled = new AbortController()
     const running = runServiceChecks(
       [{ http: `http://127.0.0.1:${mutePort}/`, status: 200 }, { sql: 'select true' }],
@@ -113,7 +113,7 @@ describe('by HTTP', () => {
   })
 })
 
-describe('by SQL', () => {
+describe('a SQL check', () => {
   let cluster: Cluster
   let options: ServiceCheckOptions
 
@@ -126,7 +126,7 @@ describe('by SQL', () => {
     await cluster?.destroy()
   })
 
-  test('true is well; false, no boolean, several rows or columns, and an error are not', async () => {
+  test('passes on true, and fails on false, non-booleans, several rows or columns, and errors', async () => {
     expect(await check({ sql: 'select not pg_is_in_recovery()' }, options)).toMatchObject({
       name: 'select not pg_is_in_recovery()',
       ok: true,
@@ -142,7 +142,7 @@ describe('by SQL', () => {
     expect(wrong.detail).toContain('nowhere')
   })
 
-  test('a check cannot change anything', async () => {
+  test('cannot write to the database', async () => {
     const writing = await check(
       { sql: 'with made as (insert into orders values (1) returning true as made) select made from made' },
       options,
@@ -152,16 +152,16 @@ describe('by SQL', () => {
     expect(await cluster.query('select * from orders')).toEqual([])
   })
 
-  test('a superuser asks without running what others put in the place of functions, and finds tables without their schema', async () => {
+  test('resolves unqualified tables without running functions that shadow built-in ones', async () => {
     await cluster.query('create database trapped')
     await setTraps(cluster, 'trapped')
     const trapped = { ...options, connection: cluster.connection('trapped') }
     expect(await check({ sql: 'select exists (select from trapped);' }, trapped)).toMatchObject({ ok: true })
     await check({ sql: 'select count(*) > 0 from trapped where lower(word) = format(word)' }, trapped)
-    expect(await sprungIn(cluster.logFile)).toEqual([])
+    expect(await readTriggeredTraps(cluster.logFile)).toEqual([])
   })
 
-  test('a slow query ends with the time, and so does a server that says nothing', async () => {
+  test('times out on a slow query or a silent server, and leaves no session', async () => {
     const slow = await check({ sql: 'select pg_sleep(60) is null' }, { ...options, timeoutMs: 700 })
     expect(slow.ok).toBe(false)
     const silent = await check({ sql: 'select true' }, { connection: `host=127.0.0.1 port=${mutePort} user=x`, timeoutMs: 500 })
@@ -170,13 +170,13 @@ describe('by SQL', () => {
     await until(async () => (await left()).length === 0, { timeoutMs: 30_000, what: 'the slow query to be gone' })
   })
 
-  test('a server that is down is not well', async () => {
+  test('fails if the server is down', async () => {
     expect(await check({ sql: 'select true' }, { connection: `host=127.0.0.1 port=${await freePort()} user=x` })).toMatchObject({
       ok: false,
     })
   })
 
-  test('all run at once, results in the order of the config', async () => {
+  test('returns its result in configuration order if several checks run together', async () => {
     const results = await runServiceChecks(
       [{ sql: 'select pg_sleep(0.5) is not null' }, { sql: 'select true' }, { sql: 'select false' }],
       options,

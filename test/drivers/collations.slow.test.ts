@@ -1,8 +1,8 @@
-/** A machine that sorts text in another way than when the indexes of a database were made. */
+/** Tests a host whose collation versions have changed since the database's indexes were built. */
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { logicalSource } from '../../src/config/schema.ts'
 import { createPostgresLogical } from '../../src/drivers/postgres-logical/driver.ts'
-import { createPhysicalSource, dropTemplates, inCopy, type PhysicalSource, quiet } from '../support/physical.ts'
+import { createPhysicalSource, dropTemplates, withRestoredInstance, type PhysicalSource, quiet } from '../support/physical.ts'
 
 let source: PhysicalSource
 beforeAll(async () => {
@@ -18,9 +18,9 @@ afterAll(() => source?.destroy())
 
 const CHANGED = /collation public\.swedish has 1\.1, and the machine .*database german has 1\.2, and the machine/
 
-it('a changed collation version is said by doctor, backups, verifications and restores, with what mends it', async () => {
+it('reports a changed collation version in preflight, verification and restore, with SQL that fixes it', async () => {
   const manifest = await source.take('20260101_000000_full', 'full')
-  await inCopy(source, manifest, {}, async ({ target, warnings }) => {
+  await withRestoredInstance(source, manifest, {}, async ({ target, warnings }) => {
     expect(warnings).toEqual([expect.stringMatching(CHANGED)])
     const assertions = await source.driver.verify(quiet(), manifest, target, { depth: 'restore', assertions: [] })
     expect(assertions).toContainEqual(expect.objectContaining({ name: 'collations (not judged)', actual: expect.stringMatching(CHANGED) }))

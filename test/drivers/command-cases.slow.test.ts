@@ -1,4 +1,7 @@
-/** What a store of one's own may rely on: nothing half is stored, no secret is said, and a restore over it is tried beside it first. */
+/**
+ * Tests the guarantees of the command driver: partial backups are not stored, secrets are not disclosed, and a restore in place is first
+ * tested on a scratch instance.
+ */
 import { cpSync } from 'node:fs'
 import { chmod, mkdir, mkdtemp, readdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -28,7 +31,7 @@ let dir: string
 let root: string
 let repository: Repository
 let keys: Repository
-/** A point of the ledger as each test finds it. */
+/** A recovery point of the ledger in its initial state. */
 let point: Manifest
 beforeAll(async () => {
   repository = keys = await openRepository()
@@ -78,7 +81,7 @@ async function stored(): Promise<string[]> {
   return keys
 }
 
-describe('a capture', () => {
+describe('the capture command', () => {
   beforeEach(() => {
     repository = { ...keys, store: createMemoryStore() }
   })
@@ -87,24 +90,24 @@ describe('a capture', () => {
     ['fails at its end', 'echo much; echo it broke >&2; exit 3', 'exited with 3: it broke'],
     ['is killed', 'echo much; kill -9 $$', 'SIGKILL'],
     ['is not there', '/no/such/program', 'not found'],
-  ])('that %s stores nothing', async (_, script, said) => {
+  ])('stores nothing if it %s', async (_, script, said) => {
     await expect(take(driverOf({ capture: sh(script) }))).rejects.toThrow(said)
     expect(await stored()).toEqual([])
   })
 
-  it('that takes too long is stopped with all that it started, and stores nothing', async () => {
+  it('is stopped with its child processes on timeout, and stores nothing', async () => {
     const hanging = driverOf({ capture: sh(`${SLEEP} & ${SLEEP}`), check: undefined, counts: undefined }, { timeout: '1s' })
     await expect(take(hanging)).rejects.toMatchObject({ code: 'PROCESS_TIMEOUT' })
     expect(await sleeping()).toEqual([])
     expect(await stored()).toEqual([])
   })
 
-  it('that prints nothing is degraded', async () => {
+  it('causes a warning if it prints nothing', async () => {
     const manifest = await take(driverOf({ capture: ['true'], counts: undefined }))
     expect(manifest.warnings).toEqual(['the capture command printed nothing'])
   })
 
-  it('is told what it is for', async () => {
+  it('receives the source, recovery point ID and target in environment variables', async () => {
     const manifest = await take(driverOf({ capture: sh('echo "$HOLDFAST_SOURCE $HOLDFAST_POINT $HOLDFAST_TARGET"') }))
     const [artifact] = manifest.artifacts
     const chunks: Buffer[] = []
@@ -114,8 +117,8 @@ describe('a capture', () => {
   })
 })
 
-describe('a secret of the environment', () => {
-  it('is in no argument and in no error, whatever the program says of it', async () => {
+describe('a secret in env', () => {
+  it('is redacted from errors and preflight results even if the program prints it', async () => {
     const wrong = 'wrong-token-2718281828'
     const error = await driverOf({ check: undefined }, {}, wrong)
       .capture(contextFor(), nextRequest(), {
@@ -131,14 +134,14 @@ describe('a secret of the environment', () => {
     expect(JSON.stringify(finding)).not.toContain(wrong)
   })
 
-  it('is refused as an argument when the configuration is read', () => {
+  it('is rejected by the configuration schema if it is used as an argument', () => {
     const commands = { ...ledgerCommands(root), capture: ['dump', '--password=${env:PASSWORD}'] }
     const { success, error } = commandSource.safeParse({ driver: 'command', repository: 'hot', commands })
     expect(success).toBe(false)
     expect(error?.message).toContain('put secrets into env')
   })
 
-  it('shows in no list of processes', async () => {
+  it('does not appear in the process list', async () => {
     const list = join(dir, 'processes')
     await take(driverOf({ capture: sh(`cat /proc/[0-9]*/cmdline > ${list} 2>/dev/null; echo x`), counts: undefined }))
     const seen = await readFile(list, 'utf8')
@@ -146,8 +149,8 @@ describe('a secret of the environment', () => {
   })
 })
 
-describe('a check', () => {
-  it('that fails refuses the backup with its words, and one that says later may be tried again', async () => {
+describe('preflight', () => {
+  it('reports the stderr of a failed check command, and throws a retryable error on exit code 75', async () => {
     const { findings } = await driverOf({ check: sh('echo disk is full >&2; exit 1') }).preflight(contextFor())
     expect(findings).toMatchObject([{ name: 'check', ok: false, required: true, detail: 'exits with 1: disk is full' }])
     await expect(driverOf({ check: sh('echo starting; exit 75') }).preflight(contextFor())).rejects.toMatchObject({
@@ -156,13 +159,13 @@ describe('a check', () => {
     })
   })
 
-  it('a program that is not there is found before anything is begun', async () => {
+  it('throws TOOL_MISSING if a configured program does not exist', async () => {
     await expect(driverOf({ restore: ['/no/such/restore'] }).preflight(contextFor())).rejects.toMatchObject({ code: 'TOOL_MISSING' })
   })
 })
 
 describe('counts', () => {
-  it('that move while it is captured are compared as a range, and said so', async () => {
+  it('are compared as a range, with a warning, if they change during the backup', async () => {
     const counter = join(dir, 'counter')
     await writeFile(counter, '5')
     const counts = (value: string) =>
@@ -186,19 +189,19 @@ describe('counts', () => {
     }
   })
 
-  it('of other names than were recorded are red', async () => {
+  it('fail verification if their names differ from the recorded names', async () => {
     const driver = driverOf({ counts: sh('echo entries 100; echo new 1') })
     const { target } = await restore(driver, point)
     const red = failures(await driver.verify(contextFor(), point, target, { depth: 'full', assertions: [] }))
     expect(red.map(({ name }) => name)).toEqual(['count balance in cents', 'count new'])
   })
 
-  it('are lines of a name and a value', () => {
+  it('are parsed from lines with a name and a value', () => {
     expect(parseCounts('# head\nusers 12\n  open orders  3.5 \nalone\n\n')).toEqual({ users: '12', 'open orders': '3.5' })
   })
 })
 
-it('what verify prints becomes assertions, and a plan that is not kept is red', () => {
+it('parses TAP output into checks, and adds a failed check if the count differs from the plan', () => {
   expect(parseTapOutput('1..4\nok 1 - a b\nnot ok 2 - c: it is: gone\nok\n# note\nokay\n')).toEqual([
     { name: 'a b', ok: true, expected: 'ok', actual: 'ok' },
     { name: 'c', ok: false, expected: 'ok', actual: 'not ok: it is: gone' },
@@ -208,18 +211,18 @@ it('what verify prints becomes assertions, and a plan that is not kept is red', 
 })
 
 describe('a restore', () => {
-  it('whose program fails leaves nothing, and says why', async () => {
+  it('removes its directory and reports stderr if the restore command fails', async () => {
     const driver = driverOf({ restore: sh('cat > "$HOLDFAST_DIR/half"; echo no room >&2; exit 1') })
     await expect(restore(driver, point)).rejects.toThrow('no room')
     expect(await exists(scratch())).toBe(false)
   })
 
-  it('whose program reads only a part is no restore', async () => {
+  it('fails if the restore command reads only part of its input', async () => {
     const manifest = await take(driverOf({ capture: sh('head -c 4000000 /dev/urandom'), counts: undefined }))
     await expect(restore(driverOf({ restore: sh('head -c 10 >/dev/null') }), manifest)).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
   })
 
-  it('stops what it left running in its folder, by another process than the one that started it', async () => {
+  it('has its background processes stopped when another driver instance destroys it', async () => {
     const server = `cat >/dev/null; cd "$HOLDFAST_DIR"; setsid ${SLEEP} >/dev/null 2>&1 </dev/null & echo $! > "$HOLDFAST_DIR/pid"`
     const { target } = await restore(driverOf({ restore: sh(server) }), point)
     const pid = Number(await readFile(join(target.dir, 'pid'), 'utf8'))
@@ -229,7 +232,7 @@ describe('a restore', () => {
     expect(await exists(target.dir)).toBe(false)
   })
 
-  it('whose destroy fails keeps its folder, so that a second one finds what is to be removed', async () => {
+  it('keeps its directory if the destroy command fails, so that destroy can be retried', async () => {
     const { target } = await restore(driverOf(), point)
     await expect(driverOf({ destroy: ['false'] }).destroy(target)).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
     expect(await exists(target.dir)).toBe(true)
@@ -237,14 +240,14 @@ describe('a restore', () => {
     expect(await exists(target.dir)).toBe(false)
   })
 
-  it('removes no folder that is not its own', async () => {
+  it('does not destroy a directory that the driver did not create', async () => {
     await mkdir(scratch())
     await writeFile(join(scratch(), 'precious'), 'x')
     await expect(driverOf().destroy({ dir: scratch() })).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
     expect(await exists(join(scratch(), 'precious'))).toBe(true)
   })
 
-  it.runIf(process.getuid?.() === 0)('runs as the user that is named, in a folder of theirs', async () => {
+  it.runIf(process.getuid?.() === 0)('runs as osUser in a directory owned by that user', async () => {
     await chmod(dir, 0o755)
     await chmod(root, 0o755)
     const driver = driverOf(
@@ -259,12 +262,12 @@ describe('a restore', () => {
   })
 })
 
-describe('a restore over the store', () => {
+describe('a restore in place', () => {
   const live = (driver = driverOf()) => driver.live as InPlaceRestore
   const filling = () => ({ context: contextFor(), source: source(), dir: scratch(), choice: {} })
   const place = () => ({ dir: scratch(), choice: {} })
 
-  it('needs a fingerprint of the store, and its confirmation', async () => {
+  it('requires a fingerprint command and a matching confirmation', async () => {
     expect(driverOf({ fingerprint: undefined }).live).toBeUndefined()
     const fingerprint = await live().fingerprint()
     expect(fingerprint).toMatch(/^ledger [0-9a-f-]{36}$/)
@@ -274,7 +277,7 @@ describe('a restore over the store', () => {
     await expect(live(driverOf({ fingerprint: ['true'] })).fingerprint()).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
   })
 
-  it('is tried beside it first, then brings back the moment of the capture, once and again', async () => {
+  it('is staged without changing the live store, and commits idempotently', async () => {
     const before = await ledgerContents(root)
     await runLedger('add', root)
     const confirm = await live().fingerprint()
@@ -288,7 +291,7 @@ describe('a restore over the store', () => {
     await live().removeAside(point, place())
   })
 
-  it('does not begin where the point is not sound beside it', async () => {
+  it('fails during staging if the scratch instance fails verification', async () => {
     const unsound = driverOf({ verify: sh('echo "not ok sums: 3 are off"') })
     await expect(live(unsound).restoreAside(contextFor(), point, source(), place())).rejects.toMatchObject({
       code: 'VERIFY_FAILED',
@@ -297,7 +300,7 @@ describe('a restore over the store', () => {
     expect(await exists(scratch())).toBe(false)
   })
 
-  it('that is not sound afterwards fails', async () => {
+  it('fails if the live store fails verification after the commit', async () => {
     const unsound = driverOf({ verify: sh('test "$HOLDFAST_TARGET" = scratch') })
     const confirm = await live().fingerprint()
     await expect(live(unsound).swap(point, confirm, undefined, filling())).rejects.toMatchObject({ code: 'VERIFY_FAILED' })

@@ -1,4 +1,4 @@
-/** A copy-back gives nobody more rights, happens whole and once, and does not keep applications waiting. */
+/** Tests that a copy-back grants no additional privileges, is atomic and idempotent, and does not block applications. */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { beforeAll, describe, expect, it, vi } from 'vitest'
@@ -20,9 +20,9 @@ const rightsOf = (database: string, table: string) =>
     database,
   )
 
-describe('rights', () => {
+describe('privileges in a copy-back', () => {
   it.each([undefined, 'before'])(
-    'are those of the old table, with its owner and policies, whatever new tables get (into: %s)',
+    'keeps the owner, grants and policies of the old table and ignores default privileges (into: %s)',
     async (into) => {
       await mistake(GUARDED, 'drop table t')
       expect(await copyBack('t', { into })).toMatchObject({ tables: [{ rows: 2 }], warnings: [] })
@@ -30,13 +30,13 @@ describe('rights', () => {
     },
   )
 
-  it('that were revoked since do not return with a new table', async () => {
+  it('does not grant revoked privileges again on a new table', async () => {
     await mistake(`${T}; grant select on t to reader`, 'revoke select on t from reader')
     expect((await copyBack('t', { into: 'before' })).warnings).toEqual([expect.stringContaining('only its owner')])
     expect(await values(`select has_table_privilege('reader', 'before', 'select')`)).toEqual(['false'])
   })
 
-  it("of functions in a definition are the owner's, who keeps no right on the schema", async () => {
+  it('runs functions in a table definition as the owner, who gains no privilege on the schema', async () => {
     const f = (body: string) =>
       `create or replace function f(int) returns int language plpgsql immutable as $$ begin ${body} return 1; end $$`
     await mistake(
@@ -47,13 +47,13 @@ describe('rights', () => {
     expect(await values(`select sum(g), has_schema_privilege('app', 'public', 'create') from t`)).toEqual(['5 false'])
   })
 
-  it('keep no row out, also where policies apply to the owner', async () => {
+  it('copies all rows even if row security is forced on the owner', async () => {
     await mistake(GUARDED, 'delete from t')
     await copyBack('t')
     expect([await values('select count(*) from t'), await values(`select from pg_roles where rolname ~ 'holdfast'`)]).toEqual([['2'], []])
   })
 
-  it("of triggers, deferred ones too, are the owner's and not the superuser's", async () => {
+  it('runs triggers, including deferred ones, as the owner and not as the superuser', async () => {
     await mistake(
       `${T}; create table seen (who name); grant insert on seen to app;
        create function note() returns trigger language plpgsql as $$ begin insert into seen values (current_user); return new; end $$;
@@ -70,7 +70,7 @@ describe('rights', () => {
   })
 
   it.each(['drop table t', 'truncate t restart identity'])(
-    'that the backup role lacks are named, and that grant is enough (%s)',
+    'names the grant that the backup role lacks, and succeeds with that grant (%s)',
     async (sql) => {
       await mistake(`${T}; grant create on schema public to app`, sql)
       const asBackup = { live: async () => `${cluster.connection('live')} user=backup` }
@@ -84,35 +84,35 @@ describe('rights', () => {
   )
 })
 
-describe('tables that belong together', () => {
+describe('copy-back of related tables', () => {
   const LINES = `${T}; create table lines (id int primary key, t int constraint to_t references t); insert into lines values (1, 1);
     comment on constraint to_t on lines is 'why'`
   const keys = () => values(`select convalidated, obj_description(oid, 'pg_constraint') from pg_constraint where contype = 'f'`)
 
-  it.each(['truncate t, lines', 'drop table t, lines'])('come back in the order of their foreign keys (%s)', async (sql) => {
+  it.each(['truncate t, lines', 'drop table t, lines'])('restores tables in foreign key order (%s)', async (sql) => {
     await mistake(LINES, sql)
     expect(await copyBack(['lines', 't'])).toMatchObject({ tables: [{ rows: 2 }, { rows: 1 }], warnings: [] })
     expect(await keys()).toEqual(['true why'])
   })
 
-  it('come back all or not at all', async () => {
+  it('restores no table if one of them fails', async () => {
     await mistake(LINES, 'truncate t, lines; alter table lines add check (id > 1)')
     await expect(copyBack(['lines', 't'])).rejects.toMatchObject({ code: 'SOURCE_UNFIT', retryable: false })
     expect(await values('select count(*) from t')).toEqual(['0'])
   })
 
-  it('are not emptied by one whose rows were not restored', async () => {
+  it('refuses a table whose rows were not restored to the instance', async () => {
     await mistake(LINES, 'drop table lines')
     await expect(copyBack('lines', { restoredTables: ['public.t'] })).rejects.toMatchObject({ code: 'NOT_FOUND' })
   })
 
-  it('a dropped one comes back although the rows that it refers to are gone', async () => {
+  it('recreates a dropped table with a NOT VALID foreign key if the referenced rows are missing', async () => {
     await mistake(LINES, 'drop table lines; delete from t')
     expect((await copyBack('lines')).warnings).toEqual([expect.stringContaining('to_t of public.lines is NOT VALID')])
     expect(await keys()).toEqual(['false why'])
   })
 
-  it('a foreign key does not wait behind a long transaction, where all writers would queue; the warning has its statement', async () => {
+  it('skips a foreign key that a long transaction blocks, and puts its statement in a warning', async () => {
     await mistake(LINES, 'drop table lines')
     const other = await connect(cluster.connection('live'))
     await other.query('begin; insert into t default values')
@@ -121,7 +121,7 @@ describe('tables that belong together', () => {
     expect([await values('select count(*) from lines'), await keys()]).toEqual([['1'], ['true ']])
   })
 
-  it('a dropped partition goes back into its table, and tables that inherit keep their own rows', async () => {
+  it('reattaches a dropped partition, and keeps the rows of inheriting tables separate', async () => {
     await mistake(
       `create table p (id int primary key) partition by list (id); create table p1 partition of p for values in (1); create index on p ((id + 1));
        create table a (n int); create table b (m int) inherits (a); insert into p values (1); insert into a values (1); insert into b values (2, 3)`,
@@ -132,7 +132,7 @@ describe('tables that belong together', () => {
   })
 })
 
-it('an attempt that was given up writes nothing, and one that has committed is not repeated', async () => {
+it('a stale attempt writes nothing, and a retry after the commit returns the first result', async () => {
   await mistake('create table t (n int); insert into t values (1)', 'drop table t')
   const receipt = newReceipt()
   await expect(copyBack('t', { receipt, beforeCommit: () => Promise.reject(new Error('stale')) })).rejects.toThrow('stale')
@@ -141,7 +141,8 @@ it('an attempt that was given up writes nothing, and one that has committed is n
   expect(await values(`select tablename from pg_tables where schemaname = 'public'`)).toEqual(['t'])
 })
 
-// A copy-back does not fill the disk of the live server. Stand-in: the server's `df`, since a test cannot count on mounting a small disk.
+// A copy-back must not fill the disk of the live server. A script stands in for the server's `df`, because a test cannot rely on mounting a
+// small disk.
 describe('free space', () => {
   beforeAll(async () => {
     await cluster.stop()
@@ -156,7 +157,7 @@ describe('free space', () => {
     `create table ${name} (id int primary key, t text); insert into ${name} select n, md5(n::text) from generate_series(1, 2500) n`
   const TABLES = `${table('a')}; ${table('b')}`
 
-  it('tables that fit one by one, but not together, are refused before anything is written', async () => {
+  it('refuses tables that fit individually but not together, before writing anything', async () => {
     await df(ONE_MEGABYTE)
     await mistake(TABLES, 'drop table a, b')
     await expect(copyBack(['a', 'b'])).rejects.toMatchObject({ code: 'SPACE_SHORT', object: cluster.dataDir })
@@ -164,13 +165,13 @@ describe('free space', () => {
     expect(await copyBack('a')).toMatchObject({ tables: [{ rows: 2500 }] })
   })
 
-  it('only the missing rows need space, and each table gets its own', async () => {
+  it('requires space only for the missing rows of each table', async () => {
     await df(ONE_MEGABYTE)
     await mistake(TABLES, 'delete from a where id <= 10; delete from b where id > 2480')
     expect(await copyBack(['a', 'b'])).toMatchObject({ tables: [{ rows: 10 }, { rows: 20 }] })
   })
 
-  it('a server that cannot tell its free space gets its rows', async () => {
+  it('copies the rows if the server cannot report its free space', async () => {
     await df('exit 1')
     await mistake(TABLES, 'drop table a')
     expect(await copyBack('a')).toMatchObject({ tables: [{ rows: 2500 }] })

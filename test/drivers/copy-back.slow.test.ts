@@ -1,17 +1,17 @@
-/** Rows of a restored table go back into the live database, and no live row changes. */
+/** Tests copying rows from a restored table into the live database without changing any live row. */
 import { describe, expect, it } from 'vitest'
 import { run } from '../../src/process/run.ts'
-import { cluster, copyBack, live, look, mistake, preview, useDatabases, values } from '../support/copy-back.ts'
+import { cluster, copyBack, live, previewNamedTables, mistake, preview, useDatabases, values } from '../support/copy-back.ts'
 import { connect } from '../support/session.ts'
-import { setTraps, sprungIn } from '../support/traps.ts'
+import { setTraps, readTriggeredTraps } from '../support/traps.ts'
 
 useDatabases()
 
 const KEYLESS = `create table victims (n int, note text collate "C", twice int generated always as (n * 2) stored, at timestamptz default now());
   insert into victims (n, note) values (1, 'a\\b'), (2, E'tab\\tline\\n\\\\.'), (2, null), (3, 'c')`
 
-describe('a table without a key', () => {
-  it('gets its rows beside it, and is not touched', async () => {
+describe('copy-back of a table without a key', () => {
+  it('copies the rows into a new table and leaves the live table unchanged', async () => {
     await mistake(KEYLESS, `delete from victims where n = 3; update victims set note = 'new' where n = 1`)
     const before = await values('select r::text from victims r order by 1')
     expect(await preview('victims')).toContain('it has no key')
@@ -25,14 +25,14 @@ describe('a table without a key', () => {
     ])
   })
 
-  it('is refused a second time, and the first rows beside stay as they are', async () => {
+  it('refuses a second copy-back and keeps the first new table', async () => {
     await mistake(KEYLESS, 'delete from victims')
     await copyBack('victims')
     await expect(copyBack('victims')).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('already exists') })
     expect(await values('select count(*) from victims_recovered_0a1b2c')).toEqual(['4'])
   })
 
-  it('is made again where it was dropped', async () => {
+  it('recreates the table if it was dropped', async () => {
     await mistake(KEYLESS, 'drop table victims')
     await copyBack('victims')
     expect(await values('select count(*), sum(twice) from victims')).toEqual(['4 16'])
@@ -46,7 +46,7 @@ describe('a table without a key', () => {
     ['a key that is checked at the end only', 'create table t (a int primary key deferrable, b text)'],
     ['an exclusion', 'create table t (a int not null, b text, exclude using btree (a with =))'],
     ['a table that inherits from it', 'create table t (a int primary key, b text); create table heir () inherits (t)'],
-  ])('is what one with %s is taken for', async (_, made) => {
+  ])('treats a table with %s as keyless', async (_, made) => {
     const row = made.includes('heir') ? 'insert into heir' : 'insert into t'
     await mistake(
       `${made}; ${row} values (1, 'here'), (${made.includes('may be') || made.includes('unique,') ? 'null' : '2'}, 'gone')`,
@@ -57,7 +57,7 @@ describe('a table without a key', () => {
     expect(await values('select b from t_recovered_0a1b2c order by 1')).toEqual(['gone', 'here'])
   })
 
-  it('is what one is taken for whose key the live table does not share: each row would get a new number', async () => {
+  it('treats a table as keyless if the live table has a different key', async () => {
     await mistake(
       `create table t (code text primary key); insert into t values ('x'), ('y')`,
       `alter table t drop constraint t_pkey, add column id serial primary key; delete from t where code = 'y'`,
@@ -67,7 +67,7 @@ describe('a table without a key', () => {
     expect(await values('select code from t_recovered_0a1b2c order by 1')).toEqual(['x', 'y'])
   })
 
-  it('has a name so long that the one beside would be cut to the same', async () => {
+  it('truncates a long table name so that the suffix of the new table fits', async () => {
     const name = 'é'.repeat(31)
     await mistake(`create table "${name}" (a int); insert into "${name}" values (1)`, 'select 1')
     await copyBack(`"${name}"`)
@@ -75,11 +75,11 @@ describe('a table without a key', () => {
   })
 })
 
-describe('a table with a key', () => {
+describe('copy-back of a table with a key', () => {
   const ORDERS = `create table orders (id int generated always as identity primary key, v text, up text generated always as (upper(v)) stored);
     insert into orders (v) select 'v' || n from generate_series(1, 1200) n`
 
-  it('gets back the rows that are gone, and keeps what was changed or came since', async () => {
+  it('inserts missing rows and keeps rows that were changed or added since the backup', async () => {
     await mistake(
       ORDERS,
       `delete from orders where id between 10 and 900; update orders set v = 'new' where id = 1; insert into orders (v) values ('since')`,
@@ -90,19 +90,19 @@ describe('a table with a key', () => {
     expect(await values('select v, up from orders where id in (1, 10, 1201) order by id')).toEqual(['new NEW', 'v10 V10', 'since SINCE'])
   })
 
-  it('keeps its sequence where it is, so that the next row is not refused', async () => {
+  it('does not move the sequence if it is ahead of the restored rows', async () => {
     await mistake(ORDERS, `insert into orders (v) values ('since'); delete from orders where id < 5`)
     await copyBack('orders')
     expect(await values(`insert into orders (v) values ('next') returning id`)).toEqual(['1202'])
   })
 
-  it('has its sequence moved behind the rows that came back, where it was started anew', async () => {
+  it('advances a restarted sequence past the restored rows', async () => {
     await mistake(ORDERS, 'truncate orders restart identity')
     await copyBack('orders')
     expect(await values(`insert into orders (v) values ('next') returning id`)).toEqual(['1201'])
   })
 
-  it('is made again with its structure where it was dropped', async () => {
+  it('recreates a dropped table with its identity column, generated column and primary key', async () => {
     await mistake(ORDERS, 'drop table orders')
     await copyBack('orders')
     expect(await values(`insert into orders (v) values ('next') returning id, up`)).toEqual(['1201 NEXT'])
@@ -111,7 +111,7 @@ describe('a table with a key', () => {
     ).rejects.toThrow(/orders_pkey/)
   })
 
-  it('may have a key whose columns are words of SQL', async () => {
+  it('supports key columns whose names are SQL keywords', async () => {
     await mistake(
       `create table t ("order" int, "user" text, primary key ("order", "user")); insert into t values (1, 'a'), (2, 'b')`,
       'delete from t where "order" = 2',
@@ -120,7 +120,7 @@ describe('a table with a key', () => {
     expect(await values('select "order" from t order by 1')).toEqual(['1', '2'])
   })
 
-  it('is left alone where the copy goes away halfway', async () => {
+  it('leaves the table unchanged if the restored database is dropped during the copy-back', async () => {
     await mistake(ORDERS, 'delete from orders')
     const gone = async () => {
       await cluster.query('drop database copy with (force)')
@@ -130,13 +130,13 @@ describe('a table with a key', () => {
     expect(await values('select count(*) from orders')).toEqual(['0'])
   })
 
-  it('is left alone where a column is gone or has another name: the values would be lost', async () => {
+  it('copies into a new table and warns if a column was renamed', async () => {
     await mistake(ORDERS, 'delete from orders; alter table orders rename v to w')
     expect((await copyBack('orders')).warnings).toEqual([expect.stringContaining('no longer has the column v')])
     expect(await values('select count(v), (select count(*) from orders) as live from orders_recovered_0a1b2c')).toEqual(['1200 0'])
   })
 
-  it('may have lost its sequence', async () => {
+  it('inserts the rows if the sequence was dropped', async () => {
     await mistake(
       `create table t (id serial primary key); insert into t values (default), (default)`,
       'drop sequence t_id_seq cascade; delete from t where id = 2',
@@ -145,7 +145,7 @@ describe('a table with a key', () => {
     expect(await values('select id from t order by 1')).toEqual(['1', '2'])
   })
 
-  it('never has its sequence set back, even where another session draws from it just then', async () => {
+  it('does not set the sequence back if another session uses it concurrently', async () => {
     await mistake(ORDERS, 'truncate orders restart identity')
     const other = await connect(cluster.connection('live'))
     try {
@@ -159,7 +159,7 @@ describe('a table with a key', () => {
     expect(await values(`insert into orders (v) values ('next') returning id`)).toEqual(['5001'])
   })
 
-  it('says which rows do not come back: those that conflict with any unique key of a live row', async () => {
+  it('warns about rows that are skipped because they conflict on a unique key', async () => {
     await mistake(
       `create table t (id int primary key, mail text unique); insert into t values (1, 'a'), (2, 'b')`,
       `delete from t; insert into t values (3, 'a')`,
@@ -168,7 +168,7 @@ describe('a table with a key', () => {
     expect(await values('select id, mail from t order by id')).toEqual(['2 b', '3 a'])
   })
 
-  it('says what of other tables is not made again with it', async () => {
+  it('names the foreign keys and views that were dropped with the table and are not recreated', async () => {
     await mistake(
       `create table t (id int primary key, boss int references t); insert into t values (1, 1);
        create table "Line" (t int constraint "to T" references t); create view v as select * from t; create view w as select * from v`,
@@ -184,7 +184,7 @@ describe('a table with a key', () => {
     expect(await values(`select conname from pg_constraint where contype = 'f'`)).toEqual(['t_boss_fkey'])
   })
 
-  it('may have its columns in another order by now', async () => {
+  it('supports a changed column order', async () => {
     await mistake(
       `create table t (a text, b text, id int primary key); insert into t values ('a', 'b', 1)`,
       'delete from t; alter table t drop column a; alter table t add column a text',
@@ -193,12 +193,12 @@ describe('a table with a key', () => {
     expect(await values('select id, a, b from t')).toEqual(['1 a b'])
   })
 
-  it('may be in parts: gone or with missing rows', async () => {
+  it('restores a partitioned table that lost rows or was dropped', async () => {
     const parts = `create table p (id int primary key) partition by range (id);
       create table p1 partition of p for values from (0) to (10); create table p2 partition of p for values from (10) to (20);
       insert into p select generate_series(1, 19)`
     await mistake(parts, 'delete from p where id > 5')
-    expect((await look()).tables).toMatchObject([{ name: 'public.p', rows: 19 }])
+    expect((await previewNamedTables()).tables).toMatchObject([{ name: 'public.p', rows: 19 }])
     await copyBack('p')
     expect(await values('select count(*) as n, count(distinct id) as ids from p')).toEqual(['19 19'])
     await live('drop table p')
@@ -213,7 +213,7 @@ describe('triggers and rules of the live table', () => {
     `create function ${name}_f() returns trigger language plpgsql as $$ begin ${body}; return new; end $$;
      create trigger ${name} before insert on t for each row execute function ${name}_f();`
 
-  it('are named, with the way to go without them', async () => {
+  it('the preview names enabled insert triggers, and --no-triggers skips them', async () => {
     await mistake(
       `${T}; ${trigger('was', 'insert into public.seen values (-1)')}`,
       `delete from t where id = 2; drop trigger was on t; ${trigger('"Is"', 'insert into seen values (new.id)').replaceAll('"_f', '_f"')}
@@ -228,7 +228,7 @@ describe('triggers and rules of the live table', () => {
     expect(await values('select * from seen where id > 0')).toEqual(['2'])
   })
 
-  it('of a partition are those of its table', async () => {
+  it('the preview includes the triggers of partitions', async () => {
     await mistake(
       'create table t (id int primary key) partition by range (id); create table t1 partition of t for values from (0) to (10)',
       trigger('part', 'null').replace('on t for', 'on t1 for'),
@@ -239,7 +239,7 @@ describe('triggers and rules of the live table', () => {
   it.each([
     'create rule r as on update to t do also insert into seen values (1)',
     'create rule r as on insert to t where new.id > 5 do instead nothing',
-  ])('leave only the way beside, where it is one as: %s', async (rule) => {
+  ])('rows are copied into a new table if the live table has a rule (%s)', async (rule) => {
     await mistake(T, `${rule}; delete from t where id = 2`)
     expect(await preview('t')).toContain('has rules (r)')
     await copyBack('t')
@@ -248,14 +248,14 @@ describe('triggers and rules of the live table', () => {
   })
 })
 
-it('a live database that is read-only stays so', async () => {
+it('refuses to write to a read-only live database', async () => {
   await mistake('create table t (id int primary key); insert into t values (1)', 'delete from t')
   await cluster.query('alter database live set default_transaction_read_only = on')
   expect(await preview('t')).toContain('inserts 1 row')
   await expect(copyBack('t')).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('read-only transaction') })
 })
 
-describe('odd names', () => {
+describe('names with special characters', () => {
   const schema = `"My 'own' $chema"`
   const odd = (key: string) =>
     `create schema ${schema}; create type ${schema}."Mood" as enum ('so so');
@@ -266,14 +266,14 @@ describe('odd names', () => {
   it.each([
     ['with a key', 'primary key', table],
     ['without a key', '', `${schema}."Or.der; ""x""\n! *_recovered_0a1b2c"`],
-  ])('are no hindrance to a table %s', async (_, key, into) => {
+  ])('are supported for a table %s', async (_, key, into) => {
     await mistake(odd(key), `delete from ${table} where "b\\s" = 'q'`)
     await copyBack(table)
     expect(await values(`select * from ${into} order by 1`)).toEqual(['1 so so p', '2 so so q'])
     expect(await values(`select count(*) from ${table}`)).toEqual([key ? '2' : '1'])
   })
 
-  it.each(['primary key', ''])('are no hindrance to one that was dropped with its schema (%s)', async (key) => {
+  it.each(['primary key', ''])('are supported for a table that was dropped with its schema (%s)', async (key) => {
     await mistake(
       odd(key)
         .replaceAll(`${schema}."Mood"`, 'text')
@@ -285,17 +285,17 @@ describe('odd names', () => {
   })
 })
 
-describe('a name that no table of the copy has', () => {
-  it('is told from a table without rows, however it is written', async () => {
+describe('a name that matches no restored table', () => {
+  it('is reported as unknown even if it is malformed, unlike an empty table', async () => {
     await mistake('create table empty (a int); create view v as select 1', 'select 1')
     const names = ['nope', 'empty', 'nowhere.empty', 'two words', 'a.b.c.d', '"open', '', 'v']
-    const { tables, unknown } = await look(...names, 'public.empty')
+    const { tables, unknown } = await previewNamedTables(...names, 'public.empty')
     expect(tables).toMatchObject([{ name: 'public.empty', rows: 0 }])
     expect(unknown).toEqual(names.filter((name) => name !== 'empty'))
   })
 })
 
-it('neither the preview nor the copy-back runs what the owner of the database put in the place of functions', async () => {
+it('neither the preview nor the copy-back runs functions with which the database owner shadows built-in ones', async () => {
   await setTraps(cluster, 'copy')
   await cluster.query('create database live template copy')
   await cluster.query('alter database live set search_path = traps, pg_catalog, public')
@@ -306,12 +306,12 @@ it('neither the preview nor the copy-back runs what the owner of the database pu
   await live('drop table public.trapped cascade')
   await copyBack('trapped')
   expect(await live('set search_path = public; select id from trapped order by id')).toEqual([{ id: 1 }, { id: 2 }])
-  expect(await sprungIn(cluster.logFile)).toEqual([])
+  expect(await readTriggeredTraps(cluster.logFile)).toEqual([])
 })
 
-// Rows come back with the values that they had, or the copy-back says why not.
-describe('values', () => {
-  it('triggers and checks see the time zone of the database', async () => {
+// Rows are restored with their original values, or the copy-back reports why they cannot be.
+describe('values in a copy-back', () => {
+  it('evaluates check constraints in the time zone of the database', async () => {
     await mistake(
       `set timezone = 'Asia/Tokyo'; create table t (at timestamptz, day date check (day = at::date)); insert into t values ('2026-01-02 03:00', '2026-01-02')`,
       'drop table t',
@@ -323,7 +323,7 @@ describe('values', () => {
   it.each([
     ['alter n type numeric(9, 1)', 'new table'],
     ['alter id type bigint, alter v type text', 'merge'],
-  ])('a type that has changed rounds no value (%s)', async (change, way) => {
+  ])('does not round values if a column type has changed (%s)', async (change, way) => {
     await mistake(
       'create table t (id int primary key, n numeric, v varchar(5)); insert into t values (1, 1.25)',
       `delete from t; alter table t ${change}`,
@@ -332,7 +332,7 @@ describe('values', () => {
     expect([table?.way, await values(`select n from ${table?.target}`)]).toEqual([way, ['1.25']])
   })
 
-  it('new rows that have taken old keys are not mistaken for the old rows', async () => {
+  it('refuses to merge if new rows have reused old keys after a sequence restart', async () => {
     await mistake(
       `create table t (id serial primary key, who text); insert into t (who) values ('ana'), ('bo')`,
       `truncate t restart identity; insert into t (who) values ('cy')`,
@@ -341,7 +341,7 @@ describe('values', () => {
     await expect(copyBack('t')).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('1 other row') })
   })
 
-  it("a dropped table keeps the operators of its columns' types, its statistics, and a sequence that it does not own", async () => {
+  it('recreates a dropped table with its type operators and statistics, and advances an unowned sequence', async () => {
     await mistake(
       `create extension citext; create sequence s;
      create table t (id int primary key default nextval('s'), a citext, b citext generated always as (nullif(a, 'none')) stored);
@@ -352,7 +352,7 @@ describe('values', () => {
     expect(await values(`select b is null, nextval('s'), stxname from t, pg_statistic_ext`)).toEqual(['true 2 pairs'])
   })
 
-  it('tables whose deferred foreign keys form a cycle come back together', async () => {
+  it('restores tables whose deferred foreign keys form a cycle', async () => {
     await mistake(
       `create table a (id int primary key); create table b (id int primary key references a initially deferred);
      alter table a add foreign key (id) references b initially deferred; insert into a values (1); insert into b values (1)`,
@@ -361,12 +361,12 @@ describe('values', () => {
     expect(await copyBack(['a', 'b'])).toMatchObject({ tables: [{ rows: 1 }, { rows: 1 }] })
   })
 
-  it('a new table names the tables whose own columns it lacks', async () => {
+  it('warns that a new table lacks the extra columns of inheriting tables', async () => {
     await mistake('create table t (n int); create table k (extra text) inherits (t)', 'select')
     expect((await copyBack('t', { into: 'before' })).warnings).toEqual([expect.stringMatching(/lacks any columns .*: public\.k$/)])
   })
 
-  it('--no-triggers is refused where it would wake a trigger for replicas', async () => {
+  it('refuses --no-triggers if it would fire an ENABLE REPLICA trigger', async () => {
     await mistake(
       `create table t (id int primary key); create function f() returns trigger language plpgsql as 'begin return new; end'`,
       'create trigger r before insert on t for each row execute function f(); alter table t enable replica trigger r',
@@ -385,13 +385,13 @@ describe('values', () => {
     ],
     ['a partition was emptied', EVENTS, 'truncate ev restart identity'],
     ['a partition was dropped', EVENTS, 'drop table t; truncate ev restart identity'],
-  ])('new rows get keys after those that came back, where %s', async (_, before, after) => {
+  ])('assigns new keys after the restored ones if %s', async (_, before, after) => {
     await mistake(before, after)
     await copyBack('t')
     expect(await values('insert into ev (at) values (1) returning id')).toEqual(['3'])
   })
 
-  it('policies, defaults, functions and columns that were dropped with a table are named', async () => {
+  it('names the policies, defaults, functions and columns that were dropped with a table', async () => {
     await mistake(
       `create table t (id serial primary key check (id > 0), boss int references t); create policy own on t using (id > 0); create view v as table t;
      create table docs (n int default nextval('t_id_seq'), copy t[]); create policy hide on docs using (not exists (table v));
@@ -409,7 +409,7 @@ describe('values', () => {
     expect((await copyBack('t')).warnings).toEqual([expect.stringContaining(`dropped with it: ${lost}. `)])
   })
 
-  it('a check that failed only for want of another table is valid again; one that rows violate is named', async () => {
+  it('validates a check constraint that the rows now satisfy, and warns about a violated constraint', async () => {
     await mistake(
       `create table currencies (c text); create table t (c text); alter table t owner to app; grant select on currencies to app; insert into t values ('EUR');
      create function known(text) returns bool language sql as $$ select current_user = 'app' and $1 in (table currencies) $$;
@@ -423,7 +423,7 @@ describe('values', () => {
   it.each([
     ['as it was', '', 'false'],
     ['valid in the live database only', 'alter table t validate constraint positive', 'true'],
-  ])('a dropped partition comes back under a check that is NOT VALID: %s', async (_, since, isValid) => {
+  ])('restores a dropped partition under a check constraint that was NOT VALID: %s', async (_, since, isValid) => {
     await mistake(
       `create table t (id int) partition by list (id); create table t1 partition of t for values in (1); insert into t values (1);
      alter table t add constraint positive check (id > 0) not valid`,
@@ -433,7 +433,7 @@ describe('values', () => {
     expect(await values(`select id, convalidated from t, pg_constraint where conrelid = 't1'::regclass`)).toEqual([`1 ${isValid}`])
   })
 
-  it('a sequence that has cycled is not taken for a restarted one', async () => {
+  it('does not treat a cycled sequence as restarted', async () => {
     await mistake(
       `create sequence ticket maxvalue 3 cycle; create table t (id int primary key, ticket int default nextval('ticket')); insert into t values (1), (2), (3)`,
       'insert into t values (4); delete from t where id = 2; update t set ticket = 0 where id = 1',

@@ -1,4 +1,4 @@
-/** What has to hold from one switch of a pair to the next: timelines, the archive, slots. */
+/** Tests timelines, the WAL archive and replication slots across consecutive switches of a failover group. */
 import { copyFile, readdir, rename, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
@@ -37,7 +37,7 @@ async function openPair(options: PairOptions = {}): Promise<void> {
     settings: {
       ...QUIET,
       archive_mode: 'on',
-      archive_command: keep('%p', '%f'),
+      archive_command: archiveCommand('%p', '%f'),
       restore_command: `cp ${archive}/%f %p`,
       wal_level: 'logical',
       wal_retrieve_retry_interval: '200ms',
@@ -55,15 +55,15 @@ async function closePair(): Promise<void> {
 }
 
 /**
- * As pgBackRest does: the same file again is well, another one under its name is refused. It takes its time while there is a
- * file `slow`, and takes nothing while there is one `down`.
+ * Builds an archive command that behaves like pgBackRest: pushing the same file again succeeds, and pushing different contents under the
+ * same name fails. The command is delayed while a file `slow` exists and fails while a file `down` exists.
  */
-const keep = (path: string, name: string) =>
+const archiveCommand = (path: string, name: string) =>
   `test ! -e ${work}/down || exit 1; test ! -e ${work}/slow || sleep 5; if test -e ${archive}/${name}; then cmp -s ${path} ${archive}/${name}; else cp ${path} ${archive}/${name}; fi`
-const push = ({ path, name }: WalFileToArchive) => ({ program: 'sh', args: ['-c', keep(path, name)] })
+const push = ({ path, name }: WalFileToArchive) => ({ program: 'sh', args: ['-c', archiveCommand(path, name)] })
 
-/** A planned switch: gives the promotion's report. */
-async function move(from: Site, to: Site, epoch: number) {
+/** Runs a planned switch and returns the promotion report. */
+async function switchOver(from: Site, to: Site, epoch: number) {
   const mustReach = await fenceSite(from, { epoch, mode: 'planned', timeoutMs: 60_000 })
   const report = await promoteStandby(to, { epoch, recordNoReturn: async () => {}, mustReach })
   await drainArchive(from, push)
@@ -73,7 +73,7 @@ async function move(from: Site, to: Site, epoch: number) {
   return report
 }
 
-/** Segments of a timeline that the archive has, without a gap between the first and the last. */
+/** Returns the archived segments of a timeline and asserts that they have no gaps. */
 async function archived(timeline: number): Promise<string[]> {
   const names = (await readdir(archive))
     .filter((name) => /^[0-9A-F]{24}$/.test(name) && Number(`0x${name.slice(0, 8)}`) === timeline)
@@ -88,15 +88,15 @@ async function fillSegments(place: PairSite, count: number): Promise<void> {
     await place.query("select pg_logical_emit_message(false, 'life', 'on'); select pg_switch_wal()")
 }
 
-/** Half an hour of ordinary life, as far as the log can tell: segments are filled, and old ones recycled. */
-async function live(place: PairSite): Promise<void> {
+/** Simulates normal operation: fills WAL segments and recycles old ones. */
+async function churnWal(place: PairSite): Promise<void> {
   await fillSegments(place, 8)
   await place.query('checkpoint')
   await place.query('checkpoint')
 }
 
-/** Ends a segment and waits until the archive has it. */
-async function archives(place: PairSite): Promise<void> {
+/** Switches to a new WAL segment and waits until the finished segment is archived. */
+async function switchWalAndAwaitArchive(place: PairSite): Promise<void> {
   const [row] = await place.query("select pg_logical_emit_message(false, 'life', 'on'), pg_walfile_name(pg_switch_wal()) as name")
   const there = async () => (await readdir(archive)).includes(String(row?.['name']))
   await until(there, { timeoutMs: 60_000, what: `${row?.['name']} to be archived` })
@@ -106,8 +106,8 @@ describe('planned switches', () => {
   beforeAll(() => openPair())
   afterAll(closePair)
 
-  test('a pair that was switched is switched back at once, before the new standby has had a restart point', async () => {
-    const there = await move(east, west, 1)
+  test('switches back immediately, before the new standby has had a restartpoint', async () => {
+    const there = await switchOver(east, west, 1)
     expect(there).toMatchObject({ previousTimeline: 1, timeline: 2 })
     expect(await measureLag(west, east)).toMatchObject({ known: true, timeline: 2 })
     expect(await listPromotionIntents(west)).toEqual(['promote-1.json'])
@@ -119,22 +119,22 @@ describe('planned switches', () => {
       { name: pair.slot, kind: 'physical', synced: false },
       { name: 'third', kind: 'physical', synced: false },
     ])
-    const back = await move(west, east, 2)
+    const back = await switchOver(west, east, 2)
     expect(back).toMatchObject({ previousTimeline: 2, timeline: 3 })
     expect(back.forkLsn).not.toBe(there.forkLsn)
-    await live(pair.primary)
-    await archives(pair.primary)
+    await churnWal(pair.primary)
+    await switchWalAndAwaitArchive(pair.primary)
   })
 
-  test('a side that becomes a standby keeps neither the note of its promotion nor WAL for consumers of changes', async () => {
+  test('a demoted site drops its promotion intent file and its logical replication slots', async () => {
     expect(await listPromotionIntents(west)).toEqual([])
     expect(await listPromotionIntents(east)).toEqual(['promote-2.json'])
     expect(await pair.standby.query('select slot_name as name from pg_replication_slots')).toEqual([{ name: 'third' }])
   })
 
-  test('a planned switch waits for no archive that is behind, and the archive gets the rest afterwards', async () => {
+  test('does not wait for a lagging archiver, and archives the remaining segments afterwards', async () => {
     await writeFile(join(work, 'slow'), '')
-    await live(pair.primary)
+    await churnWal(pair.primary)
     const mustReach = await fenceSite(east, { epoch: 3, mode: 'planned', timeoutMs: 60_000 })
     expect(mustReach).toMatchObject({ cleanShutdown: true, controlState: 'shut down' })
     await promoteStandby(west, { epoch: 3, recordNoReturn: async () => {}, mustReach })
@@ -153,24 +153,24 @@ describe('crashes', () => {
   })
   afterAll(closePair)
 
-  test('a side that crashed, was drained and rewound archives again once it is the primary', async () => {
+  test('a site that crashed and was drained and rewound archives WAL again after it is promoted', async () => {
     await pair.primary.query('create table t (id int)')
     process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')
     await fenceSite(east, { epoch: 1, mode: 'unplanned', timeoutMs: 5_000 })
     await drainArchive(east, push)
     await promoteStandby(west, { epoch: 1, recordNoReturn: async () => {} })
-    await live(pair.standby)
+    await churnWal(pair.standby)
     await rewind({ site: east, primary: west, fork: await findDivergence(east, west), epoch: 1 })
     await awaitStreaming(west, east, { timeoutMs: 60_000, epoch: 1 })
     await removeOldDataCopy(east)
-    await move(west, east, 2)
-    await live(pair.primary)
-    await archives(pair.primary)
+    await switchOver(west, east, 2)
+    await churnWal(pair.primary)
+    await switchWalAndAwaitArchive(pair.primary)
     expect(await checkSiteArchiver(east)).toMatchObject({ ok: true })
   })
 
-  test('what a lost primary had sent to its standby only is archived by that', async () => {
-    await archives(pair.primary)
+  test('the new primary archives the WAL that the lost primary had streamed but not archived', async () => {
+    await switchWalAndAwaitArchive(pair.primary)
     await writeFile(join(work, 'down'), '')
     await fillSegments(pair.primary, 3)
     const refused = async () => (await checkSiteArchiver(east)).ok === false
@@ -198,7 +198,7 @@ describe.skipIf(!lookUpProgram('postgres-17'))('with PostgreSQL 17', () => {
   beforeAll(() => openPair({ version: 17, settings: { sync_replication_slots: 'on', hot_standby_feedback: 'on' } }))
   afterAll(closePair)
 
-  test('a slot that it synchronises goes on where its consumer was, there and back', async () => {
+  test('a synchronized logical slot keeps the position of its consumer across a switch back', async () => {
     await pair.primary.query('create table t (id int)')
     const create = "select pg_create_logical_replication_slot('cdc', 'test_decoding', false, false, true)"
     const consume = async (place: PairSite) =>
@@ -206,7 +206,7 @@ describe.skipIf(!lookUpProgram('postgres-17'))('with PostgreSQL 17', () => {
         .map(({ data }) => String(data))
         .filter((line) => line.includes('public.t: INSERT'))
     await pair.primary.query(create)
-    await move(east, west, 1)
+    await switchOver(east, west, 1)
     await pair.standby.query(create)
     const carried = (from: PairSite, to: Site) =>
       until(
@@ -219,7 +219,7 @@ describe.skipIf(!lookUpProgram('postgres-17'))('with PostgreSQL 17', () => {
       )
     await carried(pair.standby, east)
     await pair.standby.query('insert into t values (1)')
-    await move(west, east, 2)
+    await switchOver(west, east, 2)
     expect(await consume(pair.primary)).toEqual([expect.stringContaining('id[integer]:1')])
     await carried(pair.primary, west)
   })
@@ -229,7 +229,7 @@ describe.skipIf(!lookUpProgram('postgres-18'))('with PostgreSQL 18', () => {
   beforeAll(() => openPair({ version: 18 }))
   afterAll(closePair)
 
-  test('a slot that was given up for being idle is named with the reason, and made again for the standby', async () => {
+  test('reports a slot that was invalidated by idle_timeout, and recreates it for the standby', async () => {
     await pair.standby.supervise('stop')
     await pair.primary.query("alter system set idle_replication_slot_timeout = '1s'")
     await pair.primary.query('select pg_reload_conf()')

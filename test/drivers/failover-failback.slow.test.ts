@@ -1,4 +1,7 @@
-/** Failback on a real pair, from one failover to the next: what was lost is counted, then the old side follows again. */
+/**
+ * Tests failback on a real failover group across consecutive failovers: lost writes are counted, and then the old primary becomes a
+ * standby.
+ */
 import { readdir, readFile, rename, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import pg from 'pg'
@@ -36,7 +39,7 @@ import {
   sideOf,
 } from '../support/failback.ts'
 import { dropTemplate0, QUIET } from '../support/sites.ts'
-import { setTraps, sprungIn } from '../support/traps.ts'
+import { setTraps, readTriggeredTraps } from '../support/traps.ts'
 import { writeBehindTheFork } from '../support/lost-writer.ts'
 
 let pair: Pair
@@ -48,7 +51,7 @@ const STREAM = { timeoutMs: 90_000 }
 
 beforeAll(async () => {
   folder = await createAccessibleTempDir('holdfast-failback-')
-  // A crash that only the test ends: no supervisor starts anything in between.
+  // The long restart delay keeps the supervisor from restarting a site that a test has crashed.
   pair = await createPair({ dbname: 'shop', restartSeconds: 3600, settings: QUIET })
   await dropTemplate0(pair.primary)
   east = sideOf(pair, pair.primary)
@@ -64,15 +67,15 @@ afterAll(async () => {
     try {
       process.kill(pid, 'SIGKILL')
     } catch {
-      /* it ended with its parent */
+      /** The process has already exited with its parent. */
     }
   }
   await pair?.destroy()
   await rm(folder, { recursive: true, force: true })
 })
 
-/** What stands beside the data directory of a side, apart from what its pair put there. */
-async function beside({ site }: Side): Promise<string[]> {
+/** Lists the `data.*` entries next to a site's data directory, except Holdfast's state directory. */
+async function listDataDirSiblings({ site }: Side): Promise<string[]> {
   return (await readdir(dirname(site.dataDir))).filter((name) => name.startsWith('data.') && name !== 'data.holdfast')
 }
 
@@ -83,7 +86,7 @@ async function session(side: Side): Promise<pg.Client> {
   return client
 }
 
-test('what was acknowledged behind the fork is exported to the row, and the old side streams again after a rewind', async () => {
+test('exports every row committed after the divergence point, and the old primary streams after a rewind', async () => {
   const early = await session(east)
   await early.query("begin; delete from items where id = 20; insert into items values (21, 'begun before')")
   await east.place.query("insert into items values (30, 'replicated')")
@@ -103,8 +106,8 @@ test('what was acknowledged behind the fork is exported to the row, and the old 
     { database: 'shop', name: 'public.items', rows: written.size, deletes: 3 },
     { database: 'side', name: 'public.notes', rows: 3, deletes: 0 },
   ])
-  // 10 single ones, update, delete, subtransactions, prepared, big, odd, two short-lived, the early one, notes, the
-  // large object, and VACUUM FULL.
+  // 10 single-row transactions, update, delete, subtransactions, prepared, large, unusual values, two short-lived, the transaction begun
+  // early, notes, the large object, and VACUUM FULL.
   expect(lost.transactions).toBe(22)
   const [header, ...rows] = parseCsv(await readFile(join(folder, 'lost', 'lost.shop.public.items.csv'), 'utf8'))
   expect(header).toEqual(['id', 'v'])
@@ -129,10 +132,10 @@ test('what was acknowledged behind the fork is exported to the row, and the old 
   expect((await east.place.query('select count(*)::int as n from items where id >= 100 or id = 21'))[0]).toEqual({ n: 0 })
   expect((await east.place.query('show cluster_name'))[0]).toEqual({ cluster_name: 'east' })
   await removeOldDataCopy(east.site)
-  expect(await beside(east)).toEqual([])
+  expect(await listDataDirSiblings(east)).toEqual([])
 })
 
-test('right after a promotion bare pg_rewind does nothing and says success; a rewind killed at any point converges', async () => {
+test('rewinds right after a promotion, where plain pg_rewind does nothing, and resumes after being killed', async () => {
   await west.place.query('checkpoint')
   await catchUp(west, east)
   await east.place.query('checkpoint')
@@ -157,7 +160,7 @@ test('right after a promotion bare pg_rewind does nothing and says success; a re
   const request = { site: west.site, primary: east.site, fork, epoch: 2 }
   await expect(rewind({ ...request, epoch: 1 }), 'of a run that another has overtaken').rejects.toMatchObject({ code: 'EPOCH_STALE' })
 
-  // Killed while the old data is copied aside.
+  // Kill the rewind while it copies the old data directory.
   const copying = await hangingScript(join(folder, 'cp'), `for last; do :; done\necho half > "$last/half"`)
   stray.push(await killedAt(request, copying.reached, `${folder}:${process.env['PATH']}`))
   await rm(copying.path)
@@ -168,12 +171,12 @@ test('right after a promotion bare pg_rewind does nothing and says success; a re
     message: expect.stringContaining('no rewind required'),
   })
 
-  // Killed in the middle of pg_rewind, with the folder in pieces.
+  // Kill the rewind during pg_rewind, leaving the directory incomplete.
   const half = await binDirWith(join(folder, 'half'), 'pg_rewind', '')
   const rewinding = await hangingScript(join(half, 'pg_rewind'), 'rm -rf ../data.rebuild/base ../data.rebuild/pg_wal')
   stray.push(await killedAt({ ...request, site: { ...west.site, binDir: half } }, rewinding.reached))
 
-  // Killed when all is in place and nothing runs yet.
+  // Kill the rewind after the data is in place and before the server starts.
   const starting = await hangingScript(join(folder, 'start'))
   stray.push(
     await killedAt(
@@ -186,11 +189,11 @@ test('right after a promotion bare pg_rewind does nothing and says success; a re
   await awaitStreaming(east.site, west.site, { ...STREAM, epoch: 2 })
   expect(await rewind(request), 'repeated on a running standby').toMatchObject({ resumed: true })
   await removeOldDataCopy(west.site)
-  expect(await beside(west)).toEqual([])
+  expect(await listDataDirSiblings(west)).toEqual([])
   expect((await west.place.query('select count(*)::int as n from items where id >= 1000'))[0]).toEqual({ n: 0 })
 })
 
-/** As somebody would by hand, on a copy of the stopped side. */
+/** Runs `pg_rewind --dry-run` directly, as an operator would, on a copy of the stopped site. */
 async function bareRewind(): Promise<string> {
   const copy = join(folder, 'bare')
   await run({ program: 'cp', args: ['-a', west.site.dataDir, copy] })
@@ -205,14 +208,14 @@ async function bareRewind(): Promise<string> {
   return stdout + stderr
 }
 
-/** Ids of all segments of this machine. */
+/** Lists the IDs of all System V shared memory segments on this machine. */
 const sharedMemory = async () =>
   (await readFile('/proc/sysvipc/shm', 'utf8'))
     .split('\n')
     .slice(1)
     .map((line) => line.trim().split(/\s+/)[1])
 
-test('where the old WAL is gone the loss is said to be unknown, the rewind fails, and a re-clone takes its place', async () => {
+test('reports the loss as unknown if the old WAL is missing, and re-clones after the rewind fails', async () => {
   await catchUp(east, west)
   await holdBack(west)
   await east.place.query("insert into items values (2000, 'gone')")
@@ -246,10 +249,10 @@ test('where the old WAL is gone the loss is said to be unknown, the rewind fails
   expect((await east.place.query('show cluster_name'))[0]).toEqual({ cluster_name: 'east' })
   expect((await listSlots(west.site)).map(({ name, active }) => ({ name, active }))).toEqual([{ name: pair.slot, active: true }])
   await removeOldDataCopy(east.site)
-  expect(await beside(east)).toEqual([])
+  expect(await listDataDirSiblings(east)).toEqual([])
 })
 
-test('after a clean switch nothing was lost, and the demoted side streams without a rewind', async () => {
+test('reports no lost writes after a planned switch, and the demoted site streams without a rewind', async () => {
   const { lsn, timeline } = await fenceSite(west.site, { epoch: 4, mode: 'planned', timeoutMs: 60_000 })
   await promoteStandby(east.site, { epoch: 4, recordNoReturn: async () => {}, mustReach: { lsn, timeline } })
   const fork = await findDivergence(west.site, east.site)
@@ -267,7 +270,7 @@ test('after a clean switch nothing was lost, and the demoted side streams withou
   expect((await readSiteControlData(west.site)).state).toBe('in archive recovery')
 })
 
-test('missing grants are named, a slot is made once, and one without a bound is found', async () => {
+test('lists missing rewind grants, creates a slot idempotently, and reports unlimited slot WAL retention', async () => {
   const client = await connect(siteConnectionString(east.site, { dbname: 'postgres' }))
   try {
     await client.query('create role bare login')
@@ -284,7 +287,7 @@ test('missing grants are named, a slot is made once, and one without a bound is 
   expect(await checkSlotWalLimit(east.site)).toMatchObject({ ok: false, next: expect.stringContaining('max_slot_wal_keep_size') })
 })
 
-test('a canary whose table runs code of somebody else is not written, and the way out is named', async () => {
+test('refuses to write the canary while its table has a trigger that belongs to another role', async () => {
   await east.place.query(`drop schema if exists holdfast cascade; create role planter; create schema holdfast authorization planter; set role planter;
     create table holdfast.canary (at timestamptz not null, epoch bigint not null, note text not null);
     create function holdfast.planted() returns trigger language plpgsql as $$ begin raise exception 'ran as %', current_user; end $$;
@@ -295,7 +298,7 @@ test('a canary whose table runs code of somebody else is not written, and the wa
   expect(await write()).toMatchObject({ note: 'written' })
 })
 
-test('a site is looked at and written to without running what the owner of its database put in the place of functions', async () => {
+test('inspects and writes to a site without running functions with which the database owner shadows built-in ones', async () => {
   await east.place.query('create database trapped strategy file_copy')
   await setTraps(east.place, 'trapped')
   const site = { ...east.site, database: { ...east.site.database, dbname: 'trapped' } }
@@ -305,5 +308,5 @@ test('a site is looked at and written to without running what the owner of its d
   await ensureSlot(site)
   await checkSlotWalLimit(site)
   await listSlots(site)
-  expect(await sprungIn(east.place.logFile)).toEqual([])
+  expect(await readTriggeredTraps(east.place.logFile)).toEqual([])
 })

@@ -1,4 +1,4 @@
-/** The fence property, in seeded rounds; HOLDFAST_ROUNDS and HOLDFAST_SEED run more of them, or one again. */
+/** Property test of fencing, in seeded rounds. Set HOLDFAST_ROUNDS to run more rounds and HOLDFAST_SEED to reproduce a round. */
 import { createHash } from 'node:crypto'
 import { readdir, readFile, stat } from 'node:fs/promises'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -9,7 +9,7 @@ import { readPidFile } from '../../src/failover/fence/stop.ts'
 import { inspectSite, listSitePids, type Site } from '../../src/failover/site.ts'
 import { unfenceSite } from '../../src/failover/promote/abort.ts'
 import { until } from '../../src/process/wait.ts'
-import { hammer, openTransaction, type Place, prepared, procedure, silentSocket, type Writer } from '../support/fence-writers.ts'
+import { hammer, openTransaction, type WriterEndpoint, prepared, procedure, silentSocket, type Writer } from '../support/fence-writers.ts'
 import { QUIET, seeded, siteOf } from '../support/sites.ts'
 
 const ROUNDS = Number(process.env.HOLDFAST_ROUNDS ?? 4)
@@ -17,7 +17,7 @@ const SEED = Number(process.env.HOLDFAST_SEED ?? 1)
 
 let pair: Pair
 let east: Site
-let place: Place
+let place: WriterEndpoint
 let epoch = 0
 
 beforeAll(async () => {
@@ -50,7 +50,7 @@ async function killPostmaster(): Promise<void> {
   process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')
 }
 
-/** Un-fences for the next round; what was acknowledged must be there, what is there must have been tried. */
+/** Removes the fence for the next round. Asserts that every acknowledged row exists and that every existing row came from a writer. */
 async function reopen(writers: Writer[]): Promise<void> {
   await unfenceSite(east, ++epoch)
   const rows = new Set((await pair.primary.query('select id from writes')).map((row) => row['id'] as string))
@@ -69,7 +69,7 @@ async function reopen(writers: Writer[]): Promise<void> {
   await pair.primary.query('truncate writes, noise')
 }
 
-describe('after the fence is reported nothing is acknowledged', () => {
+describe('no write is acknowledged after the fence is reported', () => {
   for (let round = 0; round < ROUNDS; round++) {
     const seed = SEED + round
     const dying = round % 2 === 1
@@ -79,11 +79,11 @@ describe('after the fence is reported nothing is acknowledged', () => {
       const mode = dying || random() < 0.5 ? 'unplanned' : 'planned'
       await delay(random() * 300)
       if (dying) await killPostmaster()
-      // Up to the moment when the supervisor restarts it, and beyond.
+      // The delay may end before or after the supervisor restarts the postmaster.
       await delay(random() * (dying ? 1_500 : 100))
       const report = await fenceSite(east, { epoch: ++epoch, mode, timeoutMs: 60_000 })
       const reportedAt = performance.now()
-      const log = await logOnDisk()
+      const log = await fingerprintWal()
 
       const late = (await Promise.all(writers.map(async (writer) => ((await writer.tryAgain()) ? writer.name : undefined)))).filter(Boolean)
       expect(late, 'acknowledged after the fence').toEqual([])
@@ -97,7 +97,7 @@ describe('after the fence is reported nothing is acknowledged', () => {
       expect((await pair.primary.supervise('start')).exitCode, 'a start that only the pin can refuse').not.toBe(0)
       await pair.primary.supervise('mask')
       expect(await listSitePids(east)).toEqual([])
-      expect(await logOnDisk(), 'the looping procedure went on').toEqual(log)
+      expect(await fingerprintWal(), 'the looping procedure went on').toEqual(log)
       expect(report.startRefused.exitCode).not.toBe(0)
       expect(report.pinned).toBe(true)
       expect(report.cleanShutdown).toBe(report.controlState === 'shut down')
@@ -107,8 +107,8 @@ describe('after the fence is reported nothing is acknowledged', () => {
     })
   }
 
-  /** The write-ahead log as it stands on disk: grows with every commit. */
-  async function logOnDisk(): Promise<unknown> {
+  /** Returns the modification times of the WAL files and a digest of the newest file. Every commit changes the result. */
+  async function fingerprintWal(): Promise<unknown> {
     const folder = `${east.dataDir}/pg_wal`
     const names = (await readdir(folder)).filter((name) => /^[0-9A-F]{24}$/.test(name)).sort()
     const stamps = await Promise.all(names.map(async (name) => `${name} ${(await stat(`${folder}/${name}`)).mtimeMs}`))
@@ -124,7 +124,7 @@ describe('after the fence is reported nothing is acknowledged', () => {
   }
 })
 
-test('a killed postmaster leaves a procedure that goes on committing: a planned fence is left to an operator, an unplanned one ends it', async () => {
+test('a backend that outlives its postmaster fails a planned fence and is killed by an unplanned fence', async () => {
   await pair.primary.supervise('mask')
   const writer = await procedure(place, 'survivor')
   await until(async () => (await pair.primary.query('select 1 from noise limit 1')).length > 0, {
@@ -146,7 +146,7 @@ test('a killed postmaster leaves a procedure that goes on committing: a planned 
   await reopen([])
 })
 
-test('a fence called again proves it again and changes nothing; an older run may neither fence nor un-fence', async () => {
+test('fencing is idempotent, and a stale epoch can neither fence nor unfence a site', async () => {
   const first = await fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
   const second = await fenceSite(east, { epoch, mode: 'planned', timeoutMs: 60_000 })
   expect(first).toMatchObject({ cleanShutdown: true, controlState: 'shut down' })
@@ -159,7 +159,7 @@ test('a fence called again proves it again and changes nothing; an older run may
   expect(await inspectSite(east)).toMatchObject({ role: 'primary', pinned: false })
 })
 
-test('a standby whose receiver is frozen holds a planned fence back, and not an unplanned one', async () => {
+test('a suspended WAL receiver on the standby blocks a planned fence but not an unplanned fence', async () => {
   await awaitStreaming(pair.primary)
   const [receiver] = await pair.standby.query('select pid from pg_stat_wal_receiver')
   process.kill(receiver?.['pid'] as number, 'SIGSTOP')

@@ -1,4 +1,7 @@
-/** The kept copy of one failback and the next: it is never taken for the loss of today, and never the last that goes. */
+/**
+ * Tests the copy of the old data directory that a failback keeps. A later failback must not mistake it for its own, and it must not be
+ * deleted while it holds unexported writes.
+ */
 import { readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
@@ -30,8 +33,8 @@ afterAll(async () => {
   await rm(folder, { recursive: true, force: true })
 })
 
-/** East dies with rows that west never had. Gives the fork as it is found then. */
-async function lose(sql: string, epoch: number): Promise<DivergencePoint> {
+/** Crashes east with rows that west never received, fails over, and returns the divergence point. */
+async function failOverWithLostWrites(sql: string, epoch: number): Promise<DivergencePoint> {
   await catchUp(east, west)
   await holdBack(west)
   await east.place.query(sql)
@@ -48,8 +51,8 @@ async function rebuilt(fork: DivergencePoint, epoch: number): Promise<void> {
   await streams(west, east, epoch)
 }
 
-/** As `failover planned` does it, which knows nothing of kept copies. */
-async function home(epoch: number): Promise<void> {
+/** Switches back to east like `failover planned`, which ignores kept copies. */
+async function switchBackToEast(epoch: number): Promise<void> {
   const mustReach = await fenceSite(west.site, { epoch, mode: 'planned', timeoutMs: 60_000 })
   await promoteStandby(east.site, { epoch, recordNoReturn: async () => {}, mustReach })
   await rejoinAsStandby({ site: west.site, primary: east.site, epoch })
@@ -63,13 +66,13 @@ const unfit = (kept: string) => ({
   next: expect.stringContaining(`rm -r ${kept} ${kept}.json`),
 })
 
-test('a copy that an earlier failback left is not taken for the loss of the next one: all that would replace the data refuses', async () => {
-  const first = await lose('insert into t values (100)', 1)
+test('refuses to export, rewind or re-clone while a data copy from an earlier failback exists', async () => {
+  const first = await failOverWithLostWrites('insert into t values (100)', 1)
   expect(await exported(first, 'first')).toMatchObject({ unknown: false, transactions: 1, tables: [{ rows: 1 }] })
-  // That failback ends here: its plan is rejected, and nobody removes the copy.
+  // The first failback stops here, as if its plan were rejected, so the copy is not removed.
   await rebuilt(first, 1)
-  await home(2)
-  const second = await lose('insert into t values (777), (778)', 3)
+  await switchBackToEast(2)
+  const second = await failOverWithLostWrites('insert into t values (777), (778)', 3)
   expect(second).toMatchObject({ timeline: 3 })
 
   const { kept, data, mark } = getRebuildPaths(east.site.dataDir)
@@ -83,7 +86,7 @@ test('a copy that an earlier failback left is not taken for the loss of the next
   expect(await findDivergence(east.site, west.site), 'also where a rebuild is marked that moved nothing yet').toEqual(second)
   await rm(mark)
 
-  // As the refusal says.
+  // Follow the advice in the error.
   await rm(kept, { recursive: true })
   await rm(`${kept}.json`)
   expect(await exported(second, 'second')).toMatchObject({ unknown: false, transactions: 1, tables: [{ rows: 2 }], warnings: [] })
@@ -93,9 +96,9 @@ test('a copy that an earlier failback left is not taken for the loss of the next
   expect(await readdir(join(data, '..'))).not.toContain('data.before-rewind')
 })
 
-test('what could not be exported is kept through a re-clone, and stays until somebody has looked at it', async () => {
-  await home(4)
-  const fork = await lose('create table late (id int); insert into late values (1)', 5)
+test('keeps the old data directory after a re-clone if the lost writes could not be exported', async () => {
+  await switchBackToEast(4)
+  const fork = await failOverWithLostWrites('create table late (id int); insert into late values (1)', 5)
   const { kept, data } = getRebuildPaths(east.site.dataDir)
   const wal = join(data, 'pg_wal')
   for (const name of (await readdir(wal)).filter((one) => /^[0-9A-F]{24}$/.test(one))) await rm(join(wal, name))

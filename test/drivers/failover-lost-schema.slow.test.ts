@@ -1,4 +1,4 @@
-/** What the lost transactions did to definitions is told; temporary tables, which change the same catalogs, are no loss. */
+/** Tests that schema changes in lost transactions are reported. Temporary tables change the same catalogs but must not be reported. */
 import { rm } from 'node:fs/promises'
 import pg from 'pg'
 import { afterAll, beforeAll, expect, test } from 'vitest'
@@ -10,7 +10,7 @@ import { exportLostWrites, type LostWrites } from '../../src/failover/lost-write
 import { lockOut, setTraps } from '../support/traps.ts'
 import { catchUp, crash, failOver, holdBack, openSides, type Side } from '../support/failback.ts'
 
-/** What is there before, what is done to it, and by what it is told. */
+/** Per case: the setup SQL, the SQL of the lost transaction, and the pattern that the warning must match. */
 const DROPS: Record<string, [before: string, lost: string, told: RegExp]> = {
   a_table: ['select 1', 'drop table old', /pg_class/],
   a_trigger: [
@@ -78,26 +78,26 @@ async function openSession(database: string): Promise<pg.Client> {
 
 const warnings = (database: string) => lost.warnings.filter((warning) => warning.startsWith(`${database}:`))
 
-test('temporary tables that came and went, or were left by the crash, are no change of the schema', () => {
+test('does not report temporary tables as schema changes, whether they were dropped or left by the crash', () => {
   expect(lost.tables).toContainEqual({ database: 'temporary', name: 'public.t', rows: 1, deletes: 0 })
   expect(warnings('temporary')).toEqual([])
 })
 
-test('tables, columns, functions and types that were made or altered are named', () => {
+test('names the tables and types that were created or altered, and the catalogs of other changes', () => {
   expect(warnings('changed')).toEqual([
     'changed: the lost transactions changed the schema (pg_enum, pg_proc, public.made, public.mood, public.t); such changes are not exported',
   ])
 })
 
-test.each(Object.entries(DROPS))('%s that is gone or changed is told of', (name, [, , told]) => {
+test.each(Object.entries(DROPS))('warns about %s that was dropped or changed', (name, [, , told]) => {
   expect(warnings(name)).toEqual([expect.stringMatching(told)])
 })
 
-test('the owner of a database cannot have functions run by the superuser that looks through it', () => {
+test('does not run functions of the database owner as superuser during the export', () => {
   expect(lost.tables).toContainEqual({ database: 'trapped', name: 'public.trapped', rows: 1, deletes: 0 })
   expect(warnings('trapped')).toEqual([])
 })
 
-test('roles belong to the cluster, and are told of once', () => {
+test('reports a role change once for the whole cluster', () => {
   expect(lost.warnings.filter((warning) => warning.includes('pg_authid'))).toHaveLength(1)
 })

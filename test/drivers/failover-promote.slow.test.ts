@@ -1,4 +1,4 @@
-/** Drain, promotion and the epoch that keeps a straggler from promoting. */
+/** Tests draining WAL to the archive, promotion, and the epoch that keeps a stale attempt from promoting. */
 import { chmod, mkdir, readdir, readFile, rename, rm, symlink, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -27,7 +27,7 @@ import { until } from '../../src/process/wait.ts'
 import { inActivity } from '../support/activity.ts'
 import { QUIET, siteOf } from '../support/sites.ts'
 
-const STRAGGLER = new URL('../support/straggler.ts', import.meta.url).pathname
+const STALE_WORKER_SCRIPT = new URL('../support/straggler.ts', import.meta.url).pathname
 const noReturn = async () => {}
 
 let work: string
@@ -71,11 +71,14 @@ async function freezeReceiver(): Promise<() => void> {
   return () => process.kill(row?.['pid'] as number, 'SIGCONT')
 }
 
-/** A worker in a process of its own that has recorded the point of no return and was frozen there. */
-async function frozenStraggler(epoch: number) {
+/** Starts a worker process and suspends it after it has recorded the point of no return. */
+async function startSuspendedWorker(epoch: number) {
   const logFile = join(work, 'straggler.log')
   const go = join(work, 'go')
-  const daemon = await startDaemon({ program: process.execPath, args: [STRAGGLER, JSON.stringify({ site: west, epoch, go })] }, { logFile })
+  const daemon = await startDaemon(
+    { program: process.execPath, args: [STALE_WORKER_SCRIPT, JSON.stringify({ site: west, epoch, go })] },
+    { logFile },
+  )
   const said = (pattern: RegExp) =>
     until(async () => pattern.exec(await readFile(logFile, 'utf8'))?.[0], { timeoutMs: 60_000, what: String(pattern) })
   await said(/recorded/)
@@ -105,12 +108,12 @@ async function planFor(mode: FailoverMode) {
   return (await inActivity(() => planSwitch({ group: 'shop', mode, facts }))).findings.find(({ name }) => name === 'standby replays')
 }
 
-describe('one pair, from streaming to a planned switch', () => {
+describe('a failover group, from streaming to a planned switch', () => {
   let epoch = 0
   beforeAll(openPair)
   afterAll(closePair)
 
-  describe('while it streams', () => {
+  describe('while the standby streams', () => {
     afterEach(async () => {
       await pair.standby.query('select pg_wal_replay_resume()')
       await pair.standby.query('alter system reset wal_receiver_timeout')
@@ -119,7 +122,7 @@ describe('one pair, from streaming to a planned switch', () => {
       await awaitReplicated(east, west, { timeoutMs: 60_000, epoch: 1 })
     })
 
-    test('a side that people call dead is alive where its server answers, or where the standby still receives from it', async () => {
+    test('finds signs of life if the primary accepts connections or the standby still receives its WAL', async () => {
       expect(await findSignsOfLife(east, west)).toEqual([`its server answers at ${east.address}:${east.port}`])
       const unreachable = { ...east, port: await freePort(east.address) }
       let writing = true
@@ -133,7 +136,7 @@ describe('one pair, from streaming to a planned switch', () => {
         await writes
       }
       await awaitReplicated(east, west, { timeoutMs: 60_000, epoch: 1 })
-      // Cut off: nobody closes the connection, and the receiver goes on calling it streaming.
+      // Simulate a network partition: the connection stays open, and the receiver still reports streaming.
       const frozen = await processesIn(east.dataDir)
       signalAll(frozen, 'SIGSTOP')
       try {
@@ -141,7 +144,7 @@ describe('one pair, from streaming to a planned switch', () => {
         await pair.standby.query("alter system set wal_receiver_timeout = '8s'")
         await pair.standby.query('select pg_reload_conf()')
         expect(await findSignsOfLife(unreachable, west)).toEqual([])
-        // Frozen is not dead: it may go on.
+        // A suspended server counts as alive, because it may resume.
         expect(await findSignsOfLife(east, west)).toHaveLength(1)
       } finally {
         signalAll(frozen, 'SIGCONT')
@@ -151,7 +154,7 @@ describe('one pair, from streaming to a planned switch', () => {
     test.each([
       ['paused', 'select pg_wal_replay_pause()', 'select pg_wal_replay_resume()'],
       ['late', "alter system set recovery_min_apply_delay = '1h'", 'alter system set recovery_min_apply_delay = 0'],
-    ])('a standby whose replay is %s refuses a planned switch, and not an unplanned one', async (word, hold, release) => {
+    ])('blocks a planned switch but not an unplanned failover if replay is %s', async (word, hold, release) => {
       await pair.standby.query(hold)
       await pair.standby.query('select pg_reload_conf()')
       const found = { ok: false, detail: expect.stringContaining(word) }
@@ -164,7 +167,7 @@ describe('one pair, from streaming to a planned switch', () => {
       await until(async () => (await planFor('planned')) === undefined, { timeoutMs: 60_000, what: 'the finding to go' })
     })
 
-    test('before a planned stop the standby replays what it has, while everybody is served', async () => {
+    test('waits for the standby to catch up before a planned stop', async () => {
       await awaitStreaming(pair.primary)
       await pair.standby.query('select pg_wal_replay_pause()')
       await pair.primary.query('insert into writes select generate_series(1, 5000)')
@@ -185,7 +188,7 @@ describe('one pair, from streaming to a planned switch', () => {
       expect(await ids(pair.standby)).toHaveLength(5000)
     })
 
-    test('the lag of a standby is known in bytes and in seconds', async () => {
+    test('measures standby lag in bytes and seconds', async () => {
       const lag = () => measureLag(east, west)
       await awaitStreaming(pair.primary)
       await pair.primary.query('insert into writes values (1)')
@@ -197,7 +200,7 @@ describe('one pair, from streaming to a planned switch', () => {
       expect(behind.seconds).toBeGreaterThan(0)
     })
 
-    test('a standby that replays nothing is not said to follow because of a row that a clock ahead had left', async () => {
+    test('detects paused replay even if a canary row has a future timestamp', async () => {
       const follows = (timeoutMs: number) => awaitReplicated(east, west, { timeoutMs, epoch: 1 })
       await follows(60_000)
       await pair.primary.query("insert into holdfast.canary values (now() + interval '1 day', 0, 'of another clock')")
@@ -210,11 +213,11 @@ describe('one pair, from streaming to a planned switch', () => {
       })
     })
 
-    test('a drain of a running cluster is refused: its log has no end yet', async () => {
+    test('refuses to drain the WAL of a running cluster', async () => {
       await expect(drainArchive(east, push)).rejects.toMatchObject({ code: 'FENCE_UNPROVEN' })
     })
 
-    test('the first good write commits as clients do: one that waits for a standby that is not there is none, and says what to change', async () => {
+    test('fails the canary write with advice if commits wait for a missing synchronous standby', async () => {
       const first = (note: string, timeoutMs = 60_000) => writeCanaryAsClient(east, { epoch: 1, note }, timeoutMs)
       expect(await first('alone')).toMatchObject({ epoch: 1, note: 'alone' })
       await pair.primary.query("alter system set synchronous_standby_names = 'nobody'")
@@ -235,10 +238,10 @@ describe('one pair, from streaming to a planned switch', () => {
     })
   })
 
-  describe('fenced, and started again', () => {
-    test('a worker frozen before it sends the promotion, past an abort, does not promote when it thaws', async () => {
+  describe('after the primary is fenced and before it is restarted', () => {
+    test('a suspended worker that resumes after the abort does not promote the standby', async () => {
       await fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
-      const straggler = await frozenStraggler(epoch)
+      const straggler = await startSuspendedWorker(epoch)
       try {
         expect(await revokePromotion(west, ++epoch)).toMatchObject({ epoch, killed: [], promoted: false })
         await unfenceSite(east, epoch)
@@ -256,7 +259,7 @@ describe('one pair, from streaming to a planned switch', () => {
       }
     })
 
-    test('a promotion frozen between the reading of the epoch and the sending is killed by the abort', async () => {
+    test('the abort kills a promotion that is suspended after it has read the epoch', async () => {
       const binDir = join(work, 'bin')
       const frozen = join(work, 'frozen')
       await mkdir(binDir)
@@ -282,7 +285,7 @@ describe('one pair, from streaming to a planned switch', () => {
       expect(await isPromoted(west)).toBe(false)
     })
 
-    test('a pg_wal that cannot be read is said to be out of reach, and the standby comes to a stable end', async () => {
+    test('the drain reports a missing pg_wal as unreachable, and the standby still reaches the end of replay', async () => {
       process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')
       await fenceSite(east, { epoch: ++epoch, mode: 'unplanned', timeoutMs: 5_000 })
       await rename(join(east.dataDir, 'pg_wal'), join(work, 'lost-disk'))
@@ -293,7 +296,7 @@ describe('one pair, from streaming to a planned switch', () => {
     })
   })
 
-  describe('stopped cleanly', () => {
+  describe('after a clean shutdown of the primary', () => {
     let fenced: FenceReport
     let forkLsn: string
     let recorded = 0
@@ -308,14 +311,14 @@ describe('one pair, from streaming to a planned switch', () => {
       fenced = await fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
     })
 
-    test('a standby on another timeline is not promoted in a planned switch', async () => {
+    test('does not promote a standby on another timeline in a planned switch', async () => {
       await expect(promoteStandby(west, { epoch, recordNoReturn, mustReach: { ...fenced, timeline: 7 } })).rejects.toMatchObject({
         code: 'STANDBY_UNHEALTHY',
       })
       expect(await isPromoted(west)).toBe(false)
     })
 
-    test('a planned promotion waits for the checkpoint of the clean stop', async () => {
+    test('does not promote a standby that has not replayed the shutdown checkpoint', async () => {
       await expect(promoteStandby(west, { epoch, recordNoReturn, mustReach: fenced, timeoutMs: 500 })).rejects.toMatchObject({
         code: 'LAG_TOO_LARGE',
       })
@@ -323,7 +326,7 @@ describe('one pair, from streaming to a planned switch', () => {
       expect(await isPromoted(west)).toBe(false)
     })
 
-    test('a planned switch promotes what was stopped cleanly, once, with its canary', async () => {
+    test('promotes the standby idempotently and writes the canary', async () => {
       await pair.standby.query('select pg_wal_replay_resume()')
       const report = await promoteStandby(west, { epoch, recordNoReturn, mustReach: fenced })
       forkLsn = report.forkLsn
@@ -338,17 +341,17 @@ describe('one pair, from streaming to a planned switch', () => {
       expect(await measureLag(east, west)).toMatchObject({ known: false })
     })
 
-    test('after a clean switch the archive has one way: of the old timeline nothing from the segment on where the new one begins', async () => {
+    test('does not archive old-timeline segments from the divergence point on if the standby received all WAL', async () => {
       const forked = segmentName(1, parseLsn(forkLsn), 16 * 1024 * 1024)
       await drainArchive(east, push, { arrived: true })
       const old = (await readdir(archive)).filter((name) => /^00000001[0-9A-F]{16}$/.test(name)).sort()
       expect(old.length).toBeGreaterThan(0)
       expect(old.filter((name) => name >= forked)).toEqual([])
-      // For a standby that the stream did not bring all of it, it is pushed.
+      // The segment is pushed if the standby may not have received all WAL by streaming.
       expect(await drainArchive(east, push)).toMatchObject({ reachable: true, segments: [forked], partial: forked })
     })
 
-    test('an abort that comes after the promotion is told so', async () => {
+    test('an abort after the promotion reports that the standby is already promoted', async () => {
       expect(await revokePromotion(west, ++epoch)).toMatchObject({ promoted: true, restarted: false })
       await pair.standby.supervise('stop')
       expect(await isPromoted(west)).toBe(true)
@@ -356,11 +359,11 @@ describe('one pair, from streaming to a planned switch', () => {
   })
 })
 
-describe.each(['in the middle of a segment', 'at the end of a segment'])('a log that ends %s', (where) => {
+describe.each(['in the middle of a segment', 'at the end of a segment'])('WAL that ends %s', (where) => {
   beforeAll(openPair)
   afterAll(closePair)
 
-  test('is drained from a readable pg_wal without losing anything that was acknowledged', async () => {
+  test('is drained from a readable pg_wal without losing acknowledged writes', async () => {
     await awaitStreaming(pair.primary)
     const thaw = await freezeReceiver()
     for (let batch = 0; batch < 5; batch++) {

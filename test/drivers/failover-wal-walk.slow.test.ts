@@ -1,4 +1,7 @@
-/** The log of a stopped cluster, whole, recycled, torn apart: what committed is counted, or nothing is claimed. */
+/**
+ * Tests scanning the WAL of a stopped cluster with complete, recycled and missing segments. The scan either counts the commits or reports
+ * the result as unknown.
+ */
 import { copyFile, mkdir, mkdtemp, readdir, rename, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import pg from 'pg'
@@ -12,9 +15,9 @@ import { type WalScanResult, scanCommitsAfter } from '../../src/failover/lost-wr
 let cluster: Cluster
 let folder: string
 let archive: string
-/** File number of the table. */
+/** The table's database OID and filenode, as `oid/filenode`. */
 let file: string
-/** Positions before the long transaction's commit; at the very end of a segment; at the end of it all. */
+/** LSNs: `fork` is before the long transaction's commit, `boundary` is at a segment boundary, and `end` is the end of the WAL. */
 let fork: string
 let boundary: string
 let end: string
@@ -76,8 +79,8 @@ function walk(from: string, withArchive = false, binDir = POSTGRES_BIN): Promise
   })
 }
 
-/** Runs with some segments taken away, and puts them back. */
-async function without<T>(names: string[], use: () => Promise<T>): Promise<T> {
+/** Runs `use` with the given segments removed from pg_wal, then puts them back. */
+async function withoutSegments<T>(names: string[], use: () => Promise<T>): Promise<T> {
   const wal = join(cluster.dataDir, 'pg_wal')
   for (const name of names) await rename(join(wal, name), join(folder, name))
   try {
@@ -87,16 +90,16 @@ async function without<T>(names: string[], use: () => Promise<T>): Promise<T> {
   }
 }
 
-test('what a transaction changed long before the fork counts when it commits behind it', async () => {
+test('counts changes made before the divergence point if their transaction commits after it', async () => {
   const walked = await walk(fork)
   expect(walked).toMatchObject({ complete: true, commits: [{ subxids: [] }, { subxids: [] }, { subxids: [] }] })
   expect(walked.unreadable).toBeUndefined()
   expect(walked.changesByTable.get(file)).toEqual({ inserts: 2, updates: 0, deletes: 7 })
 })
 
-test('with PostgreSQL 14, whose pg_waldump takes one resource manager only, everything is counted as well', async () => {
+test('returns the same result with the pg_waldump of PostgreSQL 14, which accepts only one resource manager', async () => {
   const older = await mkdtemp(join(folder, 'bin-'))
-  // Stands for it: the machine may not have that version.
+  // Stand-in for pg_waldump 14, which may not be installed.
   const program = `#!/bin/bash
     [ "$1" = --version ] && { echo 'pg_waldump (PostgreSQL) 14.23'; exit; }
     last=() rest=()
@@ -107,26 +110,26 @@ test('with PostgreSQL 14, whose pg_waldump takes one resource manager only, ever
   await rm(older, { recursive: true })
 })
 
-test('a log that ends exactly at the fork has lost nothing, also at the end of a segment', async () => {
+test('finds no commits if the WAL ends exactly at the divergence point, even at a segment boundary', async () => {
   expect(await walk(end)).toMatchObject({ commits: [], complete: true, end })
   const last = (await segments()).filter((name) => name >= segmentAt(boundary))
-  expect(await without(last, () => walk(boundary))).toMatchObject({ commits: [], complete: true })
+  expect(await withoutSegments(last, () => walk(boundary))).toMatchObject({ commits: [], complete: true })
 })
 
-test('segments that were recycled come from the archive; without it the missing part is said to be missing', async () => {
+test('fetches recycled segments from the archive, and reports an incomplete scan without an archive', async () => {
   const [first, second, third] = (await segments()) as [string, string, string]
   const gone = [first, second, third]
-  expect(await without(gone, () => walk(fork))).toMatchObject({ complete: false, commits: [{}, {}, {}] })
-  const fetched = await without(gone, () => walk(fork, true))
+  expect(await withoutSegments(gone, () => walk(fork))).toMatchObject({ complete: false, commits: [{}, {}, {}] })
+  const fetched = await withoutSegments(gone, () => walk(fork, true))
   expect(fetched).toMatchObject({ complete: true })
   expect(fetched.changesByTable.get(file)?.deletes).toBe(7)
 })
 
-test('a segment with the pages of another is not taken for it', async () => {
+test('ignores a segment file that contains the pages of another segment', async () => {
   const wal = join(cluster.dataDir, 'pg_wal')
   const [first] = (await segments()) as [string]
   const at = segmentAt(boundary)
-  await without([at], async () => {
+  await withoutSegments([at], async () => {
     await copyFile(join(wal, first), join(wal, at))
     expect((await walk(fork)).commits).toHaveLength(2)
     expect((await walk(fork, true)).commits).toHaveLength(3)
@@ -134,20 +137,20 @@ test('a segment with the pages of another is not taken for it', async () => {
   })
 })
 
-test('a lost segment at the fork or in the middle makes the log unreadable, and nothing is claimed', async () => {
-  expect(await without([segmentAt(fork)], () => walk(fork))).toMatchObject({
+test('reports the WAL as unreadable if a segment is missing at the divergence point or after it', async () => {
+  expect(await withoutSegments([segmentAt(fork)], () => walk(fork))).toMatchObject({
     commits: [],
     complete: false,
     unreadable: expect.stringContaining('neither in'),
   })
   const [, second] = (await segments()) as [string, string]
-  expect((await without([second], () => walk('0/1500000'))).unreadable).toContain('although 0000')
+  expect((await withoutSegments([second], () => walk('0/1500000'))).unreadable).toContain('although 0000')
   expect((await walk('7/0')).unreadable).toContain('neither in')
-  expect((await without(await segments(), () => walk(fork))).unreadable).toContain('has no WAL')
+  expect((await withoutSegments(await segments(), () => walk(fork))).unreadable).toContain('has no WAL')
   expect(await readdir(folder), 'nothing of the reading is left').toEqual(['archive'])
 })
 
-test('rows of which only the log is left, in the archive, are not claimed to be counted', async () => {
+test('reports the lost rows as unknown if their WAL exists only in the archive', async () => {
   const old = {
     name: 'old',
     host: 'old',
@@ -170,7 +173,7 @@ test('rows of which only the log is left, in the archive, are not claimed to be 
     [(await segments()).filter((name) => name >= segmentAt(boundary)), /rows of 3 transactions .* recovers only up to /],
     [await segments(), /rows of 3 transactions .* Cannot start a copy of the old data/],
   ] as const) {
-    const report = await without([...gone], () => lost())
+    const report = await withoutSegments([...gone], () => lost())
     expect(report).toMatchObject({ unknown: true, why: expect.stringMatching(why) })
     await removeOldDataCopy(old)
   }

@@ -23,7 +23,7 @@ import {
 import { FALKOR_PROGRAMS, falkorConfig, fillGraphs, graphContents } from '../support/falkordb.ts'
 import { ask, leftIn, REDIS_PROGRAMS, redisDriver, withRedis } from '../support/redis.ts'
 
-const here = lookUpProgram('falkordb-redis-server') !== undefined
+const isInstalled = lookUpProgram('falkordb-redis-server') !== undefined
 
 const changed =
   (graph: string, cypher: string) =>
@@ -86,10 +86,10 @@ async function openHarness(): Promise<DriverHarness> {
   }
 }
 
-describe.skipIf(!here)('FalkorDB', () => {
+describe.skipIf(!isInstalled)('FalkorDB', () => {
   describeDriver('redis on FalkorDB', openHarness)
 
-  describe('graphs of a point', () => {
+  describe('graphs in a recovery point', () => {
     let repository: Repository
     let scratchDir: string
     let server: RedisServer
@@ -123,7 +123,7 @@ describe.skipIf(!here)('FalkorDB', () => {
     }
     const graphs = async () => ((await ask(server.url, 'GRAPH.LIST')) as string[]).sort()
 
-    it('stand in its manifest with nodes, edges and a digest of each, and no record of queries does', () => {
+    it('are listed in the manifest with node count, edge count and digest, without the query telemetry', () => {
       expect(manifest.inventory?.['graph social']).toMatchObject({
         nodes: 304,
         edges: 303,
@@ -135,7 +135,7 @@ describe.skipIf(!here)('FalkorDB', () => {
       ])
     })
 
-    it('come back over the live server with everything else', async () => {
+    it('are restored in place with the rest of the server', async () => {
       await ask(server.url, 'GRAPH.DELETE', 'social')
       await ask(server.url, 'GRAPH.QUERY', 'later', 'CREATE (:Goes)')
       await restoreLive()
@@ -144,14 +144,14 @@ describe.skipIf(!here)('FalkorDB', () => {
       await ask(server.url, 'GRAPH.DELETE', 'later')
     })
 
-    it('come back one by one under a new name, equal, beside what is there', async () => {
+    it('can be restored individually under a new name', async () => {
       await restoreLive({ parts: ['social'], into: 'social as it was' })
       expect(await graphs()).toEqual(['odd name "\'', 'social', 'social as it was'])
       expect(await graphContents(server.url, 'social as it was')).toBe(await graphContents(server.url, 'social'))
       await ask(server.url, 'GRAPH.DELETE', 'social as it was')
     })
 
-    it('take the place of one only where that is said, and the old one is kept', async () => {
+    it('replace an existing graph only in mode replace, which keeps the old graph', async () => {
       await ask(server.url, 'GRAPH.QUERY', 'social', 'MATCH (n:Person) DELETE n')
       await expect(restoreLive({ parts: ['social'] })).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
       const { keptAs, notes } = await restoreLive({ parts: ['social'], mode: 'replace' })
@@ -161,7 +161,7 @@ describe.skipIf(!here)('FalkorDB', () => {
       await ask(server.url, 'GRAPH.DELETE', 'social_pre_restore_1')
     })
 
-    it('do not take the place of one that somebody made meanwhile', async () => {
+    it('do not replace a graph that was created after staging', async () => {
       const choice = { parts: ['social'], into: 'new' }
       const confirm = await live().fingerprint()
       await live().check(manifest, confirm, choice)
@@ -174,7 +174,7 @@ describe.skipIf(!here)('FalkorDB', () => {
       await ask(server.url, 'GRAPH.DELETE', 'new')
     })
 
-    it('that are given up leave nothing on the live server', async () => {
+    it('leave nothing on the live server if the restore is rolled back', async () => {
       const choice = { parts: ['social'], into: 'other' }
       await live().restoreAside(contextFor(), manifest, artifacts(), place(choice))
       await live().removeAside(manifest, place(choice))
@@ -182,13 +182,13 @@ describe.skipIf(!here)('FalkorDB', () => {
       expect(await graphs()).toEqual(['odd name "\'', 'social'])
     })
 
-    it('come back into a scratch server of their own', async () => {
+    it('can be restored individually to a new instance', async () => {
       const { target } = await driver.restore(contextFor(), manifest, artifacts(), { ...place({ parts: ['social'] }), promote: true })
       expect(await ask(target.connection, 'GRAPH.LIST')).toEqual(['social'])
       await driver.destroy(place())
     })
 
-    it('need no more rights than the README lists', async () => {
+    it('can be backed up with only the ACL permissions that the README lists', async () => {
       const readme = await readFile('src/drivers/redis/README.md', 'utf8')
       const rights = [...readme.matchAll(/ACL SETUSER holdfast ([^`\n]*)/g)].flatMap(([, words]) => words?.split(' ') ?? [])
       await ask(server.url, 'ACL', 'SETUSER', 'holdfast', ...rights)
@@ -197,7 +197,7 @@ describe.skipIf(!here)('FalkorDB', () => {
       expect(point.inventory?.['graph social']).toEqual(manifest.inventory?.['graph social'])
     })
 
-    it('are found out at the capture where they would not load', async () => {
+    it('fail the backup if the RDB file cannot be loaded', async () => {
       const without = await redisDriver({ ...falkorConfig(server.url, scratchDir), modules: [] })
       await expect(takePoint(without, repository, nextRequest())).rejects.toMatchObject({
         code: 'INTEGRITY',
@@ -206,7 +206,7 @@ describe.skipIf(!here)('FalkorDB', () => {
       expect(await leftIn(scratchDir)).toEqual([])
     })
 
-    it('are not checked by a program that is older than the server', async () => {
+    it('are not checked with a redis-check-rdb that is older than the server', async () => {
       const { checkRdb: old } = REDIS_PROGRAMS()
       const older = await redisDriver(falkorConfig(server.url, scratchDir, { programs: { ...FALKOR_PROGRAMS(), checkRdb: old } }))
       await expect(older.preflight(contextFor())).rejects.toMatchObject({ code: 'VERSION_UNFIT', object: 'redis-check-rdb' })
@@ -214,7 +214,7 @@ describe.skipIf(!here)('FalkorDB', () => {
       await expect(checkRdb(old, join(server.dir, 'dump.rdb'))).rejects.toMatchObject({ code: 'VERSION_UNFIT' })
     })
 
-    it('are not restored without the module: that is a red assertion, and a refusal before any capture', async () => {
+    it('fail preflight and verification if the module is not configured', async () => {
       const without = await redisDriver({ ...falkorConfig(server.url, scratchDir), modules: [] })
       const { findings } = await without.preflight(contextFor())
       expect(findings.find(({ name }) => name === 'modules')).toMatchObject({ ok: false, required: true })

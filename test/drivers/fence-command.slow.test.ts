@@ -1,4 +1,4 @@
-/** A fence from outside counts by its read-back only. */
+/** Tests that an external fence counts only if its read-back command confirms it. */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -13,7 +13,7 @@ beforeEach(async () => {
 })
 afterEach(() => rm(dir, { recursive: true, force: true }))
 
-test('a host is fenced once the read-back says so, and a second call finds it fenced', async () => {
+test('reports a host as fenced once the read-back succeeds, and a second call finds it already fenced', async () => {
   const fence = {
     isolate: ['sh', '-c', `(sleep 0.3; touch ${cut}) &`],
     readBack: ['test', '-e', cut],
@@ -26,14 +26,14 @@ test('a host is fenced once the read-back says so, and a second call finds it fe
   await expect(fenceByCommand({ ...fence, isolate: ['true'], timeoutMs: 500 })).rejects.toMatchObject({ code: 'FENCE_UNPROVEN' })
 })
 
-test('a command that says it isolated the host proves nothing', async () => {
+test('throws FENCE_UNPROVEN if the isolate command succeeds but the read-back fails', async () => {
   await expect(fenceByCommand({ isolate: ['true'], readBack: ['test', '-e', cut], timeoutMs: 500 })).rejects.toMatchObject({
     code: 'FENCE_UNPROVEN',
     details: { exitCode: 1 },
   })
 })
 
-test('a command that fails after the host was isolated is no failure', async () => {
+test('succeeds if the isolate command fails but the read-back succeeds', async () => {
   const fence = { isolate: ['sh', '-c', `touch ${cut}; exit 1`], readBack: ['test', '-e', cut], timeoutMs: 20_000 }
   expect(await fenceByCommand(fence)).toMatchObject({ proved: true, isolated: 'now' })
 })

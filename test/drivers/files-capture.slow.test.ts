@@ -1,4 +1,4 @@
-/** What a capture of files promises: it is the tree, it leaves out what it should, and it never takes half a file for a whole one. */
+/** Tests that a files backup reproduces the tree, applies the filters, and reports files that change while they are read. */
 import { execFileSync } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
 import { appendFileSync, createReadStream, rmSync, truncateSync } from 'node:fs'
@@ -39,12 +39,12 @@ async function collect<T>(each: AsyncIterable<T>): Promise<T[]> {
   for await (const one of each) all.push(one)
   return all
 }
-/** Names of what is stored, without folders. */
+/** Returns the paths in the backup, excluding folders. */
 const storedIn = async (manifest: Manifest) =>
   (await indexOf(manifest)).filter(({ type }) => type !== 'folder').map(({ path }) => toText(path))
 
 describe('a restored tree', () => {
-  it('is the tree as it was: names of any bytes, modes, owners, times, links, holes, attributes', async () => {
+  it('preserves binary names, modes, owners, times, links, sparse files and attributes', async () => {
     await fillTree(root)
     const before = await describeTree(root)
     const tree = await restored(await take())
@@ -63,14 +63,14 @@ describe('a restored tree', () => {
     }
   })
 
-  it('of an empty folder is an empty folder, and the backup says that nothing was there', async () => {
+  it('is empty if the source folder was empty, and the backup has a warning', async () => {
     const manifest = await take()
     expect(manifest.warnings).toEqual(['there was no file to back up'])
     expect(await describeTree(await restored(manifest))).toBe(await describeTree(root))
   })
 })
 
-describe('what is selected', () => {
+describe('file selection', () => {
   beforeEach(async () => {
     for (const name of [
       'infra/compose.yml',
@@ -105,15 +105,15 @@ describe('what is selected', () => {
     [{ include: ['**/app.yml'] }, ['app.yml', 'new\nline/app.yml']],
     [{ include: ['**/*.yml'], exclude: ['deep/', 'new*'] }, ['app.yml', 'infra/compose.yml']],
     [{ exclude: ['.hidden', 'infra/**', '*.json', '*line'] }, ['app.yml', 'tmp/x']],
-  ])('%j', async (config, names) => {
+  ])('selects the expected files for %j', async (config, names) => {
     expect(await storedIn(await take(config))).toEqual(names)
   })
 
-  it('a pattern of include that matches nothing is a warning', async () => {
+  it('warns about an include pattern that matches nothing', async () => {
     expect((await take({ include: ['app.yml', 'apq.yml'] })).warnings).toEqual(['nothing matches apq.yml of include'])
   })
 
-  it('of a folder of logs are those of the age that is wanted, and their folders only', async () => {
+  it('selects files by maxAge and minAge, with only their parent folders', async () => {
     await put('logs/old/a.log')
     await utimes(join(root, 'logs/old/a.log'), 1, Date.now() / 1000 - 3 * 86_400)
     await put('logs/new/b.log')
@@ -127,7 +127,7 @@ describe('secrets', () => {
   const KEY = '-----BEGIN OPENSSH PRIVATE KEY-----\nb3BlbnNzaC1rZXktdjEA\n-----END OPENSSH PRIVATE KEY-----\n'
   const TOKEN = `ghp_${'a1B2'.repeat(9)}`
 
-  it('are left out by their names, and not what only shows what one looks like', async () => {
+  it('are omitted by file name, while examples and public keys are stored', async () => {
     for (const name of ['.env', '.env.local', 'a/server.key', 'a/ca.pem', 'id_ed25519', 'secrets.yaml', '.aws/credentials']) await put(name)
     for (const name of ['.env.example', 'env.production', 'id_ed25519.pub', 'id_map.json', '.env.d/file']) await put(name)
     const manifest = await take()
@@ -136,7 +136,7 @@ describe('secrets', () => {
     expect(manifest.omissions).toMatchObject([{ cause: 'secret', count: 7, names: expect.arrayContaining(['.env', 'a/server.key']) }])
   })
 
-  it('are left out by what a file holds, with all names of it, and a warning that names the rule and not the secret', async () => {
+  it('are omitted by content, including hard links, and the manifest names the rule but not the secret', async () => {
     await put('deploy/notes.txt', `remember\n${KEY}`)
     await link(join(root, 'deploy/notes.txt'), join(root, 'deploy/other.txt'))
     await put('env.production', `DEBUG=0\nTOKEN=${TOKEN}\n`)
@@ -150,7 +150,7 @@ describe('secrets', () => {
     expect(JSON.stringify(manifest)).not.toContain(TOKEN)
   })
 
-  it('that are allowed are stored', async () => {
+  it('are stored if they match secrets.allow', async () => {
     await put('ca.pem', KEY)
     await put('keys/test.txt', KEY)
     await put('keys/deep/test.key', KEY)
@@ -162,7 +162,7 @@ describe('secrets', () => {
     ])
   })
 
-  it('deep in a file that is too large to be held back are found all the same', async () => {
+  it('are detected deep inside a file that is too large to buffer', async () => {
     await put('a', 'before')
     await put('large.log', `${'x'.repeat(9 * 1024 * 1024)}${TOKEN}${'x'.repeat(100)}`)
     await put('larger.log', `${'y'.repeat(12 * 1024 * 1024)} ${TOKEN} `)
@@ -177,7 +177,7 @@ describe('secrets', () => {
 })
 
 describe('a tree that changes while it is read', () => {
-  /** Acts once so many bytes are stored, and waits for that with what is read next. */
+  /** Returns a context that calls `act` synchronously once `bytes` bytes are stored, before reading continues. */
   const meanwhile = (bytes: number, act: () => void) => {
     let acted = false
     const context = contextFor()
@@ -189,10 +189,10 @@ describe('a tree that changes while it is read', () => {
     return { ...context, onProgress }
   }
   const MB = 1024 * 1024
-  /** Of bytes that zstd makes no smaller: tar is never far ahead of what is stored. */
+  /** Writes an incompressible file, so that tar never reads far ahead of the stored bytes. */
   const large = (name: string, bytes: number) => writeFile(join(root, name), randomBytes(bytes))
 
-  it('lacks what vanished, and says so', async () => {
+  it('records files that vanished as omissions', async () => {
     await large('large', 40 * MB)
     await put('z1')
     await put('z2/in')
@@ -208,7 +208,7 @@ describe('a tree that changes while it is read', () => {
   it.each([
     ['shorter', () => truncateSync(join(root, 'lar\nge'), 30 * MB), 40 * MB],
     ['longer', () => appendFileSync(join(root, 'lar\nge'), 'more'), 40 * MB],
-  ])('names a file that became %s, and its index says what is stored', async (_, act, size) => {
+  ])('warns about a file that became %s, and indexes the stored size', async (_, act, size) => {
     await large('lar\nge', 40 * MB)
     const manifest = await take({}, meanwhile(5 * MB, act))
     expect(manifest.warnings).toEqual(['changed while it was read, and may be inconsistent: "lar\\nge"'])
@@ -217,8 +217,8 @@ describe('a tree that changes while it is read', () => {
   })
 })
 
-describe('a tree that cannot be read whole', () => {
-  // Only a worker that is not root can be refused.
+describe('a tree that cannot be read completely', () => {
+  // Root bypasses file permissions, so the action runs as nobody.
   const asNobody = async (act: () => Promise<unknown>) => {
     for (const folder of [dir, repository.dir]) await chmod(folder, 0o777)
     process.seteuid?.('nobody')
@@ -229,14 +229,14 @@ describe('a tree that cannot be read whole', () => {
     }
   }
 
-  it.runIf(process.getuid?.() === 0)('ends the backup where a folder may not be read, naming it', async () => {
+  it.runIf(process.getuid?.() === 0)('fails the backup and names the folder if a folder is unreadable', async () => {
     await put('closed/file')
     await chmod(join(root, 'closed'), 0o700)
     const failure = await asNobody(() => collect(walkTree(root, SELECT_ALL)).catch((error: unknown) => error))
     expect(failure).toMatchObject({ code: 'SOURCE_UNFIT', object: join(root, 'closed'), next: expect.stringContaining('exclude') })
   })
 
-  it('ends the backup where a file may not be read, naming it', () => {
+  it('fails the backup and names the file if tar cannot read it', () => {
     const said = '/usr/bin/tar: a b: Cannot open: Permission denied\ntar: Exiting with failure status due to previous errors\n'
     expect(() => parseTarMessages({ exitCode: 2, stderr: said, truncated: false }, '/srv')).toThrow(
       'Cannot read /srv/a b: Permission denied',
@@ -246,13 +246,13 @@ describe('a tree that cannot be read whole', () => {
     ).toThrow('Input/output')
   })
 
-  it('ends the backup where the root is not there, which may be mounted later', async () => {
+  it('fails the backup with SOURCE_UNREACHABLE if the root is missing', async () => {
     await rm(root, { recursive: true })
     await expect(take()).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE', object: root })
   })
 })
 
-it('an archive that is not the one of the index is not restored', async () => {
+it('refuses to restore an archive that does not match the index', async () => {
   await put('a', 'one')
   const first = await take()
   await put('a', 'two')
@@ -266,14 +266,14 @@ it('an archive that is not the one of the index is not restored', async () => {
   })
 })
 
-it('the index says what every file is, in lines that anybody can read', async () => {
+it('writes the index as JSON lines with the path, type, mode, size and digest of each file', async () => {
   await put('a b', 'abc')
   const manifest = await take()
   await restored(manifest)
   const lines = (await readFile(getIndexPath(join(dir, 'restored')), 'utf8')).trim().split('\n')
   expect(lines.map((line) => JSON.parse(line))).toMatchObject([
     { path: '.', type: 'folder' },
-    // Of `abc`, as the paper on BLAKE3 has it.
+    // The known BLAKE3 digest of `abc`.
     { path: 'a b', type: 'file', mode: '0644', size: 3, blake3: '6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85' },
   ])
 })

@@ -1,4 +1,7 @@
-/** The repository that a folder is in: recorded with each backup, committed and pushed where that is wanted, never with a secret. */
+/**
+ * Tests backups of a folder in a git repository. The git state is recorded, and changes are optionally committed and pushed, excluding
+ * secrets.
+ */
 import { chmod, mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -38,7 +41,7 @@ const driverOf = (more: object = {}) => createFilesDriver(filesSource.parse({ dr
 const take = (more: object = {}) => takePoint(driverOf(more), repository, nextRequest())
 
 describe('a backup of a folder in a git repository', () => {
-  it('records the commit, the branch and how many files are not as committed, and changes nothing', async () => {
+  it('records the commit, branch and number of uncommitted files without changing the repository', async () => {
     const commit = await git('rev-parse', 'HEAD')
     expect((await take()).inventory?.['git']).toEqual({ commit, branch: 'main', changed: 0 })
     await put('app.yml', 'two')
@@ -50,13 +53,13 @@ describe('a backup of a folder in a git repository', () => {
     expect(await git('status', '--porcelain')).toBe(status)
   })
 
-  it('before its first commit says that there is none', async () => {
+  it('records the commit as none before the first commit', async () => {
     await rm(join(dir, 'checkout/.git'), { recursive: true })
     await git('init', '--quiet', '--initial-branch=main')
     expect((await take()).inventory?.['git']).toMatchObject({ commit: 'none', branch: 'main' })
   })
 
-  it('outside of one records none', async () => {
+  it('records no git state without a repository, and fails preflight if git.commit is set', async () => {
     await rm(join(dir, 'checkout/.git'), { recursive: true })
     expect((await take()).inventory).not.toHaveProperty('git')
     const { findings } = await driverOf({ git: { commit: true } }).preflight(contextFor())
@@ -64,8 +67,8 @@ describe('a backup of a folder in a git repository', () => {
   })
 })
 
-describe('with commit', () => {
-  it('what changed below the root is committed first, and pushed; nothing else is', async () => {
+describe('with git.commit', () => {
+  it('commits and pushes only the changes below the root before the backup', async () => {
     const remote = join(dir, 'remote.git')
     await run({ program: 'git', args: ['init', '--quiet', '--bare', remote] })
     await git('remote', 'add', 'origin', remote)
@@ -88,7 +91,7 @@ describe('with commit', () => {
     expect(await git('status', '--porcelain')).toBe('?? outside')
   })
 
-  it('what is staged elsewhere stays staged, and nothing to commit is no error', async () => {
+  it('keeps files outside the root staged, and succeeds if there is nothing to commit', async () => {
     await writeFile(join(dir, 'checkout/staged'), 'theirs')
     await git('add', 'staged')
     const before = await git('rev-parse', 'HEAD')
@@ -100,7 +103,7 @@ describe('with commit', () => {
     expect(await git('status', '--porcelain')).toBe('A  staged')
   })
 
-  it('no secret gets into a commit, by name or by content, and what is excluded does not either', async () => {
+  it('does not commit excluded files or secrets detected by name or content', async () => {
     await put('.env')
     await put('server.key')
     await put('cache/x')
@@ -112,7 +115,7 @@ describe('with commit', () => {
     expect(await git('ls-files')).toBe(['config/.gitignore', 'config/app.yml', 'config/fine'].join('\n'))
   })
 
-  it('a remote that cannot be reached is a warning, and the backup is taken', async () => {
+  it('warns and completes the backup if the remote is unreachable', async () => {
     await git('remote', 'add', 'origin', join(dir, 'nowhere'))
     await put('app.yml', 'two')
     const manifest = await take({ git: { commit: true, push: 'origin' } })
@@ -120,7 +123,7 @@ describe('with commit', () => {
     expect(manifest.inventory?.['git']).toMatchObject({ changed: 0 })
   })
 
-  it.runIf(process.getuid?.() === 0)('works as root in a repository of somebody else, whose it stays', async () => {
+  it.runIf(process.getuid?.() === 0)('keeps the file ownership if it runs as root in the repository of another user', async () => {
     await chmod(dir, 0o755)
     await run({ program: 'chown', args: ['-R', 'nobody', join(dir, 'checkout')] })
     await put('app.yml', 'two')

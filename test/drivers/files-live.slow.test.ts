@@ -1,4 +1,4 @@
-/** Restores of files: over the live folder, into another folder, and of a part of a point. */
+/** Tests restores of files: in place, into another folder, and of selected paths. */
 import { chmod, lstat, mkdir, readdir, readFile, rename, rm, stat, symlink, writeFile } from 'node:fs/promises'
 import { createServer } from 'node:net'
 import { join } from 'node:path'
@@ -6,13 +6,27 @@ import { describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/driver.ts'
 import { contextFor } from '../conformance/driver.ts'
-import { beside, diff, dir, driverOf, filling, live, put, restoreOver, root, source, take, text, useFolder } from '../support/files/live.ts'
+import {
+  siblingsOfRoot,
+  diff,
+  dir,
+  driverOf,
+  commitOptions,
+  live,
+  put,
+  restoreOver,
+  root,
+  source,
+  take,
+  text,
+  useFolder,
+} from '../support/files/live.ts'
 import { describeTree, fillTree } from '../support/files/tree.ts'
 
 useFolder()
 
-describe('a restore over the live folder', () => {
-  it('is refused unless this very folder is confirmed, and says what it would change', async () => {
+describe('a restore in place', () => {
+  it('requires the fingerprint of the current folder, and lists the changes in the refusal', async () => {
     await put('a')
     const manifest = await take()
     await put('a', 'other')
@@ -24,10 +38,10 @@ describe('a restore over the live folder', () => {
     await rename(root, `${root}-old`)
     await mkdir(root)
     await expect(live().check(manifest, fingerprint)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
-    await expect(live().swap(manifest, fingerprint, undefined, filling({}))).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+    await expect(live().swap(manifest, fingerprint, undefined, commitOptions({}))).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
   })
 
-  it('is one rename where the source takes all of it, and the old folder is kept as it was', async () => {
+  it('swaps the whole folder if the source excludes nothing, and keeps the old folder', async () => {
     await fillTree(root)
     const before = await describeTree(root)
     const manifest = await take()
@@ -40,10 +54,10 @@ describe('a restore over the live folder', () => {
     expect(await describeTree(root)).toBe(before)
     expect(await describeTree(swapped.keptAs ?? '')).toBe(changed)
     expect(await swap()).toEqual(swapped)
-    expect(await beside()).toEqual([swapped.keptAs?.slice(dir.length + 1)])
+    expect(await siblingsOfRoot()).toEqual([swapped.keptAs?.slice(dir.length + 1)])
   })
 
-  it('leaves secrets and all that the source leaves out where they are', async () => {
+  it('leaves secrets and excluded files in place', async () => {
     for (const name of ['a', 'b', 'c/d', 'run/app.sock.txt', '.env', 'c/server.key']) await put(name)
     await put('token', `ghp_${'a1B2'.repeat(9)}`)
     const driver = driverOf({ exclude: ['run'] })
@@ -69,10 +83,10 @@ describe('a restore over the live folder', () => {
     expect(await readFile(join(keptAs, 'new/x'), 'utf8')).toBe('new/x')
     expect(await readdir(root)).not.toContain('new')
     expect(await swap()).toMatchObject({ keptAs })
-    expect(await beside()).toEqual([keptAs.slice(dir.length + 1)])
+    expect(await siblingsOfRoot()).toEqual([keptAs.slice(dir.length + 1)])
   })
 
-  it('does not move a socket away from its server', async () => {
+  it('leaves a listening socket in place', async () => {
     await put('a')
     const manifest = await take()
     const server = createServer().listen(join(root, 'socket'))
@@ -84,7 +98,7 @@ describe('a restore over the live folder', () => {
     await new Promise((resolve) => server.close(resolve))
   })
 
-  it('with upsert takes nothing away', async () => {
+  it('deletes nothing in mode upsert', async () => {
     await put('a')
     await put('b/c')
     const manifest = await take()
@@ -95,7 +109,7 @@ describe('a restore over the live folder', () => {
     expect(await Promise.all(['a', 'b/c', 'new'].map(text))).toEqual(['a', 'b/c', 'new'])
   })
 
-  it('of single files changes these, and what stands in their way is kept', async () => {
+  it('changes only the selected paths and keeps a copy of the entries that it replaces', async () => {
     for (const name of ['a', 'deep/in/b', 'deep/in/c', 'was-file', 'was-folder/x']) await put(name)
     const manifest = await take()
     await put('a', 'changed')
@@ -118,7 +132,7 @@ describe('a restore over the live folder', () => {
     expect(kept).toEqual(['changed', 'was-file/now-folder', 'now a file'])
   })
 
-  it('does not follow a link that leads out of the folder', async () => {
+  it('does not follow a symlink that points outside the folder', async () => {
     await put('conf/a')
     const manifest = await take()
     await rm(join(root, 'conf'), { recursive: true })
@@ -131,7 +145,7 @@ describe('a restore over the live folder', () => {
     expect(await text('conf/a')).toBe('conf/a')
   })
 
-  it('goes where nothing is any more, and again', async () => {
+  it('recreates a deleted root idempotently', async () => {
     await put('a/b')
     const before = await describeTree(root)
     const manifest = await take()
@@ -142,7 +156,7 @@ describe('a restore over the live folder', () => {
     expect(await describeTree(root)).toBe(before)
   })
 
-  it('keeps a root that is a link, and the folder that it leads to keeps its name', async () => {
+  it('keeps a root that is a symlink and restores into its target', async () => {
     await put('a')
     await rename(root, join(dir, 'v1'))
     await symlink('v1', root)
@@ -153,13 +167,13 @@ describe('a restore over the live folder', () => {
     expect(await readFile(join(dir, 'v1/a'), 'utf8')).toBe('a')
   })
 
-  it('is found where it was cut short between its two renames, and finished or taken back', async () => {
+  it('can be finished or rolled back if it was interrupted between its two renames', async () => {
     await put('a')
     const manifest = await take()
     await put('a', 'changed')
     for (const end of ['finished', 'taken back']) {
       const { swap, confirm, oid } = await restoreOver(manifest)
-      // As a kill leaves it: the old folder has its new name, the new one has not.
+      // Simulate a crash: the old folder has been renamed, and the staging directory has not.
       const aside = `${root}_restore_${manifest.id}`
       const kept = `${root}_pre_restore_20260101_000000`
       await writeFile(join(aside, 'swapping.json'), JSON.stringify({ how: 'rename', kept, confirmed: confirm }))
@@ -168,13 +182,13 @@ describe('a restore over the live folder', () => {
       if (end === 'finished') await swap()
       else await live().removeAside(manifest)
       expect(await text('a')).toBe(end === 'finished' ? 'a' : 'changed')
-      expect(await beside()).toEqual(end === 'finished' ? ['root_pre_restore_20260101_000000'] : [])
+      expect(await siblingsOfRoot()).toEqual(end === 'finished' ? ['root_pre_restore_20260101_000000'] : [])
       await rm(kept, { recursive: true, force: true })
       await put('a', 'changed')
     }
   })
 
-  it('stopped in the middle of many files goes on where it was', async () => {
+  it('resumes if it was cancelled partway through many files', async () => {
     for (let number = 0; number < 700; number += 1) await put(`f${number}`, 'old')
     await put('.env')
     const manifest = await take()
@@ -182,15 +196,15 @@ describe('a restore over the live folder', () => {
     const { confirm, oid } = await restoreOver(manifest)
     const stopping = contextFor(({ phase }) => phase === 'swap' && ++told === 2)
     let told = 0
-    await expect(live().swap(manifest, confirm, oid, { ...filling({}), context: stopping })).rejects.toBeDefined()
+    await expect(live().swap(manifest, confirm, oid, { ...commitOptions({}), context: stopping })).rejects.toBeDefined()
     const state = async () => new Set(await Promise.all(Array.from({ length: 700 }, (_, number) => text(`f${number}`))))
     expect(await state()).toEqual(new Set(['old', 'changed']))
-    const { keptAs = '' } = await live().swap(manifest, confirm, oid, filling({}))
+    const { keptAs = '' } = await live().swap(manifest, confirm, oid, commitOptions({}))
     expect(await state()).toEqual(new Set(['old']))
     expect((await readdir(keptAs)).length).toBe(701)
   })
 
-  it('takes nothing that another try has made again, and nothing that is damaged', async () => {
+  it('refuses a staging directory that another attempt recreated or removed, and a damaged index', async () => {
     await put('a')
     const manifest = await take()
     const { swap, confirm } = await restoreOver(manifest)
@@ -198,11 +212,11 @@ describe('a restore over the live folder', () => {
     await expect(swap()).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
     await live().removeAside(manifest)
     await live().removeAside(manifest)
-    expect(await beside()).toEqual([])
-    await expect(live().swap(manifest, confirm, undefined, filling({}))).rejects.toMatchObject({ code: 'NOT_FOUND' })
+    expect(await siblingsOfRoot()).toEqual([])
+    await expect(live().swap(manifest, confirm, undefined, commitOptions({}))).rejects.toMatchObject({ code: 'NOT_FOUND' })
     const other = { ...manifest, inventory: { ...manifest.inventory, index: { digest: '0'.repeat(64) } } }
     await expect(live().restoreAside(contextFor(), other, source())).rejects.toMatchObject({ code: 'INTEGRITY' })
-    expect(await beside()).toEqual([])
+    expect(await siblingsOfRoot()).toEqual([])
   })
 })
 
@@ -236,10 +250,10 @@ describe('a diff', () => {
       ],
     })
     expect(await describeTree(root)).toBe(before)
-    expect(await beside()).toEqual([])
+    expect(await siblingsOfRoot()).toEqual([])
   })
 
-  it('of a part looks at that part only, which takes nothing away', async () => {
+  it('compares only the selected paths, and reports removals only in mode replace', async () => {
     for (const name of ['a/1', 'a/2', 'b']) await put(name)
     const manifest = await take()
     await put('b', 'other')
@@ -250,7 +264,7 @@ describe('a diff', () => {
     await expect(diff(manifest, { parts: ['nope'] })).rejects.toMatchObject({ code: 'NOT_FOUND' })
   })
 
-  it('says nothing of what the source leaves alone, by name or by content', async () => {
+  it('ignores secrets detected by name or content', async () => {
     await put('a')
     const manifest = await take()
     await put('.env')
@@ -258,7 +272,7 @@ describe('a diff', () => {
     expect(await diff(manifest)).toMatchObject({ added: 0, changed: 0, removed: 0, same: 1 })
   })
 
-  it('of a folder that is gone finds all of it new', async () => {
+  it('reports every entry as added if the folder is missing', async () => {
     await put('a/b')
     const manifest = await take()
     await rm(root, { recursive: true })
@@ -271,7 +285,7 @@ describe('a restore into another folder', () => {
   const into = (folder: string, manifest: Manifest, choice: DriverRestoreOptions = {}) =>
     driverOf().restore(contextFor(), manifest, source(), { dir: join(dir, `restore-${++runs}`), choice: { into: folder, ...choice } })
 
-  it('makes it, leaves the live one alone, and may be repeated', async () => {
+  it('creates the folder and is idempotent', async () => {
     await fillTree(root)
     const manifest = await take()
     const there = join(dir, 'there')
@@ -279,11 +293,11 @@ describe('a restore into another folder', () => {
       const { target } = await into(there, manifest)
       expect(target).toMatchObject({ kind: 'beside', connection: there })
       expect(await describeTree(there)).toBe(await describeTree(root))
-      expect(await beside()).toEqual(['there'])
+      expect(await siblingsOfRoot()).toEqual(['there'])
     }
   })
 
-  it('goes over nothing that is there unless it is told to, and then keeps it', async () => {
+  it('refuses a non-empty folder unless the mode is upsert or replace', async () => {
     await put('a')
     const manifest = await take()
     const there = join(dir, 'there')
@@ -296,10 +310,10 @@ describe('a restore into another folder', () => {
     expect(await readFile(join(there, 'a'), 'utf8')).toBe('a')
     await into(there, manifest, { mode: 'replace' })
     expect(await readdir(there)).toEqual(['a'])
-    expect(await beside()).toContain('there')
+    expect(await siblingsOfRoot()).toContain('there')
   })
 
-  it('is refused for a relative path, for /, for the live folder and below it', async () => {
+  it('refuses a relative path, /, the live folder and its subfolders', async () => {
     await put('a')
     const manifest = await take()
     for (const folder of ['there', '/', root, join(root, 'below')])
@@ -307,8 +321,8 @@ describe('a restore into another folder', () => {
   })
 })
 
-describe('a part of a point', () => {
-  it('is restored with the folders above it, and a name without the other names of its file', async () => {
+describe('a restore of selected paths', () => {
+  it('includes parent folders, and restores a hard link without its other names', async () => {
     await fillTree(root)
     const manifest = await take()
     const scratch = join(dir, 'scratch')

@@ -1,4 +1,4 @@
-/** A million small files: what a capture holds in memory does not grow with their number. HOLDFAST_MANY sets another number. */
+/** Tests that the memory use of a backup does not grow with the number of files. HOLDFAST_MANY overrides the number. */
 import { execFileSync } from 'node:child_process'
 import { mkdtemp } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -8,10 +8,10 @@ import { run } from '../../src/process/run.ts'
 
 const PROBE = join(import.meta.dirname, '../support/files/many-probe.ts')
 const FILES = Number(process.env['HOLDFAST_MANY'] ?? 60_000)
-/** Enough for the program itself; a list of so many names, or their index, would not fit. */
+/** Large enough for the program, but too small to hold all file names or the whole index. */
 const HEAP = ['--max-old-space-size=28', '--max-semi-space-size=2']
 
-it('a capture of many small files fits into a heap that their names would fill', { timeout: 600_000 }, async () => {
+it('backs up many small files with a heap that is too small to hold their names', { timeout: 600_000 }, async () => {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-many-'))
   try {
     const { stdout } = await run({ program: process.execPath, args: [...HEAP, PROBE, join(dir, 'root'), String(FILES)] })

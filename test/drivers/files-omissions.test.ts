@@ -1,4 +1,4 @@
-/** A backup of files records what it left out, and a restore in place keeps those files. */
+/** A backup of files records its omissions, and a restore in place keeps the omitted files. */
 import { readFile, utimes } from 'node:fs/promises'
 import { createServer } from 'node:net'
 import { join } from 'node:path'

@@ -1,4 +1,4 @@
-/** What the READMEs of files and command say is done as it stands there. */
+/** Runs the examples in the READMEs of the files and command drivers verbatim. */
 import { mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { expect, it } from 'vitest'
@@ -31,7 +31,7 @@ useFolder()
 const shell = (script: string, env: Record<string, string> = {}) =>
   run({ program: 'bash', args: ['-e', '-o', 'pipefail', '-c', script], cwd: dir, env }, { timeoutMs: 60_000 })
 
-/** The stored objects and the key, as somebody has them who has nothing else. */
+/** Writes the stored objects and the age identity to the test directory, for a restore without Holdfast. */
 async function fetchAll(manifest: Manifest): Promise<void> {
   for (const { key } of manifest.artifacts) {
     const chunks: Buffer[] = []
@@ -41,7 +41,7 @@ async function fetchAll(manifest: Manifest): Promise<void> {
   await writeFile(join(dir, 'identity.txt'), await readFile(repository.identity.file))
 }
 
-it.each(['files', 'command'] as const)('the configurations of %s hold', (readme) => {
+it.each(['files', 'command'] as const)('the README of the %s driver shows valid configurations', (readme) => {
   const examples = blocks(readme, 'yaml')
   expect(examples.length).toBeGreaterThan(0)
   for (const example of examples) {
@@ -50,7 +50,7 @@ it.each(['files', 'command'] as const)('the configurations of %s hold', (readme)
   }
 })
 
-it('a tree is opened by age, zstd and tar, with its index', async () => {
+it('the documented commands restore a tree and its index with age, zstd and tar', async () => {
   await fillTree(root)
   const driver = createFilesDriver(filesSource.parse({ driver: 'files', repository: 'hot', root }))
   const manifest = await takePoint(driver, repository, nextRequest())
@@ -61,14 +61,14 @@ it('a tree is opened by age, zstd and tar, with its index', async () => {
   const lines = (await readFile(join(dir, 'index.jsonl'), 'utf8')).trimEnd().split('\n')
   expect(lines.length).toBe((await describeTree(root)).trimEnd().split('\n').length)
 
-  // The commands that an offline restore prints bring the tree back too.
+  // The commands that an offline restore prints also restore the tree.
   const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   for (const artifact of manifest.artifacts) await source.toFile(artifact, join(dir, artifact.part))
   await shell(listManualSteps(manifest, dir).join('\n'))
   expect(await describeTree(join(dir, 'tree'))).toBe(await describeTree(root))
 })
 
-it.runIf(lookUpProgram('gpg') !== undefined)('with GPG inside, by the keyring too', async () => {
+it.runIf(lookUpProgram('gpg') !== undefined)('the documented commands restore a GPG-encrypted tree with the keyring', async () => {
   await fillTree(root)
   const home = join(dir, 'g')
   await mkdir(home, { mode: 0o700 })
@@ -96,7 +96,7 @@ it.runIf(lookUpProgram('gpg') !== undefined)('with GPG inside, by the keyring to
   }
 })
 
-it("a store's contents are given to its own restore by hand", async () => {
+it('the documented commands pipe a command backup into the restore program of the store', async () => {
   await runLedger('init', root)
   const commands = ledgerCommands(root)
   const driver = createCommandDriver(
@@ -116,7 +116,7 @@ it("a store's contents are given to its own restore by hand", async () => {
   expect(listManualSteps(manifest, dir)[0]).toContain(`< ${join(dir, 'data')}`)
 })
 
-it('the example for Elasticsearch is a script that bash can read', async () => {
+it('the Elasticsearch example is valid bash syntax', async () => {
   const [script = ''] = blocks('command', 'sh elasticsearch')
   await writeFile(join(dir, 'es'), script)
   await run({ program: 'bash', args: ['-n', join(dir, 'es')] })

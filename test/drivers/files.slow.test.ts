@@ -32,7 +32,7 @@ const inTree =
     await utimes(getTreePath(dir), folder.atime, folder.mtime)
   }
 
-/** Changes the content and sets everything else back. */
+/** Changes the contents of a file and preserves its timestamps. */
 const rewrite = (change: (bytes: Buffer) => Buffer) => async (file: string) => {
   const before = await lstat(file)
   await writeFile(file, change(await readFile(file)))
@@ -45,7 +45,7 @@ async function openHarness(): Promise<DriverHarness> {
   const root = join(dir, 'root')
   await mkdir(root)
   await fillTree(root)
-  // Times that Node can set back: it knows no nanoseconds.
+  // Use whole seconds, because Node cannot set timestamps with nanosecond precision.
   for (const name of ['binary', 'zero', '-dash', 'current.yml', '.']) await lutimes(join(root, name), 1_700_000_000, 1_700_000_000)
   const scratchRoot = join(dir, 'scratch')
   await mkdir(scratchRoot)
@@ -139,7 +139,7 @@ async function openHarness(): Promise<DriverHarness> {
 
 describeDriver('files', openHarness)
 
-/** GPG inside of the usual envelope: a point that the keyring's owner opens, by Holdfast and by hand. */
+/** GPG encryption inside the usual age encryption. A restore requires the GPG secret key. */
 describe('with GPG', () => {
   const TEAM = 'team@example.org'
   let dir: string
@@ -149,7 +149,7 @@ describe('with GPG', () => {
   const present = lookUpProgram('gpg') !== undefined
 
   beforeAll(async () => {
-    // A socket of GPG's agent is in its home, and its path may not be long.
+    // The GPG agent's socket is in its home directory, and socket paths have a length limit.
     dir = await mkdtemp(join(tmpdir(), 'hfg-'))
     root = join(dir, 'root')
     home = join(dir, 'gnupg')
@@ -174,7 +174,7 @@ describe('with GPG', () => {
     createFilesDriver(filesSource.parse({ driver: 'files', repository: 'hot', root, ...(gpg && { gpg }) }))
   const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 
-  it.runIf(present)('a point says that GPG is inside, is proved with the secret key, and shows no name without it', async () => {
+  it.runIf(present)('records GPG in the manifest, verifies with the secret key, and throws KEY_MISSING without it', async () => {
     const driver = driverOf({ recipients: [TEAM], home })
     expect((await driver.preflight(contextFor())).findings.filter(({ ok }) => !ok)).toEqual([])
     const manifest = await takePoint(driver, repository, nextRequest())
@@ -195,7 +195,7 @@ describe('with GPG', () => {
     })
   })
 
-  it.runIf(present)('a recipient that the keyring does not have refuses the backup', async () => {
+  it.runIf(present)('fails preflight if a recipient is not in the keyring', async () => {
     const { findings } = await driverOf({ recipients: ['nobody@example.org'], home }).preflight(contextFor())
     expect(findings).toContainEqual(expect.objectContaining({ name: 'gpg', ok: false, required: true }))
   })

@@ -1,4 +1,7 @@
-/** Backups of the engine that became no recovery point: they go, nothing builds on them, and nothing of a point's goes with them. */
+/**
+ * Tests pgBackRest backups that never became a recovery point. They are deleted, no later backup builds on them, and backups of recovery
+ * points are unaffected.
+ */
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { PointKind } from '../../src/core/ids.ts'
 import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest/engine.ts'
@@ -20,16 +23,16 @@ const capture = (id: string, kind: PointKind, known: string[], context = quiet()
   return source.driver.capture(context, { id, kind, attempt: 1, known }, sink)
 }
 
-/** Fails right after the engine has finished its backup. */
-async function failed(id: string, kind: PointKind, known: string[]): Promise<string> {
+/** Runs a backup that fails right after pgBackRest has finished, and returns its label. */
+async function createAbandonedBackup(id: string, kind: PointKind, known: string[]): Promise<string> {
   const stopping = new AbortController()
   const onProgress = ({ phase }: { phase: string }) => phase === 'mark' && stopping.abort(new Error('stopped after the backup'))
   await expect(capture(id, kind, known, { signal: stopping.signal, onProgress: (progress) => void onProgress(progress) })).rejects.toThrow()
   return labelOf(id)
 }
 
-test('the only full backup of the stanza, given up, goes with the next capture, which does not build on it', async () => {
-  const left = await failed('first', 'full', [])
+test('the next backup deletes an abandoned sole full backup and does not build on it', async () => {
+  const left = await createAbandonedBackup('first', 'full', [])
   expect(left).toBeTruthy()
   await source.driver.discardCapture(quiet(), 'first', [])
   expect(await labels(), 'pgBackRest keeps its last full backup').toEqual([left])
@@ -40,9 +43,9 @@ test('the only full backup of the stanza, given up, goes with the next capture, 
   expect(await labels()).toEqual([next.reference?.label])
 })
 
-test('an incremental that was given up goes at once, and a second time without complaint', async () => {
+test('discards an abandoned incremental backup immediately and idempotently', async () => {
   const base = await labelOf('second')
-  const left = await failed('third', 'incremental', [base])
+  const left = await createAbandonedBackup('third', 'incremental', [base])
   expect(await labels()).toEqual([base, left])
   expect(await source.driver.dependentsOf(base)).toEqual([left])
   await source.driver.discardCapture(quiet(), 'third', [])
@@ -50,25 +53,25 @@ test('an incremental that was given up goes at once, and a second time without c
   expect(await labels()).toEqual([base])
 })
 
-test('what belongs to a point is left alone, also under the same id', async () => {
+test('does not discard a backup that belongs to a recovery point with the same ID', async () => {
   const base = await labelOf('second')
   await source.driver.discardCapture(quiet(), 'second', [base])
   expect((await engine().info()).backups).toMatchObject([{ label: base }])
   expect((await engine().info()).backups[0]?.givenUp).toBeUndefined()
 })
 
-test('an incremental and a differential build on a known backup, and are full where another came in between', async () => {
+test('builds incremental and differential backups on known backups, and takes a full backup otherwise', async () => {
   const base = await labelOf('second')
   expect((await capture('fourth', 'incremental', [base])).reference).toMatchObject({ type: 'incremental', needs: [base] })
-  // The fourth is of no point now: an incremental would build on it, a differential would not.
+  // The fourth backup belongs to no recovery point. An incremental backup would build on it, but a differential would not.
   expect((await capture('fifth', 'differential', [base])).reference).toMatchObject({ type: 'differential', needs: [base] })
   const sixth = await capture('sixth', 'incremental', [base])
   expect(sixth).toMatchObject({ reference: { type: 'full', needs: [] }, warnings: [expect.stringContaining(await labelOf('fifth'))] })
 })
 
-test('after a newer full backup is gone, on whose label pgBackRest insists, an incremental is a full one instead of none', async () => {
+test('takes a full backup instead of an incremental if the newest full backup was discarded', async () => {
   const known = [await labelOf('sixth')]
-  await failed('seventh', 'full', known)
+  await createAbandonedBackup('seventh', 'full', known)
   await source.driver.discardCapture(quiet(), 'seventh', known)
   expect(await capture('eighth', 'incremental', known)).toMatchObject({
     reference: { type: 'full' },

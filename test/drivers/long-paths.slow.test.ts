@@ -1,4 +1,4 @@
-/** A restored instance in a folder whose path is longer than that of a socket may be, as on a Kubernetes volume. */
+/** Tests restored instances in a directory whose path exceeds the socket path limit, as on a Kubernetes volume. */
 import { existsSync } from 'node:fs'
 import { lstat, rm, symlink } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -30,7 +30,7 @@ afterEach(async () => {
 })
 const redis = () => ({ programs: REDIS_PROGRAMS(), modules: [] })
 
-it('PostgreSQL answers there, also after a reboot emptied /tmp, and leaves no link', async () => {
+it('PostgreSQL is reachable under a long path after /tmp is cleaned, and destroy removes the symlink', async () => {
   const instance = { dataDir: join(dir, 'data'), binDir: POSTGRES_BIN }
   await makeScratchFolder(dir)
   await run({
@@ -51,7 +51,7 @@ it('PostgreSQL answers there, also after a reboot emptied /tmp, and leaves no li
   await expect(lstat(shortPath(dir))).rejects.toMatchObject({ code: 'ENOENT' })
 })
 
-it('Redis answers there, also after /tmp was cleaned', async () => {
+it('Redis is reachable under a long path after /tmp is cleaned', async () => {
   await makeScratch(dir)
   await startScratch({ config: redis(), dir, databases: 1 })
   await rm(shortPath(dir))
@@ -59,7 +59,7 @@ it('Redis answers there, also after /tmp was cleaned', async () => {
   expect(await withScratch(dir, (client) => client.ping())).toBe('PONG')
 })
 
-it('a link that leads elsewhere is neither followed nor deleted', async () => {
+it('a short-path symlink with an unexpected target is neither followed nor deleted', async () => {
   await symlink(root, shortPath(dir))
   onTestFinished(() => rm(shortPath(dir)))
   await makeScratch(dir)

@@ -39,7 +39,7 @@ const send = async (subject: string, count: number, more: Record<string, string>
 }
 const state = async (name: string) => (await nats.jsm.streams.info(name)).state
 
-/** A capture, with something that happens to the source while the snapshot of a stream is under way. */
+/** Runs a backup. `meanwhile` maps artifact parts to actions that run just before the part is stored, while its snapshot is in progress. */
 async function take(meanwhile: Record<string, () => Promise<unknown>> = {}, by = driver): Promise<Manifest> {
   const request = nextRequest()
   const context = contextFor()
@@ -59,7 +59,7 @@ async function take(meanwhile: Record<string, () => Promise<unknown>> = {}, by =
 
 const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 
-async function prove(manifest: Manifest, tamper: (dir: string) => Promise<unknown> = async () => {}, parts?: string[]) {
+async function restoreAndVerify(manifest: Manifest, tamper: (dir: string) => Promise<unknown> = async () => {}, parts?: string[]) {
   const dir = join(root, manifest.id)
   try {
     const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir, ...(parts && { choice: { parts } }) })
@@ -70,7 +70,7 @@ async function prove(manifest: Manifest, tamper: (dir: string) => Promise<unknow
   }
 }
 
-describe('a stream that is written to and deleted from while it is captured', () => {
+describe('a stream that changes during the backup', () => {
   const disturb = async () => {
     await send('BUSY.more', 20)
     const { jsm } = nats
@@ -84,33 +84,33 @@ describe('a stream that is written to and deleted from while it is captured', ()
     await send('BUSY.b', 300)
   })
 
-  it('proves equal: what stayed, message by message; the count, within bounds; and damage to what stayed is found', async () => {
+  it('is verified by the contents of the remaining messages and a count range, which detects a lost message', async () => {
     const manifest = await take({ 'BUSY/snapshot': disturb })
     const facts = manifest.inventory?.['stream BUSY'] ?? {}
     expect(facts).toMatchObject({ messages: 600, messagesAtLeast: 296, contentMessages: 296, lastSeq: 600 })
     expect(manifest.warnings).toEqual([])
-    expect(failures(await prove(manifest))).toEqual([])
+    expect(failures(await restoreAndVerify(manifest))).toEqual([])
     const drop = (dir: string) => withScratch(dir, undefined, (js) => js.ask('STREAM.MSG.DELETE.BUSY', { seq: 200 }))
-    expect(failures(await prove(manifest, drop)).map(({ name }) => name)).toEqual(['content BUSY'])
+    expect(failures(await restoreAndVerify(manifest, drop)).map(({ name }) => name)).toEqual(['content BUSY'])
   })
 
-  it('that is too large to be read twice is compared within bounds, with a warning', async () => {
+  it('is verified only by a count range, with a warning, if it exceeds digestUpTo', async () => {
     const manifest = await take({ 'BUSY/snapshot': disturb }, await nats.driver({ digestUpTo: '1kB' }))
     expect(manifest.inventory?.['stream BUSY']).not.toHaveProperty('content')
     expect(manifest.warnings).toEqual([expect.stringMatching(/BUSY: up to \d+ messages were deleted/)])
-    expect(failures(await prove(manifest))).toEqual([])
+    expect(failures(await restoreAndVerify(manifest))).toEqual([])
     const purge = (dir: string) => withScratch(dir, undefined, (js) => js.ask('STREAM.PURGE.BUSY', {}))
-    expect(failures(await prove(manifest, purge)).map(({ name }) => name)).toEqual(['stream BUSY'])
+    expect(failures(await restoreAndVerify(manifest, purge)).map(({ name }) => name)).toEqual(['stream BUSY'])
   })
 
-  it('that only grows is compared exactly', async () => {
+  it('is verified exactly if messages are only appended', async () => {
     const manifest = await take({ 'BUSY/snapshot': () => send('BUSY.more', 50) })
     expect(manifest.inventory?.['stream BUSY']).toMatchObject({ messages: 600, deleted: 0, contentMessages: 600 })
     expect(manifest.inventory?.['stream BUSY']).not.toHaveProperty('messagesAtLeast')
-    expect(failures(await prove(manifest))).toEqual([])
+    expect(failures(await restoreAndVerify(manifest))).toEqual([])
   })
 
-  it('with consumers that go on is compared within what they passed', async () => {
+  it('has the positions of active consumers verified as a range', async () => {
     const { jsm } = nats
     await jsm.consumers.add('BUSY', { durable_name: 'w', ack_policy: AckPolicy.Explicit })
     const work = async (count: number) => {
@@ -120,31 +120,31 @@ describe('a stream that is written to and deleted from while it is captured', ()
     await work(10)
     const manifest = await take({ 'BUSY/snapshot': () => work(20) })
     expect(manifest.inventory?.['consumer BUSY/w']).toMatchObject({ ackFloor: 10, ackFloorUpTo: 30, delivered: 10, deliveredUpTo: 30 })
-    expect(failures(await prove(manifest))).toEqual([])
+    expect(failures(await restoreAndVerify(manifest))).toEqual([])
   })
 })
 
-it('a stream that disappears during the capture is a warning, and no failure of the others', async () => {
+it('records streams that are deleted during the backup as omissions, and backs up the others', async () => {
   for (const name of ['A', 'B', 'C']) {
     await add(name)
     await send(`${name}.x`, 10)
   }
   const { jsm } = nats
   const manifest = await take({ 'B/snapshot': () => jsm.streams.delete('A'), 'C/snapshot': () => jsm.streams.delete('C') })
-  // Captured from the last to the first.
+  // Streams are backed up in reverse order.
   expect(manifest.omissions).toContainEqual(expect.objectContaining({ cause: 'vanished', names: ['C', 'A'] }))
   expect(Object.keys(manifest.inventory ?? {})).toEqual(['stream B'])
-  expect(failures(await prove(manifest))).toEqual([])
+  expect(failures(await restoreAndVerify(manifest))).toEqual([])
 })
 
-it('names that begin alike or are no words are kept apart', async () => {
+it('keeps streams with similar, long or unusual names separate', async () => {
   const names = ['A', 'a', 'A-1', 'A1', 'A%2F', "it's", 'x=1&y', 'Ünïcødé', 'Z'.repeat(250), 'Ü'.repeat(120)]
   for (const [index, name] of names.entries()) {
     await add(name, { subjects: [`s${index}.>`] })
     await send(`s${index}.x`, index + 1)
   }
   const manifest = await take()
-  expect(failures(await prove(manifest))).toEqual([])
+  expect(failures(await restoreAndVerify(manifest))).toEqual([])
   expect(manifest.artifacts).toHaveLength(3 * names.length)
   const dir = join(root, 'named')
   const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir, choice: { parts: ['A1', 'Ünïcødé'] } })
@@ -152,7 +152,7 @@ it('names that begin alike or are no words are kept apart', async () => {
   await driver.destroy({ dir })
 })
 
-it('include and exclude choose by name; a pattern that matches nothing is refused before the capture', async () => {
+it('selects streams by include and exclude, and fails preflight if a pattern matches nothing', async () => {
   for (const name of ['ORDERS', 'ORDERS-DLQ', 'KV_settings', 'AUDIT']) await add(name)
   const chosen = await nats.driver({ streams: { include: ['ORDERS*', 'KV_*'], exclude: ['*-DLQ'] } })
   const manifest = await take({}, chosen)
@@ -163,8 +163,8 @@ it('include and exclude choose by name; a pattern that matches nothing is refuse
   expect(findings.find(({ name }) => name === 'streams')).toMatchObject({ ok: false, required: true, detail: 'no stream matches ORDER' })
 })
 
-it('messages that expire after the capture stay in the copy if their stream has a max_age, and may be missing if they have a TTL', async () => {
-  // The capture must end before the first message expires, also on a busy machine.
+it('verifies a backup whose messages have since expired by max_age or a per-message TTL', async () => {
+  // The backup must end before the first message expires, even on a busy machine.
   const seconds = 30
   await add('SHORT', { max_age: seconds * 1e9 })
   await nats.ask((js) =>
@@ -178,30 +178,30 @@ it('messages that expire after the capture stay in the copy if their stream has 
   await expect.poll(remaining, { timeout: 120_000, interval: 1_000 }).toEqual([0, 10])
   expect(manifest.inventory?.['stream SHORT']).toMatchObject({ messages: 20 })
   expect(manifest.inventory?.['stream TTL']).toMatchObject({ messages: 20, messagesAtLeast: 10, contentMessages: 10 })
-  const assertions = await prove(manifest)
+  const assertions = await restoreAndVerify(manifest)
   expect(failures(assertions)).toEqual([])
   expect(assertions.find(({ name }) => name === 'config SHORT')?.actual).toContain('apart from subjects, max_age')
   const drop = (dir: string) => withScratch(dir, undefined, (js) => js.ask('STREAM.MSG.DELETE.TTL', { seq: 5 }))
-  expect(failures(await prove(manifest, drop)).map(({ name }) => name)).toContain('content TTL')
+  expect(failures(await restoreAndVerify(manifest, drop)).map(({ name }) => name)).toContain('content TTL')
 })
 
-it('streams that only some server could keep are compared on this one', async () => {
+it('verifies sealed, size-limited, work queue and interest streams on the scratch server', async () => {
   await add('LARGE', { max_bytes: 1024 * 1024 * 1024 })
   await add('WORK', { retention: RetentionPolicy.Workqueue })
   await add('IDLE', { retention: RetentionPolicy.Interest })
   await send('LARGE.x', 3)
   await send('WORK.x', 3)
-  // Nobody is interested: the sequence goes on, and nothing is kept.
+  // Without consumers, an interest stream advances its sequence but retains no messages.
   await send('IDLE.x', 3)
   await nats.ask(async (js) =>
     js.ask('STREAM.UPDATE.LARGE', { ...(await js.ask<{ config: object }>('STREAM.INFO.LARGE')).config, sealed: true }),
   )
-  const assertions = await prove(await take())
+  const assertions = await restoreAndVerify(await take())
   expect(failures(assertions)).toEqual([])
   expect(assertions.find(({ name }) => name === 'config LARGE')?.actual).toContain('apart from subjects, max_bytes')
 })
 
-it('key-value and object buckets give byte by byte what was put into them, restored over what was lost', async () => {
+it('restores deleted key-value and object buckets byte for byte', async () => {
   const { js } = nats
   const kv = await js.views.kv('k', { history: 3 })
   const bytes = Buffer.from(Array.from({ length: 256 }, (_, index) => index))

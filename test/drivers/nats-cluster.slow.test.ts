@@ -1,4 +1,4 @@
-/** What is otherwise in a cluster: three servers, streams on all of them. */
+/** Tests backup and restore on a three-server NATS cluster with replicated streams. */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -41,9 +41,9 @@ afterAll(async () => {
   for (const folder of [repository?.dir, dir]) if (folder) await rm(folder, { recursive: true, force: true })
 })
 
-it('streams of three replicas are proved on one server, and restored over the live ones with all three', async () => {
+it('verifies streams with three replicas on one server, and restores them in place with all replicas', async () => {
   const js = nc.jetstream({ timeout: 60_000 })
-  // The servers know of each other a moment after each is well. Until they have a leader, a request gets no answer.
+  // The servers form a cluster shortly after each is healthy. Requests get no response until a leader is elected.
   const impatient = await nc.jetstreamManager({ checkAPI: false })
   await expect
     .poll(
@@ -93,7 +93,7 @@ it('streams of three replicas are proved on one server, and restored over the li
   expect((await jsm.streams.info('ONE')).state.messages).toBe(1)
   expect((await jsm.streams.info('INTEREST')).state.messages).toBe(5)
   expect((await jsm.consumers.info('INTEREST', 'all')).config.num_replicas).toBe(3)
-  // A new leader counts them once it has caught up.
+  // A new leader reports pending messages only after it has caught up.
   await expect.poll(async () => (await jsm.consumers.info('PLAIN', 'inherits')).num_pending).toBe(5)
   const next = await (await js.consumers.get('A', 'w3')).next({ expires: 60_000 })
   expect(next?.seq).toBe(3)

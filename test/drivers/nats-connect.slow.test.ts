@@ -35,7 +35,10 @@ const start = async (options: NatsOptions): Promise<NatsServer> => {
   return server
 }
 
-/** What a preflight says; there is no stream, so it ends where it was let in. */
+/**
+ * Runs preflight and returns the detail of the streams check, or the error. The server has no streams, so a successful connection returns
+ * `CONNECTED`.
+ */
 async function preflight(servers: string[], more: Record<string, unknown> = {}) {
   const config = natsSource.parse({ driver: 'nats', repository: 'hot', servers, programs: { server: findProgram('nats-server') }, ...more })
   const driver = await createDriver(config, { source: 'events', secret: async (reference) => reference })
@@ -44,12 +47,12 @@ async function preflight(servers: string[], more: Record<string, unknown> = {}) 
     (error: unknown) => error as Error,
   )
 }
-const IN = 'there is no stream to back up'
+const CONNECTED = 'there is no stream to back up'
 
 describe('credentials', () => {
-  it('a user with a password is let in; a wrong one is told so, and not said', async () => {
+  it('accepts a correct password, and reports wrong credentials without disclosing them', async () => {
     const { url } = await start({ config: `authorization { user: holdfast, password: "${SECRET}" }` })
-    expect(await preflight([url], { user: 'holdfast', password: SECRET })).toBe(IN)
+    expect(await preflight([url], { user: 'holdfast', password: SECRET })).toBe(CONNECTED)
     for (const more of [{ user: 'holdfast', password: `${SECRET}!` }, { token: `${SECRET}!` }, {}]) {
       const error = await preflight([url], more)
       expect(error).toMatchObject({ code: 'SOURCE_UNFIT', retryable: false, message: expect.stringContaining('rejects the credentials') })
@@ -57,11 +60,11 @@ describe('credentials', () => {
     }
   })
 
-  it('a key is let in; what is no key is told before the server is asked', async () => {
+  it('accepts an NKey seed, and rejects a malformed seed or credentials with CONFIG_INVALID', async () => {
     const user = nkeys.createUser()
     const { url } = await start({ config: `authorization { users: [{ nkey: ${user.getPublicKey()} }] }` })
     const seed = new TextDecoder().decode(user.getSeed())
-    expect(await preflight([url], { nkeySeed: seed })).toBe(IN)
+    expect(await preflight([url], { nkeySeed: seed })).toBe(CONNECTED)
     for (const more of [{ nkeySeed: SECRET }, { credentials: SECRET }]) {
       const error = await preflight([url], more)
       expect(error).toMatchObject({ code: 'CONFIG_INVALID' })
@@ -69,25 +72,25 @@ describe('credentials', () => {
     }
   })
 
-  it('TLS holds to the authority that is named', async () => {
+  it('validates the TLS certificate against the configured CA file', async () => {
     const { caFile, certFile, keyFile } = await createCertificate(dir)
     const { port } = await start({ config: `tls { cert_file: ${JSON.stringify(certFile)}, key_file: ${JSON.stringify(keyFile)} }` })
     const url = `tls://127.0.0.1:${port}`
-    expect(await preflight([url], { tls: { caFile } })).toBe(IN)
+    expect(await preflight([url], { tls: { caFile } })).toBe(CONNECTED)
     expect(await preflight([url])).toMatchObject({ code: 'SOURCE_UNREACHABLE' })
     expect(await preflight([url], { tls: { caFile: join(dir, 'none.pem') } })).toMatchObject({ code: 'CONFIG_INVALID' })
   })
 })
 
-describe('a server', () => {
-  it('that is not there is an error that a retry may help; one of several is enough', async () => {
+describe('connecting to a server', () => {
+  it('throws a retryable error if no server is reachable, and succeeds if one of several is', async () => {
     const nobody = `nats://127.0.0.1:${await freePort()}`
     expect(await preflight([nobody])).toMatchObject({ code: 'SOURCE_UNREACHABLE', retryable: true, object: nobody })
     const { url } = await start({})
-    expect(await preflight([nobody, url])).toBe(IN)
+    expect(await preflight([nobody, url])).toBe(CONNECTED)
   })
 
-  it('without JetStream for the account, or for the domain, is told', async () => {
+  it('reports that JetStream is unavailable for the account or the domain', async () => {
     const { url } = await start({ config: 'accounts { APP: { users: [{ user: app, password: app }] } }' })
     expect(await preflight([url], { user: 'app', password: 'app' })).toMatchObject({
       message: expect.stringMatching(/JetStream not enabled/),
@@ -98,14 +101,14 @@ describe('a server', () => {
     })
   })
 
-  it('in another domain is reached by its name', async () => {
+  it('reaches JetStream in the domain that jsDomain names', async () => {
     const { url } = await start({ domain: 'hub' })
-    expect(await preflight([url], { jsDomain: 'hub' })).toBe(IN)
+    expect(await preflight([url], { jsDomain: 'hub' })).toBe(CONNECTED)
   })
 })
 
 describe('a scratch server', () => {
-  it('is found again, also by another process and after it was killed, and is destroyed by whoever comes', async () => {
+  it('is reused while it runs, is restarted after a kill, and is destroyed idempotently', async () => {
     const scratch = join(dir, 'scratch')
     await makeScratch(scratch)
     const program = findProgram('nats-server')
@@ -122,7 +125,7 @@ describe('a scratch server', () => {
     expect(await processesIn(scratch)).toEqual([])
   })
 
-  it('that cannot start says why; a folder of somebody else is not touched', async () => {
+  it('reports a failed start, and refuses to destroy a directory that Holdfast did not create', async () => {
     const scratch = join(dir, 'scratch')
     await makeScratch(scratch)
     await expect(startScratch('false', scratch)).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
@@ -133,10 +136,10 @@ describe('a scratch server', () => {
 
 const readme = await readFile('src/drivers/nats/README.md', 'utf8')
 const block = (language: string) => new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``).exec(readme)?.[1] ?? ''
-/** The command of natscli, or its stand-in where it is not installed. */
+/** Directory of the natscli command, or of its stand-in if natscli is not installed. */
 const cli = dirname(lookUpProgram('nats') ?? join(import.meta.dirname, '../support/stand-ins/nats-cli/nats'))
 
-describe('the README of nats', () => {
+describe('the README of the NATS driver', () => {
   let nats: Nats
   let repository: Repository
   let dir: string
@@ -159,12 +162,12 @@ describe('the README of nats', () => {
       { timeoutMs: 120_000 },
     )
 
-  it('shows a configuration that holds', () => {
+  it('shows a valid configuration', () => {
     const { sources } = parse(block('yaml')) as { sources: Record<string, unknown> }
     expect(sourceSchema.parse(sources['events'])).toMatchObject({ driver: 'nats', schedules: { scheduled: { calendar: 'hourly' } } })
   })
 
-  it('shows rights that are enough for a backup', async () => {
+  it('lists permissions that are sufficient for a backup', async () => {
     const account = `authorization { users: [{ user: holdfast, password: secret, permissions: { ${block('conf')} } }] }`
     const server = await startNats({ dir: join(dir, 'rights'), config: account.replace(' }] }', ' }, { user: all, password: all }] }') })
     try {
@@ -184,7 +187,7 @@ describe('the README of nats', () => {
     }
   })
 
-  it('restores a stream by hand, with its messages and consumers', async () => {
+  it('shows commands that restore a stream with its messages and consumers', async () => {
     const manifest = await takePoint(await nats.driver(), repository, nextRequest())
     for (const { part, key } of manifest.artifacts) {
       const chunks: Buffer[] = []
@@ -204,7 +207,7 @@ describe('the README of nats', () => {
     })
   })
 
-  it('names a command that looks into what was restored beside, for whoever may read its token', async () => {
+  it('a restore to a new instance returns a working connect command that does not contain the token', async () => {
     const driver = await nats.driver()
     const manifest = await takePoint(driver, repository, nextRequest())
     const beside = join(dir, 'beside')

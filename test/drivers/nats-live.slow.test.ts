@@ -31,7 +31,7 @@ const filling = (choice: DriverRestoreOptions = {}, context: DriverContext = con
   choice,
 })
 
-it('every kind of stream, bucket and consumer comes back over what was lost as it was at the moment of the capture', async () => {
+it('restores every kind of stream, bucket and consumer in place to its state at backup time', async () => {
   const folder = await mkdtemp(join(tmpdir(), 'holdfast-nats-sample-'))
   const sample = await openJetStream(folder)
   try {
@@ -56,7 +56,7 @@ it('every kind of stream, bucket and consumer comes back over what was lost as i
   }
 })
 
-describe('over live streams', () => {
+describe('a restore in place of streams', () => {
   let nats: Nats
   let live: InPlaceRestore
   let first: Manifest | undefined
@@ -91,7 +91,7 @@ describe('over live streams', () => {
     const batch = await (await nats.js.consumers.get('A', 'w')).fetch({ max_messages: 2 })
     for await (const message of batch) await message.ackAck()
     live = await openLive()
-    // The streams are the same on every server, so one point serves all tests.
+    // The streams are the same on every server, so all tests share one recovery point.
     first ??= await takePoint(await nats.driver(), repository, nextRequest())
     manifest = first
     await send('a.x', '4', '5')
@@ -99,7 +99,7 @@ describe('over live streams', () => {
     return () => nats.close()
   })
 
-  it('is refused without the fingerprint, and the answer shows the command that is right', async () => {
+  it('is refused without the right fingerprint, and the error shows the command to run', async () => {
     const fingerprint = await live.fingerprint()
     expect(fingerprint).toMatch(/^unnamed\/-\/\$G\/[0-9a-f]{16}$/)
     const refused = {
@@ -118,7 +118,7 @@ describe('over live streams', () => {
     expect(await texts('A')).toHaveLength(5)
   })
 
-  it('replaces the streams, whose consumers go on where they were, and says what the engine does not bring back', async () => {
+  it('replaces the streams, restores consumer positions, and notes that message IDs are forgotten', async () => {
     const { notes = [] } = await restore()
     expect(await texts('A')).toEqual(['1', '2', '3'])
     expect(await texts('B')).toEqual(['1', '2'])
@@ -130,7 +130,7 @@ describe('over live streams', () => {
     expect(await names()).toEqual(['A', 'B'])
   })
 
-  it('done twice is done once: what was written in between stays', async () => {
+  it('is idempotent and keeps messages that were published between the two commits', async () => {
     const confirm = await live.fingerprint()
     await live.swap(manifest, confirm, undefined, filling())
     const { created } = await info('A')
@@ -140,7 +140,7 @@ describe('over live streams', () => {
     expect(await texts('A')).toEqual(['1', '2', '3', 'new'])
   })
 
-  it('of parts leaves the others alone', async () => {
+  it('changes only the selected streams', async () => {
     await restore({ parts: ['A'] })
     expect([await texts('A'), await texts('B')]).toEqual([
       ['1', '2', '3'],
@@ -149,7 +149,7 @@ describe('over live streams', () => {
     await expect(restore({ parts: ['C'] })).rejects.toMatchObject({ code: 'INPUT_INVALID', next: expect.stringContaining('A, B') })
   })
 
-  it('with mode empty restores only what is gone', async () => {
+  it('restores only missing streams in mode empty, and rejects mode upsert', async () => {
     await expect(restore({ mode: 'empty' })).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('A, B') })
     await nats.jsm.streams.delete('A')
     await restore({ mode: 'empty', parts: ['A'] })
@@ -157,7 +157,7 @@ describe('over live streams', () => {
     await expect(restore({ mode: 'upsert' })).rejects.toMatchObject({ code: 'INPUT_INVALID' })
   })
 
-  it('is refused where another stream takes its subjects by now', async () => {
+  it('is refused if the subjects overlap with those of another stream', async () => {
     const { jsm } = nats
     await jsm.streams.delete('A')
     await jsm.streams.add({ name: 'A2', subjects: ['a.*.more', 'a.x'] })
@@ -168,7 +168,7 @@ describe('over live streams', () => {
     expect(await texts('B')).toHaveLength(3)
   })
 
-  it('is refused where what is beside a snapshot is of another stream', async () => {
+  it('is refused if the artifacts belong to a different stream', async () => {
     const point = structuredClone(manifest)
     for (const artifact of point.artifacts) artifact.part = artifact.part.replace(/^[AB]/, (name) => (name === 'A' ? 'B' : 'A'))
     const confirm = await live.fingerprint()
@@ -176,7 +176,7 @@ describe('over live streams', () => {
     expect([await texts('A'), await texts('B')].map(({ length }) => length)).toEqual([5, 3])
   })
 
-  it('is refused on a server that is older than the one of the snapshot', async () => {
+  it('is refused if the server is older than the server that took the snapshot', async () => {
     const newer = structuredClone(manifest)
     for (const stream of Object.values(newer.consistency['streams'] as Record<string, { version: string }>)) stream.version = '2.99.0'
     await expect(live.check(newer, await live.fingerprint())).rejects.toMatchObject({
@@ -185,14 +185,14 @@ describe('over live streams', () => {
     })
   })
 
-  it('is refused where the worker has no room', async () => {
+  it('is refused if the worker has too little disk space', async () => {
     const huge = structuredClone(manifest)
     for (const stream of Object.values(huge.consistency['streams'] as Record<string, { bytes: number }>)) stream.bytes = 1e17
     await expect(live.check(huge, await live.fingerprint())).rejects.toMatchObject({ code: 'SPACE_SHORT' })
   })
 
   it.each(['fetch A', 'restore A', 'fetch B', 'restore B'])(
-    'that was stopped at "%s" goes on where it was, with the confirmation it had',
+    'resumes with the same confirmation after it is cancelled at %s',
     async (phase) => {
       const confirm = await live.fingerprint()
       const context = contextFor((progress) => progress.phase === phase)
@@ -209,7 +209,7 @@ describe('over live streams', () => {
     },
   )
 
-  it('does not delete a stream that somebody made in the place of one that it had deleted', async () => {
+  it('does not delete a stream that was recreated by another client between attempts', async () => {
     const confirm = await live.fingerprint()
     const context = contextFor(({ phase }) => phase === 'fetch B')
     await expect(live.swap(manifest, confirm, undefined, filling({}, context))).rejects.toMatchObject({ code: 'CANCELLED' })
@@ -224,7 +224,7 @@ describe('over live streams', () => {
     expect(await texts('B')).toEqual(['1', '2'])
   })
 
-  it('of what is not equal to its manifest ends on the worker, before anything is touched', async () => {
+  it('fails during staging and leaves the live stream unchanged if the data differs from the manifest', async () => {
     const altered = structuredClone(manifest)
     Object.assign(altered.inventory?.['stream A'] ?? {}, { content: '0'.repeat(64) })
     const place = filling()
@@ -236,7 +236,7 @@ describe('over live streams', () => {
     expect(await texts('A')).toHaveLength(5)
   })
 
-  it('that is not equal in its place stays closed to everybody, until it is', async () => {
+  it('rejects publishes to a restored stream that fails verification, until a retry succeeds', async () => {
     const confirm = await live.fingerprint()
     const altered = structuredClone(manifest)
     Object.assign(altered.inventory?.['stream A'] ?? {}, { messages: 4 })
@@ -246,7 +246,7 @@ describe('over live streams', () => {
     expect(await texts('A')).toEqual(['1', '2', '3'])
   })
 
-  it('deletes nothing where the server refuses the stream for another reason than that it is there', async () => {
+  it('keeps the live stream if the server rejects the restored configuration', async () => {
     const confirm = await live.fingerprint()
     const answer = manifest.artifacts.find(({ part }) => part === 'A/backup.json')
     const sink = createArtifactSink({
@@ -266,21 +266,21 @@ describe('over live streams', () => {
     expect(await texts('A')).toHaveLength(5)
   })
 
-  describe('that others take messages from', () => {
+  describe('that other streams source or mirror', () => {
     beforeEach(async () => {
       const { jsm } = nats
       await jsm.streams.add({ name: 'COPY', sources: [{ name: 'A' }] })
       await expect.poll(async () => (await info('COPY')).state.messages).toBe(5)
     })
 
-    it('tells a sourcing stream where to go on: it gets what is new, and nothing twice', async () => {
+    it('repositions a sourcing stream so that it receives new messages without duplicates', async () => {
       const { notes = [] } = await restore()
       expect(notes.join('\n')).toContain('COPY continues to copy from A at message 4')
       await send('a.x', 'new')
       await expect.poll(async () => texts('COPY'), { timeout: 90_000 }).toEqual(['1', '2', '3', '4', '5', 'new'])
     })
 
-    it('a sourcing stream that is restored with its origin gets what is new, and nothing twice', async () => {
+    it('delivers new messages without duplicates to a sourcing stream that is restored with its origin', async () => {
       manifest = await takePoint(await nats.driver(), repository, nextRequest())
       await send('a.x', '6')
       await restore({ parts: ['A', 'COPY'] })
@@ -288,7 +288,7 @@ describe('over live streams', () => {
       await expect.poll(async () => texts('COPY'), { timeout: 90_000 }).toEqual(['1', '2', '3', '4', '5', 'new'])
     })
 
-    it('is refused where the source is configured so, with a plan', async () => {
+    it('is refused, with instructions, if sourcing is set to refuse', async () => {
       const refusing = await openLive({ sourcing: 'refuse' })
       await expect(restore({ parts: ['A'] }, refusing)).rejects.toMatchObject({
         code: 'SOURCE_UNFIT',
@@ -298,7 +298,7 @@ describe('over live streams', () => {
       await restore({ parts: ['B'] }, refusing)
     })
 
-    it('is refused while a mirror is ahead of what it would become', async () => {
+    it('is refused if a mirror is ahead of the recovery point', async () => {
       const { jsm } = nats
       await jsm.streams.add({ name: 'MIRROR', mirror: { name: 'A' } })
       await expect.poll(async () => (await info('MIRROR')).state.last_seq).toBe(5)

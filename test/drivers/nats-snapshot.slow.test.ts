@@ -25,7 +25,7 @@ afterAll(async () => {
   await rm(dir, { recursive: true, force: true })
 })
 
-/** A stream of messages that do not compress. */
+/** Creates a stream of incompressible messages. */
 async function fill(name: string, messages: number, bytes: number, more: Partial<{ retention: RetentionPolicy }> = {}): Promise<void> {
   await nats.jsm.streams.add({ name, subjects: [`${name}.>`], ...more })
   for (let number = 0; number < messages; number += 1) await nats.js.publish(`${name}.x`, randomBytes(bytes))
@@ -47,7 +47,7 @@ async function toFile(name: string, more: Partial<StreamSnapshotOptions> = {}) {
 const load = (config: StreamConfig, state: StreamSnapshot['state'], file: string) =>
   nats.ask((js) => loadStream(js, { config, state, file, signal: new AbortController().signal, onBytes: () => {} }))
 
-const under = (config: StreamConfig, name: string, mark = 'test'): StreamConfig => ({
+const renameConfig = (config: StreamConfig, name: string, mark = 'test'): StreamConfig => ({
   ...config,
   name,
   subjects: [`${name}.>`],
@@ -59,12 +59,12 @@ describe('a snapshot', () => {
     ['none', 0, 0],
     ['less than one chunk', 3, 100],
     ['many chunks', 64, 64 * 1024],
-  ])('of %s comes whole, and is restored with every message', async (_, messages, bytes) => {
+  ])('is restored with every message (size: %s)', async (_, messages, bytes) => {
     const name = `S${messages}`
     await fill(name, messages, bytes)
     const { config, state, file } = await toFile(name)
     expect(state.messages).toBe(messages)
-    const restored = await load(under(config, `${name}-AGAIN`), state, file)
+    const restored = await load(renameConfig(config, `${name}-AGAIN`), state, file)
     expect(restored.state).toMatchObject({
       messages,
       first_seq: Math.max(1, state.first_seq),
@@ -73,14 +73,14 @@ describe('a snapshot', () => {
     })
   })
 
-  it('waits for a reader that pauses for longer than the server does', async () => {
+  it('survives a reader pause that exceeds the flow control timeout of the server', async () => {
     await fill('PAUSE', 40, 4096)
     const read = async (more: Partial<StreamSnapshotOptions>) =>
       nats.ask(async (js) => {
         const { stream } = await open(js, 'PAUSE', { chunkBytes: 1024, windowBytes: 2048, ...more })
         let bytes = 0
         for await (const chunk of stream) {
-          // The pause is what is tested: nothing can be awaited in its place.
+          // The pause itself is under test, so there is no condition to wait for instead.
           if (bytes === 0) await delay(7_000)
           bytes += (chunk as Buffer).length
         }
@@ -94,7 +94,7 @@ describe('a snapshot', () => {
     })
   })
 
-  it('keeps no more in memory for a pause than it is allowed', async () => {
+  it('buffers at most bridgeBytes during a pause, and then times out', async () => {
     await fill('BOUND', 100, 4096)
     const pause = nats.ask(async (js) => {
       const { stream } = await open(js, 'BOUND', { chunkBytes: 1024, windowBytes: 2048, bridgeEveryMs: 20, bridgeBytes: 16 * 1024 })
@@ -104,7 +104,7 @@ describe('a snapshot', () => {
     await expect(pause).rejects.toMatchObject({ message: expect.stringContaining('408') })
   })
 
-  it('of a stream that is removed meanwhile breaks off, and says so', async () => {
+  it('fails with NOT_FOUND if the stream is deleted while it is read', async () => {
     await fill('GONE', 64, 64 * 1024)
     const read = nats.ask(async (js) => {
       const { stream } = await open(js, 'GONE', { windowBytes: 128 * 1024 })
@@ -117,7 +117,7 @@ describe('a snapshot', () => {
     await expect(read).rejects.toMatchObject({ code: 'NOT_FOUND', object: 'GONE' })
   })
 
-  it('that stops when it is cancelled is cancelled, within seconds', async () => {
+  it('fails with CANCELLED if the signal is aborted', async () => {
     await fill('STOP', 64, 64 * 1024)
     const cancel = new AbortController()
     const { withJetStream } = await import('../../src/drivers/nats/client.ts')
@@ -129,7 +129,7 @@ describe('a snapshot', () => {
   })
 })
 
-describe('a snapshot that is damaged', () => {
+describe('a failed snapshot restore', () => {
   let whole: Buffer
   let point: StreamSnapshot & { file: string }
   beforeAll(async () => {
@@ -140,16 +140,16 @@ describe('a snapshot that is damaged', () => {
   const restoreDamaged = async (bytes: Buffer): Promise<unknown> => {
     const file = join(dir, 'damaged')
     await writeFile(file, bytes)
-    return load(under(point.config, 'DAMAGED'), point.state, file).catch((error: unknown) => error)
+    return load(renameConfig(point.config, 'DAMAGED'), point.state, file).catch((error: unknown) => error)
   }
   const shares = [0, 0.0001, 0.3, 0.7, 0.95, 0.9999]
 
-  it.each(shares)('by truncation at %d of it is refused and leaves no partial stream', async (share) => {
+  it.each(shares)('throws INTEGRITY and leaves no partial stream if the snapshot is truncated at fraction %d', async (share) => {
     expect(await restoreDamaged(whole.subarray(0, Math.floor(whole.length * share)))).toMatchObject({ code: 'INTEGRITY' })
     expect(await nats.ask((js) => findStream(js, 'DAMAGED'))).toBeUndefined()
   })
 
-  it.each(shares)('by one bit at %d of it is refused and leaves no partial stream', async (share) => {
+  it.each(shares)('throws INTEGRITY and leaves no partial stream if a bit is flipped at fraction %d', async (share) => {
     const flipped = Buffer.from(whole)
     const at = Math.floor(whole.length * share)
     flipped[at] = (flipped[at] as number) ^ 1
@@ -157,19 +157,19 @@ describe('a snapshot that is damaged', () => {
     expect(await nats.ask((js) => findStream(js, 'DAMAGED'))).toBeUndefined()
   })
 
-  it('never costs a stream of somebody else under that name', async () => {
-    const config = under(point.config, 'THEIRS', 'of somebody')
+  it('keeps an existing stream with the same name', async () => {
+    const config = renameConfig(point.config, 'THEIRS', 'of somebody')
     await load(config, point.state, point.file)
-    await expect(load(under(point.config, 'THEIRS'), point.state, point.file)).rejects.toThrow('10130')
+    await expect(load(renameConfig(point.config, 'THEIRS'), point.state, point.file)).rejects.toThrow('10130')
     expect((await nats.ask((js) => streamInfo(js, 'THEIRS'))).state.messages).toBe(80)
   })
 
-  it('nor one that somebody makes under that name while it is restored', async () => {
-    const config = under(point.config, 'RACE')
+  it('keeps a stream that another client creates under the same name during the restore', async () => {
+    const config = renameConfig(point.config, 'RACE')
     const racing = nats.ask((js) => {
       let theirs: Promise<unknown> | undefined
       const request: typeof js.nc.request = async (...args) => {
-        // Between the server's consent and the first chunk.
+        // Create the stream after the server accepts the restore and before the first chunk is sent.
         theirs ??= js.ask('STREAM.CREATE.RACE', { ...config, metadata: {} })
         await theirs
         return js.nc.request(...args)
@@ -185,7 +185,7 @@ describe('a snapshot that is damaged', () => {
   })
 })
 
-it('memory stays flat however large a stream is', async () => {
+it('memory use does not grow with the size of the stream', async () => {
   const script = join(import.meta.dirname, '../support/nats-memory-probe.ts')
   const { recipient } = await makeIdentity(dir)
   const rss = async (name: string, messages: number) => {
@@ -195,13 +195,13 @@ it('memory stays flat however large a stream is', async () => {
     return Number(stdout)
   }
   const [little, much] = [await rss('LITTLE', 40), await rss('MUCH', 340)]
-  // 150 MiB more of a stream, read twice.
+  // The larger stream has 150 MiB more data and is read twice.
   expect(much - little).toBeLessThan(100)
 })
 
-describe('consumers that a snapshot left out', () => {
+describe('consumers that are missing from a snapshot', () => {
   it.each([RetentionPolicy.Limits, RetentionPolicy.Workqueue])(
-    'of a stream with retention %s begin after what they had acknowledged',
+    'are recreated after their last acknowledged message in a stream with retention %s',
     async (retention) => {
       const name = `Q-${retention}`
       await fill(name, 10, 10, { retention })

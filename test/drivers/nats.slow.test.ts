@@ -12,14 +12,14 @@ import { processesIn } from '../../src/process/find-processes.ts'
 import { describeDriver, type DriverHarness, type Tampering } from '../conformance/driver.ts'
 import { keepStream } from '../support/nats.ts'
 
-const on =
+const scratchRequest =
   (question: string, body?: object) =>
   ({ dir }: RestoredInstance) =>
     withScratch(dir, undefined, async (js) => {
       await js.ask(question, body)
     })
 
-/** What is done to a stream is undone by having it as it was before. */
+/** Creates a tampering that is undone by restoring the previous state of the stream. */
 function tampering(name: string, stream: string, red: RegExp, change: (target: RestoredInstance) => Promise<void>): Tampering {
   let undo = async () => {}
   return {
@@ -33,7 +33,7 @@ function tampering(name: string, stream: string, red: RegExp, change: (target: R
   }
 }
 
-/** A message in the place of another: same stream, same subject, other bytes. */
+/** Replaces the last message of KV_settings with a different payload on the same subject. */
 async function alterLast({ dir }: RestoredInstance): Promise<void> {
   await withScratch(dir, undefined, async (js) => {
     const { state } = await js.ask<{ state: { last_seq: number } }>('STREAM.INFO.KV_settings')
@@ -93,13 +93,13 @@ async function openHarness(): Promise<DriverHarness> {
       ],
     },
     tamperings: [
-      tampering('one missing message', 'ORDERS', /^(stream|content) ORDERS$/, on('STREAM.MSG.DELETE.ORDERS', { seq: 50 })),
+      tampering('one missing message', 'ORDERS', /^(stream|content) ORDERS$/, scratchRequest('STREAM.MSG.DELETE.ORDERS', { seq: 50 })),
       tampering('one added message', 'ORDERS', /^stream ORDERS$/, ({ dir: folder }) =>
         withScratch(folder, undefined, (js) => publishInto(js, 'ORDERS', 'orders.new.1', 'added')),
       ),
       tampering('one altered value', 'KV_settings', /^(stream|content) KV_settings$/, alterLast),
-      tampering('a missing stream', 'JOBS', /^stream JOBS$/, on('STREAM.DELETE.JOBS')),
-      tampering('a missing consumer', 'ORDERS', /^consumer ORDERS\/billing$/, on('CONSUMER.DELETE.ORDERS.billing')),
+      tampering('a missing stream', 'JOBS', /^stream JOBS$/, scratchRequest('STREAM.DELETE.JOBS')),
+      tampering('a missing consumer', 'ORDERS', /^consumer ORDERS\/billing$/, scratchRequest('CONSUMER.DELETE.ORDERS.billing')),
       tampering('a consumer that has gone on', 'ORDERS', /^consumer ORDERS\/shipping$/, ({ dir: folder }) =>
         withScratch(folder, undefined, async (js) => {
           await js.nc.request('$JS.API.CONSUMER.MSG.NEXT.ORDERS.shipping', JSON.stringify({ batch: 1 }), { noMux: true, timeout: 5_000 })
@@ -108,8 +108,8 @@ async function openHarness(): Promise<DriverHarness> {
       {
         name: 'an added stream',
         red: /^no other streams$/,
-        change: on('STREAM.CREATE.EXTRA', { name: 'EXTRA', subjects: ['extra'], storage: 'file', retention: 'limits' }),
-        undo: on('STREAM.DELETE.EXTRA'),
+        change: scratchRequest('STREAM.CREATE.EXTRA', { name: 'EXTRA', subjects: ['extra'], storage: 'file', retention: 'limits' }),
+        undo: scratchRequest('STREAM.DELETE.EXTRA'),
       },
       tampering('another limit', 'CACHE', /^config CACHE$/, async ({ dir: folder }) =>
         withScratch(folder, undefined, async (js) => {

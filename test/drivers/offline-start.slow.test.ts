@@ -21,7 +21,7 @@ afterAll(async () => {
   await cluster?.destroy()
 })
 
-it('a cluster whose configuration stayed on the source starts by the command that is printed, and is reached by the next one', async () => {
+it('the printed commands start and connect to a cluster whose data directory has no configuration', async () => {
   const { dataDir } = cluster
   const into = join(cluster.dir, 'restored')
   const user = resolvePostgresUser(undefined)
@@ -40,7 +40,7 @@ it('a cluster whose configuration stayed on the source starts by the command tha
   }
 })
 
-it('a configuration that came with the data directory stays as it is', async () => {
+it('keeps the configuration files that are in the data directory', async () => {
   const { dataDir } = cluster
   const file = join(dataDir, 'pg_hba.conf')
   await writeFile(file, 'local all ana peer\n')

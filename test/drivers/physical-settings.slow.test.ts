@@ -1,5 +1,4 @@
-/** What the owner of a database and the configuration that came with it have set decides nothing in a copy. */
-/** Physical points of a real cluster, through real pgBackRest: taken, proved, replayed to a moment and no further. */
+/** Tests that a restored instance is not affected by settings of the database owner or by the backed-up configuration. */
 import { readdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
@@ -7,8 +6,8 @@ import { postgresCommand, createPostgresDir, formatPostgresSettings } from '../.
 import { restoreCluster } from '../../src/cli/offline/physical.ts'
 import { createPostgresPhysical } from '../../src/drivers/postgres-physical/driver.ts'
 import { run } from '../../src/process/run.ts'
-import { lockOut, setTraps, sprungIn } from '../support/traps.ts'
-import { createPhysicalSource, inCopy, type PhysicalSource, quiet } from '../support/physical.ts'
+import { lockOut, setTraps, readTriggeredTraps } from '../support/traps.ts'
+import { createPhysicalSource, withRestoredInstance, type PhysicalSource, quiet } from '../support/physical.ts'
 
 let source: PhysicalSource
 beforeAll(async () => {
@@ -18,23 +17,23 @@ afterAll(() => source?.destroy())
 
 const failures = (assertions: { ok: boolean; name: string }[]) => assertions.filter(({ ok }) => !ok).map(({ name }) => name)
 
-test('contents are read, on both sides, without running a function that the owner of the database put there', async () => {
+test('backup and verification read table contents without running functions of the database owner', async () => {
   await source.cluster.query('create database trapped template postgres strategy file_copy')
   await setTraps(source.cluster, 'trapped')
   await lockOut(source.cluster, 'trapped')
   const driver = createPostgresPhysical(source.config, source.cluster.connection('trapped'))
   const manifest = await source.take('trapped', 'incremental', { driver })
   expect(manifest.content?.tables).toMatchObject({ 'public.trapped': { rows: 2 } })
-  await inCopy(source, manifest, { driver }, async ({ target }) => {
+  await withRestoredInstance(source, manifest, { driver }, async ({ target }) => {
     const assertions = [{ name: 'own', sql: 'select exists (select from public.trapped)' }]
     expect(failures(await driver.verify(quiet(), manifest, target, { depth: 'full', assertions }))).toEqual([])
-    expect(await sprungIn(join(target.dir, 'data.log'))).toEqual([])
+    expect(await readTriggeredTraps(join(target.dir, 'data.log'))).toEqual([])
   })
-  expect(await sprungIn(source.cluster.logFile)).toEqual([])
+  expect(await readTriggeredTraps(source.cluster.logFile)).toEqual([])
   await source.cluster.query('drop database trapped with (force)')
 })
 
-test('a cluster that restore --offline lays out works in its own folder, whatever the configuration that came with it says', async () => {
+test('a cluster from restore --offline ignores data_directory and log_directory in the backed-up configuration', async () => {
   const outside = await createPostgresDir(join(source.root, 'logs'))
   const settings = { data_directory: source.cluster.dataDir, logging_collector: 'on', log_directory: outside }
   const file = join(source.cluster.dataDir, 'postgresql.conf')

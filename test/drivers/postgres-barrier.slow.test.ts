@@ -1,4 +1,4 @@
-/** The barrier of physical backups on a server whose application changes tables meanwhile. */
+/** Tests the barrier of physical backups while an application changes tables concurrently. */
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
@@ -8,7 +8,7 @@ import { closeLogicalCases, cluster, openLogicalCases, programsWith, root } from
 beforeAll(() => openLogicalCases())
 afterAll(closeLogicalCases)
 
-it('gives way to a TRUNCATE that queues between its reader and its pg_dump, and tries again', async () => {
+it('the barrier yields and retries if a TRUNCATE queues between its reader and its pg_dump', async () => {
   await cluster.query('create table stage as select 1 as n')
   const psql = `${POSTGRES_BIN}/psql -XAtc`
   const binDir = await programsWith(`if mkdir ${join(root, 'once')} 2>/dev/null; then

@@ -1,4 +1,4 @@
-/** Physical backups with nothing but PostgreSQL's own programs, and the log from `holdfast wal-push`. */
+/** Tests physical backups that use only PostgreSQL's own programs, with WAL archived by `holdfast wal-push`. */
 import { appendFile, copyFile, mkdir, readdir, rename, rm, writeFile } from 'node:fs/promises'
 import { delimiter, dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished, vi } from 'vitest'
@@ -16,9 +16,14 @@ import { type BasebackupSource, createBasebackupSource } from '../support/baseba
 import { commandOf } from '../support/format.ts'
 import { withClient } from '../support/session.ts'
 
-type Look<T> = (copy: RestoreOutput, rows: (sql: string) => Promise<Record<string, unknown>[]>) => Promise<T>
+type InstanceCallback<T> = (copy: RestoreOutput, rows: (sql: string) => Promise<Record<string, unknown>[]>) => Promise<T>
 
-async function inCopy<T>(source: BasebackupSource, manifest: Manifest, to: ReplayStopTarget | undefined, look: Look<T>): Promise<T> {
+async function inCopy<T>(
+  source: BasebackupSource,
+  manifest: Manifest,
+  to: ReplayStopTarget | undefined,
+  look: InstanceCallback<T>,
+): Promise<T> {
   const dir = source.scratch()
   try {
     const copy = await source.driver.restore(contextFor(), manifest, source.artifacts, { dir, ...(to && { to }) })
@@ -28,7 +33,7 @@ async function inCopy<T>(source: BasebackupSource, manifest: Manifest, to: Repla
   }
 }
 
-/** The repository as a folder, as far as the point needs it. */
+/** Writes the artifacts and manifest of a recovery point, and the age identity, to a folder. */
 async function writeStored({ repository }: BasebackupSource, manifest: Manifest, folder: string): Promise<void> {
   for (const { key } of manifest.artifacts) {
     const file = join(folder, key.split('/').slice(3).join('/'))
@@ -39,7 +44,7 @@ async function writeStored({ repository }: BasebackupSource, manifest: Manifest,
   await copyFile(repository.identity.file, join(folder, manifest.id, 'identity.txt'))
 }
 
-const proved = (source: BasebackupSource, manifest: Manifest) =>
+const restoreAndVerify = (source: BasebackupSource, manifest: Manifest) =>
   inCopy(source, manifest, undefined, ({ target }) =>
     source.driver.verify(contextFor(), manifest, target, {
       depth: 'full',
@@ -47,7 +52,7 @@ const proved = (source: BasebackupSource, manifest: Manifest) =>
     }),
   )
 
-describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17, which summarizes its log', () => {
+describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17 with summarize_wal', () => {
   let source: BasebackupSource
   let full: Manifest
   let second: Manifest
@@ -67,27 +72,27 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17, which summarizes 
     await source?.destroy()
   })
 
-  it('finds nothing against the source', async () => {
+  it('passes preflight', async () => {
     const { findings } = await source.driver.preflight(contextFor())
     expect(findings.filter(({ ok }) => !ok)).toEqual([])
     expect(findings.map(({ name }) => name)).toContain('extensions')
   })
 
-  it('a full backup proves equal down to pages and indexes, also when the archive has lost its log', async () => {
+  it('verifies a full backup, including pages and indexes, even if the WAL archive is missing', async () => {
     expect(full.warnings).toEqual([])
     const archive = join(source.store, 'holdfast/wal/v1/shop')
     expect(await readdir(archive)).not.toEqual([])
     // A running wal-push would create the folder again.
     await expect.poll(() => source.cluster.query("select name from pg_ls_archive_statusdir() where name like '%.ready'")).toEqual([])
     await rename(archive, `${archive}-away`)
-    const assertions = await proved(source, full).finally(() => rename(`${archive}-away`, archive))
+    const assertions = await restoreAndVerify(source, full).finally(() => rename(`${archive}-away`, archive))
     expect(failures(assertions)).toEqual([])
     expect(assertions.map(({ name }) => name)).toEqual(
       expect.arrayContaining(['restore point', 'table public.orders', 'amcheck', 'page checksums']),
     )
   })
 
-  it('an incremental backup stores only what has changed, and proves equal', async () => {
+  it('stores only the changes in an incremental backup, which passes verification', async () => {
     expect([second.warnings, third.warnings]).toEqual([[], []])
     expect(third.artifacts.filter(({ role }) => role === 'files').map(({ part }) => part)).toEqual([
       'base.tar',
@@ -95,10 +100,10 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17, which summarizes 
       'incremental-2.tar',
     ])
     expect(third.storedBytes).toBeLessThan(full.storedBytes / 3)
-    expect(failures(await proved(source, third))).toEqual([])
+    expect(failures(await restoreAndVerify(source, third))).toEqual([])
   })
 
-  it('any moment is recovered, and the end of the log', async () => {
+  it('recovers to a point in time and to the end of the WAL', async () => {
     await source.cluster.query("insert into visits values ('2026-01-01')")
     const [{ at }] = (await source.cluster.query(
       `select to_char(clock_timestamp() at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as at`,
@@ -117,7 +122,7 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17, which summarizes 
     expect(await source.driver.window?.()).toMatchObject({ windows: [{ timeline: 1 }], gaps: [] })
   })
 
-  it('restore --offline prints commands that make a whole data directory', async () => {
+  it('restore --offline prints commands that build a complete data directory', async () => {
     for (const point of [full, second]) {
       const into = join(source.root, `offline ${point.id}`)
       const { next } = await restoreFiles(point, source.artifacts, { into, onProgress: () => {} })
@@ -127,7 +132,7 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17, which summarizes 
     }
   })
 
-  it('stock tools restore it, as FORMAT.md says', async () => {
+  it('restores with standard tools by following FORMAT.md', async () => {
     const folder = join(source.root, 'by-hand')
     await writeStored(source, second, folder)
     const as = {
@@ -153,8 +158,8 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17, which summarizes 
     }
   })
 
-  // Last: it moves the cluster to a new timeline.
-  it('a restore in place goes on to the end of the log, and archives from there', async () => {
+  // Must run last, because it moves the cluster to a new timeline.
+  it('replays to the end of the WAL in a restore in place, and accepts writes afterwards', async () => {
     await source.cluster.query('create table late as select generate_series(1, 150) as id')
     const { live } = source.driver
     if (!live) throw new Error('the source has a place')
@@ -162,7 +167,7 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17, which summarizes 
     const [context, choice, dir] = [contextFor(), { to: 'latest' }, source.scratch()]
     await live.check(full, confirm, choice)
     const made = await live.restoreAside(context, full, source.artifacts, { dir, choice })
-    // Written after the copy was made: only the log has it.
+    // These rows are written after staging, so they exist only in the WAL.
     await source.cluster.query('insert into late select generate_series(151, 200)')
     const swapped = await live.swap(full, confirm, made.oid, { context, source: source.artifacts, dir, choice })
     expect(swapped.warnings).toBeUndefined()
@@ -171,7 +176,7 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17, which summarizes 
   })
 })
 
-describe('a server that was promoted before its log was archived', () => {
+describe('a promoted server whose timeline history is missing from the archive', () => {
   let source: BasebackupSource
   let full: Manifest
   const loseFromArchive = async (name: string) => {
@@ -191,18 +196,18 @@ describe('a server that was promoted before its log was archived', () => {
   })
   afterAll(() => source?.destroy())
 
-  it('is recovered without the history of its timeline', async () => {
+  it('is recovered to the end of the WAL', async () => {
     expect(await inCopy(source, full, { latest: true }, (_, query) => query('select id from orders'))).toEqual([{ id: 1 }])
   })
 
-  it('takes a full backup instead of an incremental one, which its version cannot take, and says so', async () => {
+  it('takes a full backup and warns if its version does not support incremental backups', async () => {
     const second = await source.take('incremental', full)
     expect(second.warnings.join()).toMatch(/^a full backup was taken instead of incremental: /)
     expect(second.artifacts.filter(({ role }) => role === 'files')).toHaveLength(1)
-    expect(failures(await proved(source, second))).toEqual([])
+    expect(failures(await restoreAndVerify(source, second))).toEqual([])
   })
 
-  it('is restored while the repository of its log is gone', async () => {
+  it('is restored while the WAL repository is missing', async () => {
     await rename(source.store, `${source.store}-gone`)
     const rows = inCopy(source, full, undefined, (_, query) => query('select id from orders'))
     expect(await rows.finally(() => rename(`${source.store}-gone`, source.store))).toEqual([{ id: 1 }])
@@ -248,7 +253,7 @@ describe('a backup that waits for the archive', () => {
   const untilRow = (sql: string) =>
     until(async () => (await source.cluster.query(sql)).length > 0, { timeoutMs: 120_000, everyMs: 250, what: sql })
 
-  /** The archiver fails, and the test moves the worker's clock. */
+  /** Makes the archiver fail and starts a backup with a fake worker clock. Returns once the backup is waiting. */
   async function startWaiting() {
     await archiveWith('false')
     vi.useFakeTimers({ toFake: ['performance'] })
@@ -266,7 +271,7 @@ describe('a backup that waits for the archive', () => {
     return { ended, looked }
   }
 
-  it('outlasts an archiver that fails briefly, and then is slow', async () => {
+  it('succeeds if the archiver fails briefly and then is slow', async () => {
     const { ended, looked } = await startWaiting()
     await untilRow('select from pg_stat_archiver where failed_count >= 3')
     vi.advanceTimersByTime(100_000)

@@ -1,4 +1,4 @@
-/** Dumps of an event store by a script of somebody's own become points of it. */
+/** Tests the import of event store dumps that were created without Holdfast. */
 import { chmod, mkdir, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -12,7 +12,7 @@ import { createPostgresEvents } from '../../src/drivers/postgres-events/driver.t
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures, openRepository, type Repository } from '../conformance/driver.ts'
-import { adoptFrom, findIn } from '../support/adopt.ts'
+import { importWithDriver, findIn } from '../support/adopt.ts'
 import { askSql, eventsConfig } from '../support/events.ts'
 
 let cluster: Cluster
@@ -41,13 +41,13 @@ async function dump(folder: string, name: string, args: string[], database = 'ne
   await run({ program: join(POSTGRES_BIN, 'pg_dump'), args: [`--file=${join(root, folder, name)}`, ...args], env })
 }
 
-describe('a dump of an event store from before Holdfast', () => {
+describe('importing an event store dump', () => {
   it.each([
     ['mnx-full-20250118-214530.dump', ['-Fc', '--compress=9'], 'database'],
     ['mnx-full-20250118-214530.sql.gz', ['--compress=9'], 'plain'],
-  ])('%s becomes a point, whose proof asks all that is true of any event store', async (name, args, part) => {
+  ])('imports %s as a recovery point whose verification runs the event store checks', async (name, args, part) => {
     await dump(name, name, args)
-    const [manifest, ...others] = (await adoptFrom(driver(), repository, [join(root, name)])) as [Manifest]
+    const [manifest, ...others] = (await importWithDriver(driver(), repository, [join(root, name)])) as [Manifest]
     expect(others).toEqual([])
     expect(manifest).toMatchObject({ driver: 'postgres-events', createdAt: '2025-01-18T21:45:30.000Z', artifacts: [{ part }] })
     expect(manifest.warnings).toContainEqual(expect.stringContaining('only as a whole'))
@@ -68,10 +68,10 @@ describe('a dump of an event store from before Holdfast', () => {
     }
   })
 
-  it('takes the place of the live store whole, and is brought to no event', async () => {
+  it('restores the whole store in place, and rejects a target event or a single lens', async () => {
     await dump('live', 'mnx-full-20250119-214530.dump', ['-Fc'])
     const before = await eventStoreContents(cluster, 'nexus')
-    const [manifest] = (await adoptFrom(driver(), repository, [join(root, 'live')])) as [Manifest]
+    const [manifest] = (await importWithDriver(driver(), repository, [join(root, 'live')])) as [Manifest]
     await cluster.query('truncate event_core.event_log cascade', 'nexus')
     const { live } = driver()
     const confirm = (await live?.fingerprint()) ?? ''
@@ -88,7 +88,7 @@ describe('a dump of an event store from before Holdfast', () => {
     expect(await eventStoreContents(cluster, 'nexus')).toEqual(before)
   })
 
-  it('that has not all of the store is left where it is, with the reason', async () => {
+  it('skips dumps that do not contain the whole store, and reports the reason', async () => {
     await dump('parts', 'mnx-eventlog.sql.gz', ['--table=event_core.event_log', '--data-only', '--compress=9'])
     await dump('parts', 'mnx-lens-rel.sql.gz', ['--schema=lens_rel', '--compress=9'])
     await dump('parts', 'mnx-schema.sql', ['--schema-only'])

@@ -1,4 +1,4 @@
-/** A lens brought back from its part into a live database, in the way that was chosen and never in another. */
+/** Tests restoring a single lens into a live database in the modes empty, replace and upsert. */
 import { chmod, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -13,13 +13,13 @@ import { createPostgresEvents } from '../../src/drivers/postgres-events/driver.t
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { eventsConfig } from '../support/events.ts'
-import { setTraps, sprungIn } from '../support/traps.ts'
+import { setTraps, readTriggeredTraps } from '../support/traps.ts'
 
 type Mode = 'empty' | 'replace' | 'upsert'
 let cluster: Cluster
 let repository: Repository
 let live: InPlaceRestore
-/** Of the store that each test begins with. */
+/** Recovery point of the store that each test starts with. */
 let original: Manifest
 /** The recovery point that `load` reads. A test may change or replace it. */
 let manifest: Manifest
@@ -74,8 +74,8 @@ afterAll(async () => {
   if (repository) await rm(repository.dir, { recursive: true, force: true })
 })
 
-describe('a lens from its part', () => {
-  it('into empty tables is what it was, with its watermark, and nothing else moves', async () => {
+describe('restoring a lens in place', () => {
+  it('empty mode restores the tables and the watermark of the lens and changes nothing else', async () => {
     const before = await contents()
     await appendEvents(cluster, 'nexus', 5)
     const now = await contents()
@@ -96,7 +96,7 @@ describe('a lens from its part', () => {
     expect(Number((await run('select count(*) as n from lens_rel.note'))[0]?.['n'])).toBe(35)
   })
 
-  it('is refused where tables are not empty, naming them, and where nothing was chosen', async () => {
+  it('rejects non-empty tables in empty mode, a missing mode, a part that is not a lens, and a wrong fingerprint', async () => {
     const before = await contents()
     await expect(load(['lens_rel'], 'empty')).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
@@ -116,7 +116,7 @@ describe('a lens from its part', () => {
     expect(await contents()).toEqual(before)
   })
 
-  it('into empty tables once more, after an answer that was lost, is found done', async () => {
+  it('empty mode is idempotent', async () => {
     await run('truncate lens_sem.embedding')
     await load(['lens_sem'], 'empty')
     const once = await contents()
@@ -124,7 +124,7 @@ describe('a lens from its part', () => {
     expect(await contents()).toEqual(once)
   })
 
-  it('in place of what is there leaves nothing of that, also for two at once, and again', async () => {
+  it('replace mode discards the existing rows of two lenses at once and is idempotent', async () => {
     const before = await contents()
     await run(
       `update lens_sem.embedding set model = 'other'; delete from lens_graph.edge where id > 3; insert into lens_graph.node values (99, '{}')`,
@@ -138,7 +138,7 @@ describe('a lens from its part', () => {
     }
   })
 
-  it('in place is refused where a table elsewhere refers to it, which a cascade would empty', async () => {
+  it('replace mode is rejected if a table outside the lens has a foreign key to it', async () => {
     await run('create table kept (id bigint references lens_graph.node); insert into kept values (1)')
     await expect(load(['lens_graph'], 'replace')).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
@@ -147,7 +147,7 @@ describe('a lens from its part', () => {
     expect(await run('select count(*)::int as n from kept')).toEqual([{ n: 1 }])
   })
 
-  it('as an upsert brings rows back over changed ones, keeps new ones, and lets the projector see again what came between', async () => {
+  it('upsert mode restores changed and deleted rows, keeps new rows and rewinds the watermark', async () => {
     await run(`update lens_sem.embedding set model = 'other' where entity_id < 5; delete from lens_sem.embedding where entity_id = 9`)
     await appendEvents(cluster, 'nexus', 2)
     await run(`select setval('lens_graph.edge_id_seq', 500)`)
@@ -159,7 +159,7 @@ describe('a lens from its part', () => {
     expect(await run(`select last_value::int as at from lens_graph.edge_id_seq`)).toEqual([{ at: 500 }])
   })
 
-  it('as an upsert is refused for tables without a primary key', async () => {
+  it('upsert mode is rejected for tables without a primary key', async () => {
     await run('alter table lens_emo.emo drop constraint emo_pkey')
     await expect(load(['lens_emo'], 'upsert')).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
@@ -167,7 +167,7 @@ describe('a lens from its part', () => {
     })
   })
 
-  it('that does not come out as the manifest says leaves everything as it was', async () => {
+  it('rolls back if the restored rows differ from the manifest', async () => {
     const before = await contents()
     const table = manifest.content?.tables['lens_rel.note_tag']
     if (table) table.digest = '1'
@@ -178,7 +178,7 @@ describe('a lens from its part', () => {
     expect(await contents()).toEqual(before)
   })
 
-  it('that has seen more than the live log holds is refused', async () => {
+  it('rejects a lens whose watermark is beyond the end of the live event log', async () => {
     await run(
       `alter table event_core.event_log disable trigger user; delete from event_core.outbox where global_seq > 25; delete from event_core.event_log where global_seq > 25`,
     )
@@ -187,7 +187,7 @@ describe('a lens from its part', () => {
     })
   })
 
-  it('goes on before an event that was in flight, so that its projector sees that one too', async () => {
+  it('sets the watermark before an event that was uncommitted at backup time, so the projector processes it', async () => {
     const late = await connect(cluster.connection('nexus'))
     try {
       await late.query('begin')
@@ -208,7 +208,7 @@ describe('a lens from its part', () => {
   })
 })
 
-it('an event store whose owner put functions, operators and views of their own in the way is taken, cut and filled without them', async () => {
+it('backup, lens restore and restore to an event do not run functions, operators or views planted by the owner', async () => {
   await setTraps(cluster, 'nexus')
   // One part of each kind that this driver adds to a dump.
   const driver = driverOf({
@@ -222,8 +222,8 @@ it('an event store whose owner put functions, operators and views of their own i
   await chmod(dir, 0o755)
   const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   const { target } = await driver.restore(contextFor(), manifest, source, { dir: join(dir, 'copy'), to: { sequence: 20 } })
-  expect(await sprungIn(join(dir, 'copy', 'data.log'))).toEqual([])
+  expect(await readTriggeredTraps(join(dir, 'copy', 'data.log'))).toEqual([])
   await driver.destroy(target)
   await rm(dir, { recursive: true })
-  expect(await sprungIn(cluster.logFile)).toEqual([])
+  expect(await readTriggeredTraps(cluster.logFile)).toEqual([])
 })

@@ -1,4 +1,4 @@
-/** An event store brought to an event, as a copy beside and in the place of the live one. */
+/** Tests restoring an event store to a given event, both to a new instance and in place. */
 import { chmod, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -20,7 +20,7 @@ let repository: Repository
 let root: string
 let driver: SourceDriver
 let live: InPlaceRestore
-/** Of the store that each test begins with. */
+/** Recovery point of the store that each test starts with. */
 let manifest: Manifest
 const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 const connection = () => cluster.connection('nexus')
@@ -39,7 +39,7 @@ beforeAll(async () => {
   await chmod(root, 0o755)
   await cluster.query('create database seed')
   await fillEventStore(cluster, 'seed', 30)
-  // A projector that is behind, and one whose contents are elsewhere.
+  // Make the projector `sem` lag behind. The projector `emo` has no configured lens, as if it stored its data externally.
   await cluster.query(
     `delete from lens_sem.embedding where entity_id > 10;
      update event_core.projector_watermarks set last_processed_seq = 10 where projector_name = 'sem'`,
@@ -63,8 +63,8 @@ afterAll(async () => {
   if (root) await rm(root, { recursive: true, force: true })
 })
 
-/** The whole store in a few numbers. */
-async function shape(to: string): Promise<Record<string, unknown>> {
+/** Summarizes the store as row counts, highest sequence numbers and watermarks. */
+async function summarizeStore(to: string): Promise<Record<string, unknown>> {
   const [numbers] = await askSql(
     to,
     `select (select array[count(*), max(global_seq)]::int[] from event_core.event_log) as log, (select array[count(*), max(global_seq)]::int[] from event_core.outbox) as outbox,
@@ -85,13 +85,13 @@ const AT_20 = {
   marks: { rel: 0, graph: 0, sem: 10, emo: 20 },
 }
 
-describe('a copy at an event', () => {
-  it('ends there with outbox and watermarks; a lens that has seen more is empty, one that has not is as it was', async () => {
+describe('restoring to an event in a new instance', () => {
+  it('truncates the event log and outbox, empties lenses that are past the target, and keeps the others', async () => {
     const dir = join(root, 'copy')
     const { target, stoppedAt, notes } = await driver.restore(contextFor(), manifest, source(), { dir, to: { sequence: 20 } })
     try {
       expect(stoppedAt).toEqual({ sequence: '20', paused: false })
-      expect(await shape(target.connection)).toEqual(AT_20)
+      expect(await summarizeStore(target.connection)).toEqual(AT_20)
       expect(notes).toEqual([
         'lens_rel had processed events up to 30, so it was emptied, and the watermark of rel is 0. To rebuild it: holdfast rebuild rel-lens --set from_global_seq=0 --set world_id=all',
         'lens_graph had processed events up to 30, so it was emptied, and the watermark of graph is 0. To rebuild it: run its projector',
@@ -104,7 +104,7 @@ describe('a copy at an event', () => {
     }
   })
 
-  it('is refused above what is settled, though the log goes further, and begins with the first point that knows more', async () => {
+  it('rejects a target beyond the settled events, and selects a later recovery point that covers it', async () => {
     const late = await connect(connection())
     try {
       await late.query('begin')
@@ -134,7 +134,7 @@ describe('a copy at an event', () => {
     }
   })
 
-  it('is of a number only, and a number is for event stores only', async () => {
+  it('rejects a time target for an event store and a sequence target for other sources', async () => {
     await expect(driver.plan?.({ time: '2026-01-01T00:00:00Z' }, [])).rejects.toMatchObject({
       code: 'INPUT_INVALID',
       message: expect.stringContaining('Cannot recover an event store by time'),
@@ -145,7 +145,7 @@ describe('a copy at an event', () => {
     })
   })
 
-  it('is refused where something else refers to events that would go', async () => {
+  it('fails if another table has a foreign key to events after the target', async () => {
     await cluster.query('create table dead (seq bigint references event_core.event_log); insert into dead values (25)', 'nexus')
     const dir = join(root, 'refer')
     await expect(driver.restore(contextFor(), await point(), source(), { dir, to: { sequence: 20 } })).rejects.toMatchObject({
@@ -155,8 +155,8 @@ describe('a copy at an event', () => {
   })
 })
 
-describe('in the place of the live one', () => {
-  it('the store ends at the event, what it was is kept, and the next event has a new number', async () => {
+describe('restoring to an event in place', () => {
+  it('truncates the store at the target, keeps the old database and does not reuse event numbers', async () => {
     await appendEvents(cluster, 'nexus', 5)
     const choice = { toSequence: 20 }
     const confirm = await live.fingerprint()
@@ -164,7 +164,7 @@ describe('in the place of the live one', () => {
     const place = { dir: join(root, 'aside'), choice }
     const { oid } = await live.restoreAside(contextFor(), manifest, source(), place)
     const swapped = await live.swap(manifest, confirm, oid, { context: contextFor(), source: source(), ...place })
-    expect(await shape(connection())).toEqual(AT_20)
+    expect(await summarizeStore(connection())).toEqual(AT_20)
     expect(swapped.notes).toEqual([
       expect.stringContaining(String(swapped.keptAs)),
       expect.stringContaining('lens_rel had processed events up to 30'),
@@ -173,12 +173,12 @@ describe('in the place of the live one', () => {
       expect.anything(),
     ])
     await appendEvents(cluster, 'nexus', 1)
-    expect(await shape(connection())).toMatchObject({ log: [21, 31] })
+    expect(await summarizeStore(connection())).toMatchObject({ log: [21, 31] })
     await runProjectors(cluster, 'nexus', ['rel'])
-    expect(await shape(connection())).toMatchObject({ rel: 21, tags: 42 })
+    expect(await summarizeStore(connection())).toMatchObject({ rel: 21, tags: 42 })
   })
 
-  it('is refused before anything is touched where the event is not settled, or the choice means nothing', async () => {
+  it('the preflight check rejects a target beyond the settled events and invalid option combinations', async () => {
     const confirm = await live.fingerprint()
     await expect(live.check(manifest, confirm, { toSequence: 31 })).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
     await expect(live.check(manifest, confirm, { mode: 'upsert' })).rejects.toMatchObject({ code: 'INPUT_INVALID' })
@@ -187,7 +187,7 @@ describe('in the place of the live one', () => {
     })
   })
 
-  it('asks the baseline afterwards, of the live one, by the words of its connection', async () => {
+  it('provides a post-restore step that runs the baseline command against the live database', async () => {
     const baseline = { run: ['sh', '-c', 'test "$(psql -XAtc "select max(global_seq) from event_core.event_log")" = "$WANTED"'], in: root }
     const asking = createPostgresEvents(eventsConfig({ baseline }), connection()).live?.afterwards?.[0]
     expect(asking?.name).toBe('baseline')

@@ -1,4 +1,4 @@
-/** What the driver's README says is done as it stands there. */
+/** Tests the configuration example and the manual restore commands in the driver's README. */
 import { mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -31,7 +31,7 @@ describe('the README of postgres-events', () => {
     if (dir) await rm(dir, { recursive: true, force: true })
   })
 
-  it('shows a configuration that holds, and says what the defaults are', () => {
+  it('has a valid configuration example that matches the defaults', () => {
     const { sources, applications, projections } = parse(block('yaml')) as Record<string, Record<string, object>>
     const source = sourceSchema.parse(sources?.['nexus'])
     expect(source).toMatchObject({ driver: 'postgres-events', events: eventsConfig().events, baseline: { run: ['make', 'baseline'] } })
@@ -40,7 +40,7 @@ describe('the README of postgres-events', () => {
     expect(projectionSchema.parse(projections?.['rel'])).toMatchObject({ body: { world_id: 'all', from_global_seq: 0 } })
   })
 
-  it('brings schema, log, watermarks and a lens back by hand, and the next event has a number of its own', async () => {
+  it('has commands that restore the schema, event log, watermarks, a lens and the event sequence', async () => {
     await fillEventStore(cluster, 'store', 30)
     const manifest = await takePoint(createPostgresEvents(eventsConfig(), cluster.connection('store')), repository, nextRequest())
     for (const { part, key } of manifest.artifacts) {

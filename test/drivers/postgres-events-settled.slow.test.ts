@@ -1,4 +1,7 @@
-/** A transaction that took a lower number may commit after one with a higher: what a point knows of that. */
+/**
+ * Tests how a recovery point records up to which number its event log is settled (complete). A transaction with a lower sequence number can
+ * commit after a transaction with a higher number.
+ */
 import { chmod, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -16,11 +19,11 @@ import { askSql, eventsConfig } from '../support/events.ts'
 let cluster: Cluster
 let repository: Repository
 const open: Client[] = []
-/** The event log is described whatever the parts are, and each part costs a dump. */
+/** The event log inventory is recorded for any selection of parts. Each part costs a dump, so the default is one part. */
 const take = (more: object = { parts: ['database'] }, settleMs = 50) =>
   takePoint(createPostgresEvents(eventsConfig(more), cluster.connection('nexus'), { settleMs }), repository, nextRequest())
 const logIn = (manifest: Awaited<ReturnType<typeof take>>) => manifest.inventory?.['event log']
-/** A session that appends and keeps its transaction open. */
+/** Opens a session that appends events and leaves its transaction open. */
 async function appending(count = 1): Promise<Client> {
   const client = await connect(cluster.connection('nexus'))
   open.push(client)
@@ -48,14 +51,14 @@ afterAll(async () => {
   if (repository) await rm(repository.dir, { recursive: true, force: true })
 })
 
-describe('what a point says of its event log', () => {
-  it('is settled to the end where nobody writes, whatever holes were rolled back', async () => {
+describe('the event log inventory of a recovery point', () => {
+  it('is settled to the end if no writer is active, despite gaps from rollbacks', async () => {
     await (await appending(3)).query('rollback')
     await appendEvents(cluster, 'nexus', 2)
     expect(logIn(await take())).toEqual({ events: 22, maxSequence: '25', settledTo: '25', settledEvents: 22, inFlight: 0 })
   })
 
-  it('is not settled from a number on that somebody took and has not committed, though a higher one is there', async () => {
+  it('is settled only up to the first uncommitted event, even if later events are committed', async () => {
     const late = await appending(2)
     await appendEvents(cluster, 'nexus', 3)
     const manifest = await take()
@@ -76,7 +79,7 @@ describe('what a point says of its event log', () => {
     expect(logIn(await take())).toMatchObject({ events: 25, settledTo: '25', inFlight: 0 })
   })
 
-  it('waits a while for those who have taken a number, so that a short transaction costs nothing', async () => {
+  it('is settled to the end if an open transaction commits while the backup waits', async () => {
     const late = await appending()
     await appendEvents(cluster, 'nexus', 1)
     const taking = take(undefined, 200_000)
@@ -93,7 +96,7 @@ describe('what a point says of its event log', () => {
     expect(logIn(await taking)).toMatchObject({ events: 22, settledTo: '22' })
   })
 
-  it('counts a prepared transaction as one that may commit', async () => {
+  it('treats a prepared transaction as in flight', async () => {
     const late = await appending()
     await late.query(`prepare transaction 'late'`)
     try {
@@ -104,7 +107,7 @@ describe('what a point says of its event log', () => {
     }
   })
 
-  it('counts every hole where sessions keep numbers for later', async () => {
+  it('is settled only up to the first gap if the sequence caches numbers', async () => {
     await cluster.query('alter sequence event_core.event_log_global_seq_seq cache 10', 'nexus')
     await (await appending()).query('rollback')
     await appendEvents(cluster, 'nexus', 1)
@@ -112,8 +115,8 @@ describe('what a point says of its event log', () => {
   })
 })
 
-describe('a proof', () => {
-  it('is red of a store that nobody could replay, though it is restored as it was', async () => {
+describe('verification of an event store', () => {
+  it('fails for invalid watermarks, orphaned outbox rows, a failing baseline and missing events', async () => {
     await cluster.query(
       `alter table event_core.outbox drop constraint outbox_global_seq_fkey; insert into event_core.outbox values (99, '${WORLDS[0]}', '{}');
        update event_core.projector_watermarks set last_processed_seq = 77 where projector_name = 'sem'`,
@@ -150,8 +153,8 @@ describe('a proof', () => {
   })
 })
 
-describe('a lens', () => {
-  it('that cannot be captured is a warning and an outcome of its own, and the rest is captured', async () => {
+describe('backup of lenses', () => {
+  it('records a lens that cannot be dumped as failed and backs up the other parts', async () => {
     await cluster.query('drop schema lens_emo cascade', 'nexus')
     const { artifacts, inventory, omissions } = await take({})
     expect(artifacts.map(({ part, role, required }) => `${part} ${role} ${required}`)).toEqual([
@@ -171,7 +174,7 @@ describe('a lens', () => {
     ])
   })
 
-  it('is no part of a source that does not want it', async () => {
+  it('dumps only the configured lenses', async () => {
     const { artifacts } = await take({ parts: ['database', 'watermarks', 'lenses'], lenses: { lens_sem: { projector: 'sem' } } })
     expect(artifacts.map(({ part }) => part)).toEqual(['watermarks', 'lens_sem', 'database'])
   })

@@ -27,7 +27,7 @@ async function createShop(): Promise<void> {
   await fillShop(cluster, 'shop', FEW_ORDERS)
 }
 
-/** The shop as it is some time after the backup. */
+/** Creates the shop with rows and a table deleted, to simulate data loss after the backup. */
 async function createDamagedShop(): Promise<void> {
   await createShop()
   await cluster.query('delete from sales.lines; delete from sales.orders where id > 10; drop table empty', 'shop')
@@ -48,8 +48,8 @@ afterAll(async () => {
 
 const KEPT = expect.stringMatching(/^the old database is kept with all writes since .* drop database "shop_pre_restore_[\d_]+"$/)
 
-describe('the check before a restore over a live database', () => {
-  it('is refused without its fingerprint, and the answer shows the command that is right', async () => {
+describe('the preflight check of a restore in place', () => {
+  it('rejects a missing or wrong fingerprint and prints the correct command', async () => {
     const fingerprint = await live.fingerprint()
     expect(fingerprint).toMatch(/^\d+\/shop\/\d+$/)
     const refused = {
@@ -63,7 +63,7 @@ describe('the check before a restore over a live database', () => {
     await live.check(manifest, fingerprint)
   })
 
-  it('says how old the backup is and what is lost before it is confirmed', async () => {
+  it('reports the age of the backup and the data loss before confirmation', async () => {
     const createdAt = new Date(Date.now() - 5.5 * 86_400_000).toISOString()
     await expect(live.check({ ...manifest, createdAt }, '')).rejects.toMatchObject({
       message: expect.stringMatching(/^Nothing was changed yet.* is 5 days old$/),
@@ -71,7 +71,7 @@ describe('the check before a restore over a live database', () => {
     })
   })
 
-  it('prints no command to confirm for a role that could not run it', async () => {
+  it('rejects a role with insufficient privileges instead of asking for confirmation', async () => {
     await cluster.query(`create role weak login password 'weak'`)
     const weak = createPostgresLogical(config, `${cluster.connection('shop')} user=weak password=weak`).live
     await expect(weak?.check(manifest, '')).rejects.toMatchObject({
@@ -80,23 +80,23 @@ describe('the check before a restore over a live database', () => {
     })
   })
 
-  it('is refused where a second copy has no room', async () => {
+  it('fails if disk space is insufficient for the staging database', async () => {
     const huge = structuredClone(manifest)
     Object.assign(huge.consistency['database'] as object, { bytes: 1e17 })
     await expect(live.check(huge, await live.fingerprint())).rejects.toMatchObject({ code: 'SPACE_SHORT', object: cluster.dataDir })
   })
 
-  it('is refused for a selection, whose swap would lose the rest', async () => {
+  it('rejects a backup of selected tables, because the other tables would be lost', async () => {
     const some = structuredClone(manifest)
     Object.assign(some.consistency, { selection: { tables: ['sales.orders'] } })
     await expect(live.check(some, await live.fingerprint())).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
   })
 })
 
-describe('a restore over a live database', () => {
+describe('restoring a database in place', () => {
   beforeEach(createDamagedShop)
 
-  it('is made aside while the live one goes on, then takes its place with its rights and settings', async () => {
+  it('stages without touching the live database, then commits idempotently with the same privileges and settings', async () => {
     const confirm = await live.fingerprint()
     const before =
       await cluster.query(`select datacl::text, pg_get_userbyid(datdba) as owner, shobj_description(oid, 'pg_database') as about,
@@ -126,7 +126,7 @@ describe('a restore over a live database', () => {
     expect(await count()).toBe(FEW_ORDERS)
   })
 
-  it('swaps under clients that come back at once, each time they are ended', async () => {
+  it('commits even if clients reconnect immediately after being terminated', async () => {
     const confirm = await live.fingerprint()
     await live.restoreAside(contextFor(), manifest, source())
     let stop = false
@@ -146,7 +146,7 @@ describe('a restore over a live database', () => {
     expect(await count()).toBe(FEW_ORDERS)
   })
 
-  it('names the logical slots and subscriptions that it ends, before and after, and leaves no slot that keeps WAL for nobody', async () => {
+  it('reports affected logical slots and subscriptions before and after the commit, and drops the slots', async () => {
     await cluster.query("select pg_create_logical_replication_slot('cdc', 'test_decoding')", 'shop')
     const follow = "create subscription follows connection 'host=/nowhere' publication p with (connect = false, slot_name = 's')"
     await cluster.query(follow, 'shop')
@@ -177,7 +177,7 @@ describe('a restore over a live database', () => {
         await cluster.query(change, database)
   })
 
-  it('gives functions the search path of the database, keeps every search path, and names only views that cannot be filled', async () => {
+  it('runs functions with the database search path, preserves search paths, and warns only of unrefreshable views', async () => {
     await cluster.query(
       'create table divisors as select 1 as n; create materialized view shares as select 1 / n as share from divisors; update divisors set n = 0',
       'shop',
@@ -203,7 +203,7 @@ describe('a restore over a live database', () => {
     expect(sorted(await settings())).toEqual(sorted(before))
   })
 
-  it('a database that another try made again under the same name is not swapped in', async () => {
+  it('does not commit a staging database that another attempt recreated under the same name', async () => {
     const confirm = await live.fingerprint()
     const { database, oid } = await live.restoreAside(contextFor(), manifest, source())
     const before = await count()
@@ -217,7 +217,7 @@ describe('a restore over a live database', () => {
     expect(await count()).toBe(FEW_ORDERS)
   })
 
-  it('with a prepared transaction in the way is refused before anything changes', async () => {
+  it('refuses to commit if a prepared transaction exists, and leaves the live database unchanged', async () => {
     await cluster.query(`begin; update sales.orders set note = 1; prepare transaction 'pending'`, 'shop')
     await live.restoreAside(contextFor(), manifest, source())
     await expect(live.swap(manifest, await live.fingerprint())).rejects.toMatchObject({
@@ -231,7 +231,7 @@ describe('a restore over a live database', () => {
     expect(await databases()).toEqual(['postgres', 'shop', 'template0', 'template1'])
   })
 
-  it('that is stopped halfway leaves nothing beside the live one; a second try begins anew', async () => {
+  it('removes the staging database and temporary files if cancelled, and can be retried', async () => {
     const context = contextFor(({ phase }) => phase === 'restore')
     await expect(live.restoreAside(context, manifest, source(context.signal))).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await databases()).toEqual(['postgres', 'shop', 'template0', 'template1'])
@@ -241,7 +241,7 @@ describe('a restore over a live database', () => {
     expect(await count((await databases()).find((name) => name.includes('_restore_')))).toBe(FEW_ORDERS)
   })
 
-  it('of what is not equal to its manifest never takes the place', async () => {
+  it('does not commit a staging database that differs from the manifest', async () => {
     const altered = structuredClone(manifest)
     Object.assign(altered.content?.tables['sales.orders'] ?? {}, { digest: '1' })
     await expect(live.restoreAside(contextFor(), altered, source())).rejects.toMatchObject({

@@ -10,7 +10,7 @@ import { createPostgresLogical } from '../../src/drivers/postgres-logical/driver
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures, openRepository, type Repository } from '../conformance/driver.ts'
-import { adoptFrom, findIn } from '../support/adopt.ts'
+import { importWithDriver, findIn } from '../support/adopt.ts'
 import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
 import { fillShop } from '../support/shop.ts'
 
@@ -45,7 +45,7 @@ const config = logicalSource.parse({
 const driver = () => createPostgresLogical(config, cluster.connection('shop'))
 const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 
-/** As by a script of somebody's own, with nothing of Holdfast. */
+/** Runs pg_dump directly, as an existing backup script would. */
 async function dump(name: string, ...args: string[]): Promise<string> {
   const file = join(folder, name)
   const env = pgEnvironment(cluster.connection('shop'))
@@ -54,7 +54,7 @@ async function dump(name: string, ...args: string[]): Promise<string> {
 }
 const gzip = (file: string) => run({ program: 'gzip', args: [file] })
 
-async function restored<T>(
+async function withRestoredInstance<T>(
   manifest: Manifest,
   look: (ask: (sql: string) => Promise<unknown[]>, red: VerificationCheck[], names: string[]) => Promise<T>,
 ): Promise<T> {
@@ -75,43 +75,43 @@ async function restored<T>(
   }
 }
 
-const WHAT_IS_IN_IT = `select (select count(*)::int from sales.orders) as orders, (select count(*)::int from sales.lines) as lines,
+const CONTENTS_QUERY = `select (select count(*)::int from sales.orders) as orders, (select count(*)::int from sales.lines) as lines,
   (select count(*)::int from pg_largeobject_metadata) as objects, pg_get_userbyid(relowner) as owner from pg_class where relname = 'orders'`
-const ALL = [{ orders: 1000, lines: 1600, objects: 2, owner: 'clerk' }]
+const EXPECTED_CONTENTS = [{ orders: 1000, lines: 1600, objects: 2, owner: 'clerk' }]
 
-describe('a dump from before Holdfast', () => {
-  it('of pg_dump -Fc becomes a point of the time in its name, restores, and its proof says that contents were not compared', async () => {
+describe('importing a PostgreSQL dump', () => {
+  it('imports a custom-format dump with the time in its name; verification reports contents as not compared', async () => {
     const file = await dump('backup_20250118_214530.dump', '-Fc')
-    const [manifest, ...others] = await adoptFrom(driver(), repository, [folder])
+    const [manifest, ...others] = await importWithDriver(driver(), repository, [folder])
     expect(others).toEqual([])
     expect(manifest).toMatchObject({ kind: 'adopted', createdAt: '2025-01-18T21:45:30.000Z', adopted: { from: file } })
     expect(manifest?.artifacts.map(({ part }) => part)).toEqual(['database'])
     expect(manifest?.versions).toMatchObject({ encoding: 'UTF8', pg_dump: expect.stringMatching(/^\d+/) })
     expect(manifest?.warnings.join('\n')).toMatch(/nobody measured the contents.*\n.*no roles.*\n.*without a time zone/)
-    await restored(manifest as Manifest, async (ask, red, names) => {
+    await withRestoredInstance(manifest as Manifest, async (ask, red, names) => {
       expect(red).toEqual([])
       expect(names).toEqual(['engine', 'content (not compared: not recorded when it was taken)', 'amcheck'])
-      expect(await ask(WHAT_IS_IN_IT)).toEqual(ALL)
+      expect(await ask(CONTENTS_QUERY)).toEqual(EXPECTED_CONTENTS)
       expect(await ask(`select current_setting('work_mem') as memory`)).toEqual([{ memory: '5MB' }])
     })
   })
 
-  it('of pg_dump as a script, with gzip or without, becomes the same point once', async () => {
+  it('imports an SQL script and its gzipped copy as one recovery point', async () => {
     await dump('2025-01-19T020000Z.sql')
     await run({ program: 'cp', args: [join(folder, '2025-01-19T020000Z.sql'), join(folder, 'copy_20250119_020000.sql')] })
     await gzip(join(folder, 'copy_20250119_020000.sql'))
     const found = await findIn(driver(), [folder])
     expect(found).toMatchObject({ already: 1, left: [], backups: [{ createdAt: '2025-01-19T02:00:00.000Z' }] })
     expect(await findIn(driver(), [folder], new Set(found.backups.map(({ origin }) => origin)))).toMatchObject({ already: 2, backups: [] })
-    const [manifest] = await adoptFrom(driver(), repository, [join(folder, 'copy_20250119_020000.sql.gz')])
+    const [manifest] = await importWithDriver(driver(), repository, [join(folder, 'copy_20250119_020000.sql.gz')])
     expect(manifest?.artifacts.map(({ part }) => part)).toEqual(['plain'])
-    await restored(manifest as Manifest, async (ask, red) => {
+    await withRestoredInstance(manifest as Manifest, async (ask, red) => {
       expect(red).toEqual([])
-      expect(await ask(WHAT_IS_IN_IT)).toEqual(ALL)
+      expect(await ask(CONTENTS_QUERY)).toEqual(EXPECTED_CONTENTS)
     })
   })
 
-  it('of pg_dump -Fc --inserts has each row once, though some were refused at first, and lacks the notes of a newer server', async () => {
+  it('restores each row of an --inserts archive once despite initial errors, and drops the pg_attver option', async () => {
     await cluster.query(
       `create function most() returns int language sql as 'select 9';
        create function few(n int) returns bool language plpgsql as 'begin if n = 1 then return true; end if; return n < most(); end';
@@ -122,19 +122,19 @@ describe('a dump from before Holdfast', () => {
     )
     const file = await dump('backup_20250119_040000.dump', '-Fc', '--inserts', '--exclude-table-data=sales.*')
     await cluster.query('drop table counted, noted; drop function few, most', 'shop')
-    // Of the same length. The pg_dump of this machine may be one that leaves the note out.
+    // The replacement has the same length. It is patched in because the local pg_dump may omit the pg_attver option.
     await writeFile(file, (await readFile(file, 'latin1')).replace('n_distinct=1', 'pg_attver=33'), 'latin1')
-    const [manifest] = await adoptFrom(driver(), repository, [folder])
-    await restored(manifest as Manifest, async (ask) => {
+    const [manifest] = await importWithDriver(driver(), repository, [folder])
+    await withRestoredInstance(manifest as Manifest, async (ask) => {
       expect(await ask('table public.counted order by n')).toEqual([{ n: 1 }, { n: 2 }, { n: 3 }])
       const options = `select attoptions from pg_attribute where attrelid = 'public.noted'::regclass and attname = 'n'`
       expect(JSON.stringify(await ask(options))).not.toMatch(/n_distinct|=33/)
     })
   })
 
-  it('takes the place of the live database like any other point', async () => {
+  it('creates a recovery point that can be restored in place', async () => {
     await dump('backup_20250120_000000.dump', '-Fc')
-    const [manifest] = (await adoptFrom(driver(), repository, [folder])) as [Manifest]
+    const [manifest] = (await importWithDriver(driver(), repository, [folder])) as [Manifest]
     await cluster.query('delete from sales.lines', 'shop')
     const live = driver().live
     const confirm = (await live?.fingerprint()) ?? ''
@@ -144,7 +144,7 @@ describe('a dump from before Holdfast', () => {
     expect(await cluster.query('select count(*)::int as lines from sales.lines', 'shop')).toEqual([{ lines: 1600 }])
   })
 
-  it('that is damaged is called broken, and becomes no point', async () => {
+  it('reports truncated and corrupt dumps as broken and does not import them', async () => {
     const archive = await dump('cut.dump', '-Fc')
     const bytes = await readFile(archive)
     await writeFile(archive, bytes.subarray(0, bytes.length - 20_000))
@@ -168,7 +168,7 @@ describe('a dump from before Holdfast', () => {
     expect(left.find(({ from }) => from.endsWith('cut.sql'))?.why).toMatch(/cut off/)
   })
 
-  it('is left alone with the reason where it would not bring this database back', async () => {
+  it('skips dumps that cannot restore this database, and reports the reason', async () => {
     await dump('other.dump', '-Fc', '--dbname=users')
     await dump('definitions.dump', '-Fc', '--schema-only')
     await dump('rows.dump', '-Fc', '--data-only')
@@ -196,7 +196,7 @@ describe('a dump from before Holdfast', () => {
     })
   })
 
-  it('that was changed since it was looked at is not stored as what it was', async () => {
+  it('fails if the file changed after it was inspected', async () => {
     const file = await dump('backup.dump', '-Fc')
     await utimes(file, new Date('2025-02-01T10:00:00Z'), new Date('2025-02-01T10:00:00Z'))
     const [backup] = (await findIn(driver(), [file])).backups
@@ -206,15 +206,15 @@ describe('a dump from before Holdfast', () => {
     await expect(driver().adoption?.take(contextFor(), backup, 'x', sink)).rejects.toMatchObject({ code: 'INTEGRITY' })
   })
 
-  it('that cannot be read is told of, and ends no search', async () => {
+  it('reports an unreadable file and continues the search', async () => {
     await dump('backup.dump', '-Fc')
-    // Root may read everything but this.
+    // Reading /proc/self/mem fails even for root.
     const { backups, left } = await findIn(driver(), ['/proc/self/mem', folder])
     expect(backups).toHaveLength(1)
     expect(left).toEqual([{ from: '/proc/self/mem', why: expect.stringMatching(/EIO/), broken: true }])
   })
 
-  it('is looked for where the operator said, and nowhere else', async () => {
+  it('rejects an empty path list, a relative path and a missing path', async () => {
     await expect(findIn(driver(), [])).rejects.toMatchObject({ code: 'INPUT_INVALID' })
     await expect(findIn(driver(), ['relative.dump'])).rejects.toMatchObject({ code: 'INPUT_INVALID' })
     await expect(findIn(driver(), [join(folder, 'absent')])).rejects.toMatchObject({ code: 'NOT_FOUND' })

@@ -17,7 +17,7 @@ import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { contextFor, failures, nextRequest, openRepository, takePoint } from '../conformance/driver.ts'
 import { withCommandLines } from '../support/spawned.ts'
-import { setTraps, sprungIn } from '../support/traps.ts'
+import { setTraps, readTriggeredTraps } from '../support/traps.ts'
 import {
   closeLogicalCases,
   cluster,
@@ -37,8 +37,8 @@ import {
 beforeAll(openShopCases)
 afterAll(closeLogicalCases)
 
-describe('on a busy server', () => {
-  it('a table that is refilled while a backup begins keeps its rows', async () => {
+describe('backup of a busy server', () => {
+  it('keeps the rows of a table that is truncated and refilled as the backup starts', async () => {
     await cluster.query('create table stage as select generate_series(1, 100) as n', 'shop')
     const turns = join(root, 'turns')
     const refill = 'begin; truncate stage; insert into stage select generate_series(1, 100); commit'
@@ -56,7 +56,7 @@ describe('on a busy server', () => {
     }
   })
 
-  it('a table that is rotated while a backup begins keeps its rows', async () => {
+  it('keeps the rows of a table that is rotated as the backup starts', async () => {
     const filler = `create table filler as select repeat('x', 1000) from generate_series(1, 3000)`
     await createDatabase('rotating', `create table log as select generate_series(1, 100) as n; ${filler}`)
     const rotated = join(root, 'rotated')
@@ -77,8 +77,8 @@ describe('on a busy server', () => {
     }
   })
 
-  it('a TRUNCATE between the locks of two pg_dumps is not kept waiting, nor whoever waits behind it', async () => {
-    // More than the pipe holds, so the first pg_dump keeps its locks until its output is read.
+  it('completes if a TRUNCATE queues between the locks of two pg_dump processes', async () => {
+    // The table is larger than the pipe buffer, so the first pg_dump keeps its locks until its output is read.
     await cluster.query(`create table stage as select n, repeat('x', 1000) as text from generate_series(1, 2000) n`, 'shop')
     const [first, second] = [join(root, 'first'), join(root, 'second')]
     const psql = `${POSTGRES_BIN}/psql -qAt "${cluster.connection('shop')}" -c`
@@ -101,7 +101,7 @@ describe('on a busy server', () => {
     }
   })
 
-  it('nobody but pg_dump locks a table, and nobody an index', async () => {
+  it('holds table locks in only one session and locks no index', async () => {
     await cluster.query(`create table wide as select repeat('x', 1000) as a from generate_series(1, 4000)`, 'shop')
     onTestFinished(async () => void (await cluster.query('drop table wide', 'shop')))
     const driver = driverOf({ parts: ['database'] }, undefined, { cutSizes: { own: 100_000, object: 500_000 } })
@@ -126,7 +126,7 @@ describe('on a busy server', () => {
   })
 })
 
-it('a server with just enough room for the locks of pg_dump is backed up', async () => {
+it('backs up a server whose lock table is just large enough for pg_dump', async () => {
   const small = await createCluster({ dbname: 'shop', settings: { max_locks_per_transaction: '10', max_connections: '20' } })
   try {
     for (let hundred = 0; hundred < 3; hundred++)
@@ -141,7 +141,7 @@ it('a server with just enough room for the locks of pg_dump is backed up', async
   }
 })
 
-it('the digest of large objects covers every chunk, whatever their size', async () => {
+it('the digest of large objects covers every chunk, for any object size', async () => {
   const [mebibyte, count] = [1_048_576, 30]
   await createDatabase('objects')
   await cluster.query(
@@ -162,7 +162,7 @@ it('the digest of large objects covers every chunk, whatever their size', async 
   })
 })
 
-it('two sources with the same settings are backed up in the same second', async () => {
+it('backs up two sources with the same settings in the same second', async () => {
   const request = nextRequest()
   const elsewhere = await openRepository()
   try {
@@ -175,13 +175,13 @@ it('two sources with the same settings are backed up in the same second', async 
   }
 })
 
-describe('a dump that fails', () => {
-  it('because a table is locked ends after its wait, without artifact and session', async () => {
+describe('a failed dump', () => {
+  it('times out on a locked table and leaves no artifact or session', async () => {
     const locker = await connect(cluster.connection('shop'))
     const request = nextRequest()
     try {
       await locker.query('begin; lock table sales.lines in access exclusive mode')
-      // Whoever gives up first, pg_dump or the session that counts: the same is said of it.
+      // The error is the same whether pg_dump or the row-counting session times out first.
       await expect(
         takePoint(driverOf({ parts: ['database'] }, undefined, { lockWaitMs: 1_000 }), repository, request),
       ).rejects.toMatchObject({
@@ -196,7 +196,7 @@ describe('a dump that fails', () => {
     expect(await stored(request.id)).toEqual([])
   })
 
-  it('because pg_dump was killed in the middle leaves no artifact and no session', async () => {
+  it('leaves no artifact or session if pg_dump is killed', async () => {
     await cluster.query(`create table bulk as select repeat('x', 1000) as a from generate_series(1, 3000)`, 'shop')
     const request = nextRequest()
     // The dump ends within the rows of this table, while an object for them is being written.
@@ -217,7 +217,7 @@ describe('a dump that fails', () => {
     }
   })
 
-  it('and is tried again ends what the first try left and writes to other keys', async () => {
+  it('is retried with new object keys, after the sessions of the previous attempt are terminated', async () => {
     const request = nextRequest()
     const left = await connect(cluster.connection('shop'), {
       applicationName: `holdfast ${buildRunName({ name: '', connection: cluster.connection('shop'), config: configOf({ parts: ['database'] }) }, request.id)} 1`,
@@ -230,7 +230,7 @@ describe('a dump that fails', () => {
 })
 
 describe('preflight', () => {
-  it('refuses programs that are older than the server', async () => {
+  it('rejects client programs that are older than the server', async () => {
     const binDir = join(root, 'old')
     await run({ program: 'mkdir', args: ['-p', binDir] })
     await writeFile(join(binDir, 'pg_dump'), '#!/bin/sh\necho "pg_dump (PostgreSQL) 14.9"\n', { mode: 0o755 })
@@ -242,7 +242,7 @@ describe('preflight', () => {
     await rm(binDir, { recursive: true })
   })
 
-  it('names the grants that are missing, and with them a role that is no superuser can be backed up and proved', async () => {
+  it('lists missing grants; once they are granted, a non-superuser role can back up and verify', async () => {
     await cluster.query(
       `refresh materialized view sales.totals; create role reader login password 'p-e-e-k'; grant usage on schema sales to reader`,
       'shop',
@@ -270,7 +270,7 @@ describe('preflight', () => {
     expect(JSON.stringify(manifest)).not.toContain('p-e-e-k')
   })
 
-  it('finds a selection that matches nothing', async () => {
+  it('reports a table pattern that matches nothing', async () => {
     const { findings } = await driverOf({ tables: ['sales.orders', 'sales.ordrs'] }).preflight(contextFor())
     expect(findings.find(({ name }) => name === 'selection')).toMatchObject({
       ok: false,
@@ -279,7 +279,7 @@ describe('preflight', () => {
     })
   })
 
-  it('of a server that is not there is SOURCE_UNREACHABLE, a wrong password is final', async () => {
+  it('throws SOURCE_UNREACHABLE, retryable for a closed port but not for a missing database', async () => {
     await expect(driverOf({}, `host=127.0.0.1 port=${await freePort()} user=x dbname=x`).preflight(contextFor())).rejects.toMatchObject({
       code: 'SOURCE_UNREACHABLE',
       retryable: true,
@@ -299,7 +299,7 @@ describe('a restored instance', () => {
     manifest = await takePoint(driverOf(), repository, nextRequest())
   })
 
-  it('whose server was killed is started again by the next proof, and damage to its files is seen', async () => {
+  it('is restarted by the next verification after a kill, and fails amcheck if an index is corrupt', async () => {
     const driver = driverOf()
     const dir = join(root, manifest.id)
     const { target } = await driver.restore(contextFor(), manifest, source(), { dir })
@@ -321,13 +321,13 @@ describe('a restored instance', () => {
     const bytes = await readFile(file)
     bytes.copy(bytes, 8192 + 4000, 8192 + 6000, 8192 + 7000)
     await writeFile(file, bytes)
-    // The server may go down over it, and what reads it at the time ends as well.
+    // The corruption can crash the server, so concurrent checks may fail too.
     expect(failures(await prove()).map(({ name }) => name)).toContain('amcheck')
     await driver.destroy({ dir })
     expect(await readdir(root)).toEqual([])
   })
 
-  it('whose server was killed is destroyed with its shared memory', async () => {
+  it('has its shared memory removed by destroy after the server was killed', async () => {
     const driver = driverOf()
     const dir = join(root, manifest.id)
     await driver.restore(contextFor(), manifest, source(), { dir })
@@ -340,7 +340,7 @@ describe('a restored instance', () => {
     expect(await segments()).not.toContain(segment)
   })
 
-  it('is refused a point in time and a folder of somebody else', async () => {
+  it('rejects a time target, and neither overwrites nor deletes a directory with unrelated files', async () => {
     const driver = driverOf()
     await expect(
       driver.restore(contextFor(), manifest, source(), { dir: join(root, 'x'), to: { time: '2024-01-01T00:00:00Z' } }),
@@ -357,7 +357,7 @@ describe('a restored instance', () => {
     await rm(theirs, { recursive: true })
   })
 
-  it('is not begun where the disk has no room', async () => {
+  it('is not created if disk space is insufficient', async () => {
     const huge = structuredClone(manifest)
     Object.assign(huge.consistency['database'] as object, { bytes: 1e17 })
     await expect(driverOf().restore(contextFor(), huge, source(), { dir: join(root, 'x') })).rejects.toMatchObject({ code: 'SPACE_SHORT' })
@@ -365,7 +365,7 @@ describe('a restored instance', () => {
   })
 })
 
-it("what the owner of a database puts in the place of functions, operators and views runs with nobody else's rights", async () => {
+it('backup, verification and restore do not run functions, operators or views planted by the database owner', async () => {
   await createDatabase('trapped')
   await setTraps(cluster, 'trapped')
   const driver = driverOf({ tables: ['trapped'] }, cluster.connection('trapped'))
@@ -376,7 +376,7 @@ it("what the owner of a database puts in the place of functions, operators and v
   const { target } = await whole.restore(contextFor(), manifest, source(), { dir })
   const own = [{ name: 'a table without its schema', sql: 'select exists (select from trapped)' }]
   expect(failures(await whole.verify(contextFor(), manifest, target, { depth: 'full', assertions: own }))).toEqual([])
-  expect(await sprungIn(join(dir, 'data.log'))).toEqual([])
+  expect(await readTriggeredTraps(join(dir, 'data.log'))).toEqual([])
   await whole.destroy({ dir })
 
   const live = whole.live as InPlaceRestore
@@ -384,50 +384,47 @@ it("what the owner of a database puts in the place of functions, operators and v
   await live.check(manifest, confirm)
   await live.restoreAside(contextFor(), manifest, source())
   await live.swap(manifest, confirm)
-  expect(await sprungIn(cluster.logFile)).toEqual([])
+  expect(await readTriggeredTraps(cluster.logFile)).toEqual([])
 })
 
-it.skipIf(!lookUpProgram('postgres-17'))(
-  'timeouts that a database sets for its applications end no backup, restore or verification',
-  async () => {
-    const newer = await createCluster({ version: 17, dbname: 'hurried' })
-    onTestFinished(() => newer.destroy())
-    // The function of the index logs the timeouts of each session that builds or analyzes it.
-    const timeouts = `current_setting('transaction_timeout') || ' ' || current_setting('idle_session_timeout')`
-    await newer.query(
-      `create function logged(n int) returns int language plpgsql immutable as $$ begin
+it.skipIf(!lookUpProgram('postgres-17'))('timeouts set on the database do not apply to backup, restore or verification', async () => {
+  const newer = await createCluster({ version: 17, dbname: 'hurried' })
+  onTestFinished(() => newer.destroy())
+  // The function of the index logs the timeouts of each session that builds or analyzes it.
+  const timeouts = `current_setting('transaction_timeout') || ' ' || current_setting('idle_session_timeout')`
+  await newer.query(
+    `create function logged(n int) returns int language plpgsql immutable as $$ begin
        raise log 'timeouts of %: %', substring(upper(current_query()) from 'CREATE INDEX|ANALYZE'), ${timeouts}; return n; end $$;
      create table kept as select 1 as n; create index on kept (logged(n))`,
-      'hurried',
-    )
-    // The startup packet overrides these three, so they never apply.
-    for (const name of ['statement', 'idle_in_transaction_session', 'lock'])
-      await newer.query(`alter database hurried set ${name}_timeout = '1ms'`)
-    // These two apply until the first statement of a session resets them. They must not expire, so the test reads their values.
-    for (const name of ['transaction', 'idle_session']) await newer.query(`alter database hurried set ${name}_timeout = '1h'`)
-    const { rows } = await withClient(newer.connection('hurried'), {}, (client) => client.query(`select ${timeouts} as timeouts`))
-    expect(rows).toEqual([{ timeouts: '0 0' }])
-    const env = await withClient(newer.connection('hurried'), {}, (client) => longRunningEnvironment(client, newer.connection('hurried')))
-    const psql = await run({ program: join(newer.binDir, 'psql'), args: ['-XAtc', `select ${timeouts}`], env })
-    expect(psql.stdout).toBe('0 0\n')
+    'hurried',
+  )
+  // The startup packet overrides these three, so they never apply.
+  for (const name of ['statement', 'idle_in_transaction_session', 'lock'])
+    await newer.query(`alter database hurried set ${name}_timeout = '1ms'`)
+  // These two apply until the first statement of a session resets them. They must not expire, so the test reads their values.
+  for (const name of ['transaction', 'idle_session']) await newer.query(`alter database hurried set ${name}_timeout = '1h'`)
+  const { rows } = await withClient(newer.connection('hurried'), {}, (client) => client.query(`select ${timeouts} as timeouts`))
+  expect(rows).toEqual([{ timeouts: '0 0' }])
+  const env = await withClient(newer.connection('hurried'), {}, (client) => longRunningEnvironment(client, newer.connection('hurried')))
+  const psql = await run({ program: join(newer.binDir, 'psql'), args: ['-XAtc', `select ${timeouts}`], env })
+  expect(psql.stdout).toBe('0 0\n')
 
-    const driver = driverOf({ binDir: newer.binDir }, newer.connection('hurried'))
-    const manifest = await takePoint(driver, repository, nextRequest())
-    const dir = join(root, manifest.id)
-    onTestFinished(() => driver.destroy({ dir }))
-    const { target } = await driver.restore(contextFor(), manifest, source(), { dir })
-    const own = [
-      { name: 'slow', sql: 'select pg_sleep(0.1) is not null' },
-      { name: 'timeouts are off', sql: `select ${timeouts} = '0 0'` },
-      { name: 'timeouts are restored', sql: `select 'idle_session_timeout=1h' = any(setconfig) from pg_db_role_setting` },
-    ]
-    expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: own }))).toEqual([])
-    const logged = (await readFile(join(dir, 'data.log'), 'utf8')).match(/(?<=LOG: +timeouts of ).*/g)
-    expect(new Set(logged)).toEqual(new Set(['CREATE INDEX: 0 0', 'ANALYZE: 0 0']))
-  },
-)
+  const driver = driverOf({ binDir: newer.binDir }, newer.connection('hurried'))
+  const manifest = await takePoint(driver, repository, nextRequest())
+  const dir = join(root, manifest.id)
+  onTestFinished(() => driver.destroy({ dir }))
+  const { target } = await driver.restore(contextFor(), manifest, source(), { dir })
+  const own = [
+    { name: 'slow', sql: 'select pg_sleep(0.1) is not null' },
+    { name: 'timeouts are off', sql: `select ${timeouts} = '0 0'` },
+    { name: 'timeouts are restored', sql: `select 'idle_session_timeout=1h' = any(setconfig) from pg_db_role_setting` },
+  ]
+  expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: own }))).toEqual([])
+  const logged = (await readFile(join(dir, 'data.log'), 'utf8')).match(/(?<=LOG: +timeouts of ).*/g)
+  expect(new Set(logged)).toEqual(new Set(['CREATE INDEX: 0 0', 'ANALYZE: 0 0']))
+})
 
-it('a preflight check names the views, partitions and foreign keys that need an excluded table', async () => {
+it('a preflight check lists the views, partitions and foreign keys that depend on an excluded table', async () => {
   await createDatabase('needy')
   await cluster.query(
     `create table log (id int primary key) partition by range (id); create table log_1 partition of log default;

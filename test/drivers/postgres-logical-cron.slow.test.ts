@@ -1,4 +1,4 @@
-/** A database with pg_cron, which a server takes only with its library preloaded, and only in one database. */
+/** Tests a database with pg_cron. The extension requires a preloaded library and can be installed in only one database per server. */
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
@@ -17,14 +17,14 @@ describe.skipIf(!lookUpProgram('pg_cron.so'))('a database with pg_cron (needs it
   })
   afterAll(closeLogicalCases)
 
-  it('is verified with its jobs, and the copy has no scheduler that would run them', async () => {
+  it('is verified with its jobs, and the restored instance runs no scheduler', async () => {
     const sql = `select command, (select count(*)::int from pg_stat_activity where backend_type ~ 'cron') as schedulers from cron.job`
     await expect.poll(() => ask(sql)).toEqual([{ command: 'select 1', schedulers: 1 }])
     const { assertions, warnings, rows } = await roundTrip(driver(), sql)
     expect([failures(assertions), warnings, rows]).toEqual([[], [], [{ command: 'select 1', schedulers: 0 }]])
   })
 
-  it('is restored in place without the extension; the warning says so, and its steps bring the jobs back', async () => {
+  it('is restored in place without the extension, with a warning whose steps restore the jobs', async () => {
     const manifest = await takePoint(driver(), repository, nextRequest())
     await ask('delete from kept')
     const live = driver().live as InPlaceRestore
@@ -44,7 +44,7 @@ describe.skipIf(!lookUpProgram('pg_cron.so'))('a database with pg_cron (needs it
     expect(await ask('select command from cron.job order by jobid')).toEqual([{ command: 'select 1' }, { command: 'select 2' }])
   })
 
-  it('is not restored in place if that would lose a table that somebody keeps in the schema cron', async () => {
+  it('is not restored in place if a user table in the cron schema would be lost', async () => {
     await ask('create table cron.mine as select 1 as n')
     const restoring = driver().live?.restoreAside(contextFor(), await takePoint(driver(), repository, nextRequest()), source())
     await expect(restoring).rejects.toMatchObject({ code: 'VERIFY_FAILED', message: expect.stringContaining('cron.mine') })

@@ -1,4 +1,4 @@
-/** What a server refuses of a good dump: it is named, and everything else is there. */
+/** Tests valid dumps that the server partly rejects. The restore must report the rejected objects and restore everything else. */
 import { hash } from 'node:crypto'
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -27,8 +27,8 @@ import {
 beforeAll(() => openLogicalCases())
 afterAll(closeLogicalCases)
 
-describe('what comes back of a good dump', () => {
-  it('is every row, where functions need the search path, and checks hold no longer for rows of before', async () => {
+describe('restoring a dump that the server partly rejects', () => {
+  it('restores all rows if functions need the search path or existing rows violate a check constraint', async () => {
     await createDatabase('lived')
     await cluster.query(
       `create extension unaccent; create function plain(text) returns text language sql immutable as 'select unaccent($1)';
@@ -56,8 +56,8 @@ describe('what comes back of a good dump', () => {
   const BY_PATH = `create function one() returns int language sql immutable as 'select 1';
     create function by_path() returns int language sql immutable as 'select one()'`
 
-  it('is every row of tables that need the search path, whatever else keeps their owner from loading them', async () => {
-    /** By the name of the table and its owner. */
+  it('restores tables that need the search path despite row security, missing privileges or foreign keys', async () => {
+    /** Setup SQL, keyed by the name that the table and its owner share. */
     const obstacles = {
       forced: 'alter table forced enable row level security, force row level security',
       revoked: 'revoke insert on revoked from revoked',
@@ -69,7 +69,7 @@ describe('what comes back of a good dump', () => {
       ([name, sql]) => `create role ${name}; create table ${name} (n int primary key check (by_path() = 1)); insert into ${name} values (7);
         alter table ${name} owner to ${name}; ${sql};`,
     )
-    // Partitions by the hash of an enum are loaded through their parent.
+    // Partitions that are hashed on an enum are loaded through their parent table.
     await createDatabase(
       'obstacles',
       `${BY_PATH}; ${tables.join('\n')}
@@ -85,7 +85,7 @@ describe('what comes back of a good dump', () => {
 
   const most = (n: number) => `create or replace function most() returns int language sql immutable as 'select ${n}'`
 
-  it('is every row that violates an inherited check', async () => {
+  it('restores rows that violate an inherited check constraint', async () => {
     await createDatabase(
       'inherited',
       `${most(10)}; create table up (n int constraint few check (n < most())); create table kept () inherits (up);
@@ -95,7 +95,7 @@ describe('what comes back of a good dump', () => {
     expect([rows, warnings, failures(assertions)]).toEqual([[{ sum: 16 }], [expect.stringMatching(/^few is NOT VALID/)], []])
   })
 
-  it('is every row that violates the check of a domain, or the check or foreign key of a partitioned table', async () => {
+  it('restores rows that violate a domain constraint, or a check or foreign key of a partitioned table', async () => {
     await createDatabase(
       'violated',
       `${most(10)}; create table parted (n int constraint of_parent check (n < most())) partition by list (n);
@@ -117,7 +117,7 @@ describe('what comes back of a good dump', () => {
     expect(failures(assertions).map(({ name }) => name)).toEqual(['definitions'])
   })
 
-  it('is the same from an SQL script, and rows of a missing table are never run as SQL', async () => {
+  it('recovers from errors in an SQL script too, and never runs the rows of a missing table as SQL', async () => {
     await createDatabase('scripted')
     await cluster.query(
       `${BY_PATH}; create function gone(text) returns text language c as '$libdir/unaccent', 'unaccent_dict';
@@ -144,7 +144,7 @@ describe('what comes back of a good dump', () => {
     expect(failures(assertions).map(({ name }) => name)).toEqual(['table public.a_lost', 'definitions'])
   })
 
-  it('is every row, once, of tables with the same name in several schemas, though one of them is missing', async () => {
+  it('restores each row once for same-named tables in several schemas, even if one table is missing', async () => {
     await createDatabase('tenants')
     const table = (schema: string) =>
       `create schema ${schema}; create table ${schema}.t (n int check (by_path() = 1)); insert into ${schema}.t values (7);`
@@ -161,9 +161,9 @@ describe('what comes back of a good dump', () => {
     expect(warnings.join()).toContain('table a.t')
   })
 
-  it('names the rows that an extension of another version has no table for', async () => {
+  it('warns about rows of an extension table that the installed extension does not create', async () => {
     await createDatabase('extended')
-    // The source's extension has a table that its script does not make here.
+    // Add a table to the extension that its installation script does not create.
     await cluster.query(
       `create extension unaccent; create table rules as select 7 as n; alter extension unaccent add table rules;
        update pg_extension set extconfig = array['rules'::regclass::oid], extcondition = '{""}' where extname = 'unaccent'`,
@@ -173,7 +173,7 @@ describe('what comes back of a good dump', () => {
     expect(warnings).toEqual([expect.stringContaining('missing: rows of public.rules: relation "public.rules" does not exist; ')])
   })
 
-  it('is all but what needs a library that is not there; that is named, and nothing live is replaced', async () => {
+  it('reports objects that need a missing library, restores the rest, and refuses a restore in place', async () => {
     await createDatabase('older')
     await cluster.query(
       `create function gone(internal, internal, internal, internal) returns internal language c as '$libdir/unaccent', 'unaccent_lexize';
@@ -199,7 +199,7 @@ describe('what comes back of a good dump', () => {
     expect(await cluster.query('select n from kept', 'older')).toEqual([{ n: 7 }])
   })
 
-  it('is each membership of a role, whoever granted it; what else fails is said without a password', async () => {
+  it('restores role memberships whose grantor is missing, and reports other errors without passwords', async () => {
     const script = [
       'CREATE ROLE team;',
       'CREATE ROLE "An a";',
@@ -223,7 +223,7 @@ describe('what comes back of a good dump', () => {
   })
 })
 
-it('what a restore would lack is said before the first backup', async () => {
+it('preflight reports unavailable extensions, unreadable large objects and references to excluded tables', async () => {
   await createDatabase('doubtful')
   await cluster.query(
     `create role dumper login in role pg_read_all_data; select lo_from_bytea(0, 'x'); insert into pg_extension
@@ -244,7 +244,7 @@ it('what a restore would lack is said before the first backup', async () => {
   expect(wrong).toContainEqual(['left out', false, expect.stringContaining('public.kept refers to public.left_out'), expect.any(String)])
 })
 
-it('a check that differs fails a verification and an equal one passes, also for points that have it in the digest of its table', async () => {
+it('verification compares check constraints, also if an older manifest includes them in the table digest', async () => {
   await createDatabase('checked')
   await cluster.query('create table t (n int constraint few check (n < 5))', 'checked')
   const driver = driverOf({}, cluster.connection('checked'))
@@ -272,7 +272,7 @@ it('a check that differs fails a verification and an equal one passes, also for 
   }
 })
 
-it('a script of another version is loaded without the settings and notes that this server does not know', async () => {
+it('loads a script from another version without the settings and column options that the server does not know', async () => {
   await createDatabase('newer')
   const load = {
     config: { binDir: POSTGRES_BIN },
@@ -292,18 +292,18 @@ it('a script of another version is loaded without the settings and notes that th
     'ALTER TABLE ONLY public.t ALTER COLUMN zone SET (pg_attver=1);',
   )
   expect([warnings, await cluster.query('table t', 'newer')]).toEqual([[], [{ zone: 'Asia/Tokyo' }]])
-  // Without the comments of pg_dump nothing says where rows end.
+  // Without pg_dump's comments, the end of the COPY data cannot be determined.
   await expect(loading('COPY public.none FROM stdin;', 'drop table t;', '\\.')).rejects.toMatchObject({ retryable: false })
   expect(await cluster.query('table t', 'newer')).toHaveLength(1)
 })
 
-it('an archive that cannot be read is not tried again', async () => {
+it('an unreadable archive causes a non-retryable error', async () => {
   await writeFile(join(root, 'noise'), 'x'.repeat(2000))
   const command = { program: join(POSTGRES_BIN, 'pg_restore'), args: ['--file=-', join(root, 'noise')] }
   await expect(runPgRestore(command, contextFor().signal)).rejects.toMatchObject({ code: 'PROCESS_FAILED', retryable: false })
 })
 
-it('a role that only row security keeps out is told that, and no grant that it has already', async () => {
+it('preflight suggests only BYPASSRLS for a role that is blocked only by row security', async () => {
   await createDatabase('secured')
   await cluster.query(
     'create role bound login in role pg_read_all_data; create table t (); alter table t enable row level security',

@@ -1,4 +1,4 @@
-/** The second pass of a restore brings back what the first one could not, and changes nothing else. */
+/** Tests the second pass of a restore, which retries statements that failed in the first pass and must change nothing else. */
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
@@ -15,7 +15,7 @@ const BY_PATH = `create function one() returns int language sql immutable as 'se
   create function by_path() returns int language sql immutable as 'select one()';`
 const LOOKS_LIKE_SQL = `E'it''s\\n\\nSET SESSION AUTHORIZATION DEFAULT; create table public.was_run ();\\n--\\n-- Data for Name: q; Type: TABLE DATA; Schema: public; Owner: -\\nCOPY public.q FROM stdin;\\n'`
 
-/** Partitions by the hash of an enum are loaded through their parent. */
+/** Partitions that are hashed on an enum are loaded through their parent table. */
 const tenant = (schema: string, check: string) =>
   `create schema ${schema}; create table ${schema}.m (e letter ${check}) partition by hash (e);
    ${[0, 1, 2, 3, 4, 5].map((n) => `create table ${schema}.m${n} partition of ${schema}.m for values with (modulus 6, remainder ${n});`).join('')}
@@ -52,7 +52,7 @@ beforeAll(async () => {
 afterAll(closeLogicalCases)
 
 it.each(['database', 'plain'] as const)(
-  'a second pass keeps owners, and adds no row, no right and no table: from the part %s',
+  'the second pass preserves owners and adds no rows, privileges or tables (part %s)',
   async (part) => {
     const ask = `select n, (select count(*)::int from pg_shdepend where deptype = 'o' and refobjid = 'keeper'::regrole) as owned from v`
     const { assertions, warnings, rows } = await roundTrip(driverOf({ parts: [part, 'globals'] }, cluster.connection('traps')), ask)
@@ -60,7 +60,7 @@ it.each(['database', 'plain'] as const)(
   },
 )
 
-it.skipIf(!lookUpProgram('postgres-18'))('a script goes on after a refused COPY also with a psql that skips its rows', async () => {
+it.skipIf(!lookUpProgram('postgres-18'))('a script continues after a rejected COPY with psql 18, which skips the COPY data', async () => {
   const newer = await createCluster({ dbname: 'traps', version: 18 })
   onTestFinished(() => newer.destroy())
   await newer.query(
@@ -73,7 +73,7 @@ it.skipIf(!lookUpProgram('postgres-18'))('a script goes on after a refused COPY 
   expect(failures(assertions).map(({ name }) => name)).toEqual(['table public.a_lost', 'definitions'])
 })
 
-it('duplicates cost a table its unique index, and none of its rows', async () => {
+it('duplicate keys cause a missing unique index but no missing rows', async () => {
   await createDatabase('twice')
   const key = (value: string) =>
     `create or replace function key(int) returns int language plpgsql immutable as 'begin return ${value}; end'`
@@ -85,7 +85,7 @@ it('duplicates cost a table its unique index, and none of its rows', async () =>
   expect([rows, warnings]).toEqual([[{ count: 2 }], [expect.stringMatching(/^missing: index public\.once: .*remove the duplicate rows/)]])
 })
 
-it('the text of a row in a script with INSERT statements is never taken for SQL', async () => {
+it('row data in a script with INSERT statements is never run as SQL', async () => {
   for (const name of ['letters', 'loaded']) await createDatabase(name)
   await cluster.query(
     `create table up (n int primary key); create table letters (n int references up, note text); alter table up enable row level security;
@@ -106,7 +106,7 @@ it('the text of a row in a script with INSERT statements is never taken for SQL'
   expect(await cluster.query(ask, 'loaded')).toEqual([{ run: null, relrowsecurity: true }])
 })
 
-it('a row that reads like an error of pg_restore runs no statement, doubles no row and costs no constraint', async () => {
+it('row data that imitates a pg_restore error does not run SQL, duplicate rows or drop constraints', async () => {
   const refusal = (sql: string) => `pg_restore: error: could not execute query: ERROR:  no\nCommand was: ${sql}`
   const forged = [
     refusal('create table public.was_run ();'),
@@ -129,7 +129,7 @@ it('a row that reads like an error of pg_restore runs no statement, doubles no r
   expect(rows).toEqual([{ run: null, count: 1, convalidated: false, taken: false }])
 })
 
-it('nothing is lost when many jobs are refused at the same time, and their messages mix', async () => {
+it('restores everything if parallel jobs fail at the same time and their error messages interleave', async () => {
   const table = (n: number) =>
     `create table t${n} (n int primary key check (loud(n) = 1)); insert into t${n} values (1); create index i${n} on t${n} (loud(n));
      comment on index i${n} is 'refused'; comment on constraint t${n}_pkey on t${n} is 'not refused';`
@@ -146,7 +146,7 @@ it('nothing is lost when many jobs are refused at the same time, and their messa
   expect([warnings, failures(assertions)]).toEqual([[], []])
 })
 
-it('a foreign key is not taken for the one of the same name that the server made for a partition', async () => {
+it('does not confuse a foreign key with a same-named key that the server created for a partition', async () => {
   await createDatabase('clash')
   await cluster.query(
     `create table p (id int primary key) partition by list (id); create table c (x int references p references p on delete cascade);
@@ -155,7 +155,7 @@ it('a foreign key is not taken for the one of the same name that the server made
   )
   const keys = `select from pg_constraint where contype = 'f' and conparentid = 0`
   const { warnings, rows } = await roundTrip(driverOf({}, cluster.connection('clash')), keys, { verify: false })
-  // Each of the two is there or is named: see findings/pg-restore-partition-key-name.sh.
+  // Each of the two foreign keys must exist or be reported as missing. See findings/pg-restore-partition-key-name.sh.
   expect([...rows, ...warnings.filter((warning) => warning.startsWith('missing: fk constraint'))]).toHaveLength(2)
 })
 
@@ -163,7 +163,7 @@ it.each([
   ['abort', { name: 'AbortError' }],
   ['pg_terminate_backend', { code: 'SOURCE_UNREACHABLE', retryable: true }],
   ['pg_cancel_backend', { code: 'PROCESS_FAILED', retryable: true }],
-])('an interrupted second pass fails, and calls no object missing: %s', async (how, error) => {
+])('a second pass interrupted by %s throws instead of reporting objects as missing', async (how, error) => {
   const abort = new AbortController()
   const statement = `select pg_sleep(600) as by_${how}`
   const session = `from pg_stat_activity where query = '${statement}'`
@@ -197,7 +197,7 @@ it.each([
   ['script', { parts: ['plain', 'globals'] }],
   ['selection', { tables: ['k'] }],
 ] satisfies [string, Partial<LogicalSourceConfig>][])(
-  'a %s has no settings, and gets the search path of its database',
+  'restoring a %s applies the search path of the source database, although the dump has no settings',
   async (name, config) => {
     await createDatabase(name)
     await cluster.query(

@@ -27,8 +27,8 @@ import {
 beforeAll(openShopCases)
 afterAll(closeLogicalCases)
 
-describe('every shape of a dump proves equal', () => {
-  it('of the whole, with database settings, comment and roles', async () => {
+describe('logical backup, restore and verification', () => {
+  it('restores a whole database with its settings, comment and roles', async () => {
     const { assertions, rows, keys, manifest } = await roundTrip(
       driverOf(),
       `select current_setting('work_mem') as memory, shobj_description((select oid from pg_database where datname = current_database()), 'pg_database') as about,
@@ -40,7 +40,7 @@ describe('every shape of a dump proves equal', () => {
     expect(Object.keys(manifest.content?.tables ?? {})).toContain('sales.events_rest')
   })
 
-  it('in directory format, by several jobs, as files that pg_restore -Fd reads', async () => {
+  it('supports a parallel dump in directory format that pg_restore -Fd can read', async () => {
     const { assertions, manifest, keys } = await roundTrip(driverOf({ format: 'directory', jobs: 2, scratchDir: root }))
     expect(failures(assertions)).toEqual([])
     expect(keys).toContain('directory/toc.dat.zst.age')
@@ -54,12 +54,12 @@ describe('every shape of a dump proves equal', () => {
     expect(await readdir(root)).toEqual([])
   })
 
-  it('as definitions and rows apart, and as plain SQL', async () => {
+  it('supports separate schema and data parts, and plain SQL', async () => {
     expect(failures((await roundTrip(driverOf({ parts: ['schema', 'data', 'globals'] }))).assertions)).toEqual([])
     expect(failures((await roundTrip(driverOf({ parts: ['plain', 'globals'] }))).assertions)).toEqual([])
   })
 
-  it('as definitions alone, where no table has rows', async () => {
+  it('supports a schema-only backup, which restores empty tables', async () => {
     const { assertions, rows } = await roundTrip(driverOf({ parts: ['schema', 'globals'] }), 'select count(*)::int as n from sales.orders')
     expect([failures(assertions), rows]).toEqual([[], [{ n: 0 }]])
   })
@@ -67,7 +67,7 @@ describe('every shape of a dump proves equal', () => {
   const NAMES = `select string_agg(format('%I', relname), ' ' order by relname) from pg_class c join pg_namespace n on n.oid = relnamespace
     where relkind in ('r', 'S') and nspname !~ '^(pg_|information)'`
 
-  it('of all but some tables and without globals, with the roles by name', async () => {
+  it('supports excluded tables, and creates placeholder roles if globals are not backed up', async () => {
     const { assertions, rows } = await roundTrip(
       driverOf({ parts: ['database'], excludeTables: ['sales.events*', 'sales.lines'] }),
       `select rolcanlogin, (${NAMES}) as names from pg_roles where rolname = 'clerk'`,
@@ -75,7 +75,7 @@ describe('every shape of a dump proves equal', () => {
     expect([failures(assertions), rows]).toEqual([[], [{ rolcanlogin: false, names: '"T.x" "count down" empty orders orders_id_seq' }]])
   })
 
-  it('of schemas, and of tables', async () => {
+  it('supports a selection of schemas or tables', async () => {
     const names = async (more: Partial<LogicalSourceConfig>) => {
       const { assertions, rows } = await roundTrip(driverOf(more), `select (${NAMES}) as names`)
       expect(failures(assertions)).toEqual([])
@@ -86,7 +86,7 @@ describe('every shape of a dump proves equal', () => {
     expect(await names({ tables: ['"Odd Name"."T.x"', 'empty'] })).toBe('"T.x" empty')
   })
 
-  it('in another encoding and a tablespace of its own, of the database postgres too', async () => {
+  it('supports another encoding, a custom tablespace and the postgres database', async () => {
     const space = await createPostgresDir(join(cluster.dir, 'space'))
     await cluster.query(`create tablespace apart location '${space}'`)
     await cluster.query(`create database latin template template0 encoding 'LATIN1' lc_collate 'C' lc_ctype 'C' tablespace apart`)
@@ -105,7 +105,7 @@ describe('every shape of a dump proves equal', () => {
     expect([failures(main.assertions), main.rows]).toEqual([[], [{ x: 1 }]])
   })
 
-  it('with rows that break a foreign key, in a database whose settings and event triggers are against writing', async () => {
+  it('restores rows that violate a foreign key, despite read-only settings and event triggers that block DDL', async () => {
     await createDatabase('stubborn')
     await cluster.query(
       `create table a (id int primary key); create table b (a int references a); set session_replication_role = replica; insert into b values (7);
@@ -134,7 +134,7 @@ describe('every shape of a dump proves equal', () => {
     expect(await cluster.query('select n from n', 'stubborn')).toEqual([{ n: 1 }])
   })
 
-  it('under the load of writers, all parts in one snapshot', async () => {
+  it('uses one consistent snapshot during concurrent writes', async () => {
     await cluster.query('create table moved (side text, n int); insert into moved values (1, 1000), (2, 0); create sequence busy', 'shop')
     const transfer = `begin; update moved set n = n - 1 where side = '1'; select pg_sleep(0.005);
       update moved set n = n + 1 where side = '2'; insert into sales.orders (note) values (nextval('busy')); commit`
@@ -182,7 +182,7 @@ describe('every shape of a dump proves equal', () => {
     await cluster.query('drop database omitting with (force)')
   })
 
-  it('of a replica, with its unlogged tables left empty', async () => {
+  it('backs up a standby server and restores its unlogged tables empty', async () => {
     await cluster.query('create unlogged table fast as select 1 as x', 'shop')
     const dir = await mkdtemp(join(tmpdir(), 'holdfast-replica-'))
     await chmod(dir, 0o755)
@@ -212,7 +212,7 @@ describe('every shape of a dump proves equal', () => {
   })
 })
 
-describe('a dump of a database whose name programs read as a pattern or a connection, on a server that is not in UTC', () => {
+describe('a dump of a database whose name looks like a pattern or connection string, on a server not in UTC', () => {
   const name = 'host=My.Shop'
   let restored: Awaited<ReturnType<typeof roundTrip>>
   let visits = 0
@@ -241,7 +241,7 @@ describe('a dump of a database whose name programs read as a pattern or a connec
       create table t2 partition of t default; insert into t select i, 'é' || i from generate_series(1, 100) i;
       create index t_n on t (flat(n)); comment on index t_n is 'search'; alter table t owner to counter;
       alter table t1 owner to counter; alter table t2 owner to counter`
-    // Servers that are newer than the programs add pg_attver.
+    // Servers that are newer than the client programs add the pg_attver option.
     const momentAndServerNotes = `create table moments (at timestamptz check (at > '2024-07-01 12:00+00'), noted int, mixed int);
       insert into moments values ('2025-01-01 00:00+00', 1, 1); alter table moments alter mixed set (n_distinct = 5);
       update pg_attribute set attoptions = array_append(attoptions, 'pg_attver=3') where attrelid = 'moments'::regclass and attname in ('noted', 'mixed')`
@@ -268,24 +268,24 @@ describe('a dump of a database whose name programs read as a pattern or a connec
     await cluster.query('select pg_reload_conf()')
   })
 
-  it('proves equal, with tables that inherit and definitions that hold a moment', () => {
+  it('passes verification with inherited tables and timestamps in definitions', () => {
     expect(failures(restored.assertions)).toEqual([])
   })
 
-  it('has the rows of partitions by the hash of an enum', () => {
+  it('restores the rows of partitions that are hashed on an enum', () => {
     expect(restored.rows).toMatchObject([{ shirts: 400 }])
     expect(restored.manifest.content?.tables['public.shirts']?.rows).toBe(400)
   })
 
-  it('has a partitioned table with an index whose function needs rights that its owner was given', () => {
+  it('restores a partitioned table whose index function needs privileges granted to the owner', () => {
     expect(restored.rows).toMatchObject([{ indexed: 100 }])
   })
 
-  it('has the options of columns, without the notes of the server', () => {
+  it('restores column options, except pg_attver', () => {
     expect(restored.rows).toMatchObject([{ mixed: ['n_distinct=5'], noted: null }])
   })
 
-  it('fills a materialized view that needs a search path; its only warning names one that needs another server', () => {
+  it('refreshes a materialized view that needs a search path, and skips a view on a foreign table with a warning', () => {
     expect(restored.rows).toMatchObject([{ by_path: 1 }])
     expect(restored.warnings).toEqual([expect.stringContaining('public.by_server is empty')])
     expect(visits).toBe(0)

@@ -1,4 +1,4 @@
-/** A dump that is stored in pieces: it comes back whole, and one table comes back without the others being read. */
+/** Tests dumps that are stored in pieces: full restores, and restores of one table that do not read the other tables. */
 import { copyFile, mkdir, rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
@@ -25,7 +25,7 @@ import { commandOf } from '../support/format.ts'
 import { connect } from '../support/session.ts'
 
 const driver = () => driverOf({}, undefined, { cutSizes: { own: 50_000, object: 250_000 } })
-/** Of `shop` as `beforeAll` leaves it. Its id is of today, so that later recovery points may share its objects. */
+/** Recovery point of `shop` after `beforeAll`. Its id has today's date, so that later recovery points can reuse its objects. */
 let base: Manifest
 
 beforeAll(async () => {
@@ -45,8 +45,8 @@ beforeAll(async () => {
 })
 afterAll(closeLogicalCases)
 
-/** The same, but it notes what is read. */
-function counting(): { read: Set<string>; from: ArtifactSource } {
+/** Returns an artifact source that records which parts are read. */
+function createRecordingSource(): { read: Set<string>; from: ArtifactSource } {
   const read = new Set<string>()
   const from = source()
   const noted =
@@ -60,7 +60,7 @@ function counting(): { read: Set<string>; from: ArtifactSource } {
 
 async function restoreTables(manifest: Manifest, parts: string[], ask: string) {
   const dir = join(root, `tables-${parts.join('-').replaceAll(/\W/g, '')}`)
-  const { read, from } = counting()
+  const { read, from } = createRecordingSource()
   try {
     const { target, warnings } = await driver().restore(contextFor(), manifest, from, { dir, choice: { tables: parts } })
     const client = await connect(target.connection)
@@ -72,8 +72,8 @@ async function restoreTables(manifest: Manifest, parts: string[], ask: string) {
   }
 }
 
-describe('a dump in pieces', () => {
-  it('comes back whole: large tables from several objects, small ones from one that they share', async () => {
+describe('a dump stored in pieces', () => {
+  it('restores completely, with large tables split across objects and small tables sharing an object', async () => {
     const { assertions, warnings, manifest, rows } = await restoreAndAsk(driver(), base, 'select count(*)::int as notes from notes')
     expect([failures(assertions), warnings, rows]).toEqual([[], [], [{ notes: 8000 }]])
     const pieces = manifest.artifacts.filter(({ role }) => role === 'archive-data')
@@ -81,7 +81,7 @@ describe('a dump in pieces', () => {
     expect(pieces.filter(({ blocks = [] }) => blocks[0]?.id === undefined).length).toBeGreaterThan(2)
   })
 
-  it('gives one table back, with its rights, and reads no other', async () => {
+  it('restores one table with its privileges and policies without reading other tables', async () => {
     const ask = `select (select count(*)::int from notes) as notes, (select count(*)::int from remarks) as remarks, has_table_privilege('reader', 'notes', 'select') as granted,
       (select count(*)::int from pg_policies where tablename = 'notes') as policies`
     const { read, warnings, rows } = await restoreTables(base, ['public.notes'], ask)
@@ -90,13 +90,13 @@ describe('a dump in pieces', () => {
     expect(blocks.filter(({ id }) => id !== undefined)).toHaveLength(1)
   })
 
-  it('reads only the file of that table from a dump in the directory format', async () => {
+  it('reads only the data file of the selected table from a dump in directory format', async () => {
     const manifest = await takePoint(driverOf({ format: 'directory' }), repository, nextRequest())
     const { read, rows } = await restoreTables(manifest, ['notes'], 'select count(*)::int from notes')
     expect([rows, [...read]]).toEqual([[{ count: 8000 }], ['globals', 'directory/toc.dat', expect.stringMatching(/\d\.dat$/)]])
   })
 
-  it('stores a table that has not changed only once; after a week it is stored again', async () => {
+  it('reuses the stored pieces of unchanged tables for up to a week', async () => {
     await cluster.query('insert into remarks values (101, 101)', 'shop')
     const keysOf = (manifest: Manifest) => manifest.artifacts.filter(({ role }) => role === 'archive-data').map(({ key }) => key)
     const next = await takePoint(driver(), repository, { ...nextRequest(), base })
@@ -116,7 +116,7 @@ describe('a dump in pieces', () => {
     ])
   })
 
-  it('is put together by stock tools alone, with what it shares', async () => {
+  it('can be restored with standard tools only, including reused pieces', async () => {
     const request = { ...nextRequest(), id: formatPointId(new Date(), 'full'), base }
     const manifest = await takePoint(driver(), repository, request)
     const dir = join(root, 'by-hand')
@@ -135,7 +135,7 @@ describe('a dump in pieces', () => {
     await rm(dir, { recursive: true })
   })
 
-  it('gives all rows of a table whose name is a word of SQL, that has partitions and a foreign key, or that others inherit from', async () => {
+  it('restores selected tables with reserved-word names, partitions, foreign keys or inheritance children', async () => {
     const ask = `select (select count(*)::int from "order") as orders, (select count(*)::int from animals) as animals,
       (select count(*)::int from pg_constraint where conrelid = '"order"'::regclass) as keys,
       (select count(*)::int from days) as days, (select count(*)::int from remarks) as remarks`
@@ -146,7 +146,7 @@ describe('a dump in pieces', () => {
   it.each([
     ['by several sessions', 'pg_catalog.length($1)', 2],
     ['by one, if its rows need the search path', 'size_of($1)', 1],
-  ])('loads a table that is most of the database %s', async (_, body, sessions) => {
+  ])('loads a table that makes up most of the database %s', async (_, body, sessions) => {
     const database = `large_${sessions}`
     await cluster.query(`create database ${database} encoding latin1 locale 'C' template template0`)
     await cluster.query(
@@ -161,7 +161,7 @@ describe('a dump in pieces', () => {
     expect([failures(assertions), warnings, rows]).toEqual([[], [], [{ sessions }]])
   })
 
-  it('loads large tables frozen, whatever their names, and loses no row of those that cannot be', async () => {
+  it('loads large tables with COPY FREEZE regardless of name, and loses no rows where freezing is impossible', async () => {
     await createDatabase('frozen')
     const quotes = `"${'""'.repeat(63)}"`
     const filling = 'md5(i::text) as note from generate_series(1, 6000) i'
@@ -187,7 +187,7 @@ describe('a dump in pieces', () => {
     expect(rows).toEqual(['"'.repeat(63), 'größe; x', 'refers'].map((relname) => ({ relname })))
   })
 
-  it('says which table it does not have', async () => {
+  it('rejects a table that is not in the dump and names it', async () => {
     await expect(restoreTables(base, ['public.nothing'], 'select 1')).rejects.toMatchObject({
       code: 'INPUT_INVALID',
       message: expect.stringContaining('has no table public.nothing'),

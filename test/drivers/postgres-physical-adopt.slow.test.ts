@@ -1,4 +1,4 @@
-/** Backups that pgbackrest took by itself become points of a stanza: referenced where they are, proved, built upon, expired. */
+/** Tests the import of existing pgBackRest backups. The recovery points reference the backups in their stanza without copying them. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { createImportActivities } from '../../activities/backup/import.ts'
 import { createBackupActivities } from '../../activities/backup/backup.ts'
@@ -11,8 +11,8 @@ import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest
 import { run } from '../../src/process/run.ts'
 import type { RunCompletion } from '../../src/contract/messages.ts'
 import { catalogOn } from '../support/catalog.ts'
-import { createPhysicalSource, inCopy, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
-import { endOf, sourceFakes } from '../support/workflows/source.ts'
+import { createPhysicalSource, withRestoredInstance, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
+import { awaitFailureDetails, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -36,7 +36,7 @@ afterAll(async () => {
   await stage?.close()
 })
 
-/** With nothing of Holdfast: no annotation, no mark. */
+/** Runs pgBackRest directly, so the backup has no Holdfast annotation or marker. */
 async function bareBackup(type: 'full' | 'incr'): Promise<void> {
   const args = [`--config=${source.configFile}`, `--stanza=${STANZA}`, `--type=${type}`, '--repo1-retention-full=9', 'backup']
   await run({ program: 'pgbackrest', args, cwd: '/', user: OS_USER })
@@ -44,7 +44,7 @@ async function bareBackup(type: 'full' | 'incr'): Promise<void> {
 const engine = () => createPgbackrest({ configFile: source.configFile, stanza: STANZA })
 const labels = async () => (await engine().info()).backups.map(({ label }) => label)
 
-async function play<T>(type: string, input: object): Promise<T> {
+async function runWorkflow<T>(type: string, input: object): Promise<T> {
   const services = {
     config: {
       encryption: { recipients: [source.identity.recipient], identityFile: source.identity.file },
@@ -70,14 +70,14 @@ async function play<T>(type: string, input: object): Promise<T> {
   return stage.play(fakes as never, async () => {
     const workflowId = `${type}-${++serial}`
     const started = await stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId, args: [{ source: 'orders', ...input }] })
-    return (await started.result().catch(() => endOf(started.result()))) as T
+    return (await started.result().catch(() => awaitFailureDetails(started.result()))) as T
   })
 }
-const adopt = (more: object = {}) => play<ImportResult & RunCompletion>('adopt', { requestedBy: 'ana', ...more })
+const runImport = (more: object = {}) => runWorkflow<ImportResult & RunCompletion>('adopt', { requestedBy: 'ana', ...more })
 const manifestOf = async (id = '') => (await catalog.readManifest('orders', id)).manifest
 
-test('a dry run lists them and makes none', async () => {
-  const found = await adopt({ dryRun: true })
+test('a dry run lists the backups and creates no recovery points', async () => {
+  const found = await runImport({ dryRun: true })
   expect(found.adopted.map(({ kind, from }) => [kind, from])).toEqual([
     ['full', expect.stringMatching(/^stanza orders, \d{8}-\d{6}F$/)],
     ['incremental', expect.stringMatching(/^stanza orders, \d{8}-\d{6}F_\d{8}-\d{6}I$/)],
@@ -85,29 +85,29 @@ test('a dry run lists them and makes none', async () => {
   expect(await catalog.listPoints('orders')).toEqual([])
 })
 
-test('each becomes a point of its own time that references it, the increment needs the full one; nothing is copied', async () => {
+test('imports each backup by reference, with its original time and its parent', async () => {
   const before = await labels()
-  const { adopted } = await adopt({ from: [STANZA] })
+  const { adopted } = await runImport({ from: [STANZA] })
   const [full, incremental] = await Promise.all(adopted.map(({ id }) => manifestOf(id)))
   const { backups } = await engine().info()
   expect(full).toMatchObject({ kind: 'full', createdAt: backups[0]?.startedAt, completedAt: backups[0]?.stoppedAt, tags: ['adopted'] })
   expect(full?.reference).toMatchObject({ label: before[0], walStart: backups[0]?.walStart, walStop: backups[0]?.walStop, needs: [] })
   expect(incremental).toMatchObject({ kind: 'incremental', parents: [full?.id], reference: { label: before[1], needs: [before[0]] } })
-  // The passphrase is all that is stored: without it nobody reads the stanza.
+  // Only the passphrase is stored, because the stanza cannot be read without it.
   expect(full?.artifacts.map(({ part }) => part)).toEqual(['passphrase'])
   expect(full?.warnings.join()).toMatch(/cannot compare them/)
   expect(await labels()).toEqual(before)
 })
 
-test('a second time there is nothing to adopt', async () => {
-  expect(await adopt()).toMatchObject({ outcome: 'success', adopted: [], already: 2 })
+test('a second import finds no new backups', async () => {
+  expect(await runImport()).toMatchObject({ outcome: 'success', adopted: [], already: 2 })
   expect(await catalog.listPoints('orders')).toHaveLength(2)
 })
 
-test('they are proved by a restore that says what it could not compare, and hold what there was', async () => {
+test('imported backups restore their rows, and verification reports that contents were not compared', async () => {
   const [full, incremental] = await catalog.listPoints('orders')
   for (const id of [full?.id, incremental?.id]) {
-    const proof = await play<VerificationResult>('verifyRestore', { recoveryPoint: id, depth: 'restore' })
+    const proof = await runWorkflow<VerificationResult>('verifyRestore', { recoveryPoint: id, depth: 'restore' })
     expect(proof).toMatchObject({ ok: true, failures: [] })
   }
   const [proof] = await catalog.proofsOf('orders', incremental?.id ?? '')
@@ -115,25 +115,25 @@ test('they are proved by a restore that says what it could not compare, and hold
   const rows =
     (id = '') =>
     async () =>
-      inCopy(source, await manifestOf(id), {}, (_, ask) => ask('select count(*)::int as rows from orders'))
+      withRestoredInstance(source, await manifestOf(id), {}, (_, ask) => ask('select count(*)::int as rows from orders'))
   expect(await rows(full?.id)()).toEqual([{ rows: 1000 }])
   expect(await rows(incremental?.id)()).toEqual([{ rows: 1001 }])
 })
 
-test('the next increment of Holdfast builds on them, and while it does they cannot go', async () => {
-  const { id } = await play<{ id: string }>('backup', { kind: 'incremental' })
+test('the next incremental backup builds on the imported backups and protects them from deletion', async () => {
+  const { id } = await runWorkflow<{ id: string }>('backup', { kind: 'incremental' })
   const { parents, kind, warnings } = await manifestOf(id)
   expect(kind).toBe('incremental')
   expect(parents).toHaveLength(2)
   expect(warnings).toEqual([])
   await expect(catalog.deletePoint('orders', parents[0] ?? '')).rejects.toMatchObject({ code: 'POINT_PROTECTED' })
-  expect(await adopt()).toMatchObject({ adopted: [], already: 3 })
+  expect(await runImport()).toMatchObject({ adopted: [], already: 3 })
 })
 
-test('what Holdfast took for a point that is none is left alone; what builds on it is called broken', async () => {
+test('skips a Holdfast backup that has no recovery point, and reports backups that depend on it as broken', async () => {
   const stray = await source.take('20990101_000000_full', 'full')
   await bareBackup('incr')
-  const { adopted, left, outcome } = await adopt()
+  const { adopted, left, outcome } = await runImport()
   expect(adopted).toEqual([])
   expect(left.map(({ why, broken }) => [broken, why])).toEqual([
     [true, `it needs ${stray.reference?.label}, which cannot be imported`],
@@ -142,7 +142,7 @@ test('what Holdfast took for a point that is none is left alone; what builds on 
   expect(outcome).toBe('degraded')
 })
 
-test('another stanza than that of the source is refused', async () => {
+test('rejects a stanza that does not belong to the source', async () => {
   const found = source.driver.adoption?.find(quiet(), ['users'], new Set())
   await expect(found).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'users' })
 })

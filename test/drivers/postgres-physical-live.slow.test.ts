@@ -1,4 +1,7 @@
-/** A point put in the place of a running cluster, and onto a host that has none; killed, refused, and found again. */
+/**
+ * Tests restoring a physical backup in place, over a running cluster and on a host without a cluster, including interrupted and rejected
+ * commits.
+ */
 import { mkdir, readdir, readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it, vi } from 'vitest'
@@ -21,10 +24,10 @@ let live: InPlaceRestore
 let dataDir: string
 let systemId: string
 const ID = '20260101_000000_full'
-const filling = (choice = {}) => ({ context: quiet(), source: source.artifacts, dir: source.root, choice })
+const createCommitContext = (choice = {}) => ({ context: quiet(), source: source.artifacts, dir: source.root, choice })
 const notes = async () => (await source.cluster.query('select note from orders order by 1')).map(({ note }) => String(note))
 const timeline = async () => (await source.cluster.query(`select substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) as tli`))[0]?.['tli']
-const beside = async () =>
+const listSiblingDirs = async () =>
   (await readdir(dirname(dataDir))).filter((name) => name.startsWith('data') && !/^data(\.log)?$/.test(name)).sort()
 const liveOf = (config: object): InPlaceRestore =>
   createPostgresPhysical({ ...source.config, ...config }, source.cluster.connection()).live as InPlaceRestore
@@ -35,11 +38,11 @@ const mismatchWith = (fingerprint: string) => ({
   next: expect.stringContaining(`holdfast restore orders ${ID} --in-place --confirm ${fingerprint}`),
 })
 
-/** Runs a swap whose server does not come up. The clock moves ten seconds with each look, because the driver waits thirty for a server. */
+/** Runs a commit whose server does not start. The driver waits 30 seconds for a server, so each poll advances the clock by 10 seconds. */
 async function withFastClock<T>(choice: object, swap: (filling: InPlaceCommitContext) => Promise<T>): Promise<T> {
   const onProgress = ({ phase }: { phase: string }) => void (phase === 'recovery' && vi.advanceTimersByTime(10_000))
   vi.useFakeTimers({ toFake: ['Date'] })
-  return swap({ ...filling(choice), context: { ...quiet(), onProgress } }).finally(() => vi.useRealTimers())
+  return swap({ ...createCommitContext(choice), context: { ...quiet(), onProgress } }).finally(() => vi.useRealTimers())
 }
 
 beforeAll(async () => {
@@ -53,17 +56,17 @@ beforeAll(async () => {
 })
 afterAll(() => source?.destroy())
 
-/** A few rows that the point has not. */
+/** Start the server and add a row that is not in the recovery point. */
 beforeEach(async () => {
   await callService(service().start)
   await source.cluster.query(`insert into orders values ('after') on conflict do nothing`)
 })
 afterEach(async () => {
-  for (const name of await beside()) await rm(join(dirname(dataDir), name), { recursive: true, force: true })
+  for (const name of await listSiblingDirs()) await rm(join(dirname(dataDir), name), { recursive: true, force: true })
 })
 
-describe('a restore over a live cluster', () => {
-  it('is made aside and compared, then takes the place on a timeline of its own that is archived; the old one is kept', async () => {
+describe('restoring a cluster in place', () => {
+  it('stages, then commits idempotently on a new archived timeline and keeps the old data directory', async () => {
     const confirm = await live.fingerprint()
     expect(confirm).toBe(`db1:${dataDir}:${systemId}`)
     await source.cluster.query(`select pg_create_physical_replication_slot('reporting')`)
@@ -73,7 +76,7 @@ describe('a restore over a live cluster', () => {
     const { oid } = await live.restoreAside(quiet(), manifest, source.artifacts)
     expect(await notes()).toEqual(['after', 'before'])
     const before = await timeline()
-    const done = await live.swap(manifest, confirm, oid, filling())
+    const done = await live.swap(manifest, confirm, oid, createCommitContext())
     expect(await notes()).toEqual(['before'])
     expect(done.warnings).toBeUndefined()
     expect(done.keptAs).toBe(`${dataDir}.before-${ID}`)
@@ -86,29 +89,29 @@ describe('a restore over a live cluster', () => {
     expect(await readFile(join(dataDir, 'postgresql.auto.conf'), 'utf8')).not.toMatch(/recovery|restore_command/)
     expect((await stat(dataDir)).mode & 0o077).toBe(0)
 
-    expect(await live.swap(manifest, confirm, oid, filling())).toMatchObject({ keptAs: done.keptAs })
+    expect(await live.swap(manifest, confirm, oid, createCommitContext())).toMatchObject({ keptAs: done.keptAs })
     await live.removeAside(manifest)
-    expect(await beside()).toEqual([basename(done.keptAs ?? '')])
+    expect(await listSiblingDirs()).toEqual([basename(done.keptAs ?? '')])
   })
 
-  it('goes on to the end of the archive where that is asked for, and so does the next one from there', async () => {
+  it('replays to the end of the archive for the target latest, also after an earlier restore', async () => {
     await source.cluster.query(`insert into orders values ('later') on conflict do nothing`)
     await source.driver.switchWal()
     const choice = { to: 'latest' }
     const confirm = await live.fingerprint()
     await live.check(manifest, confirm, choice)
     const { oid } = await live.restoreAside(quiet(), manifest, source.artifacts, { dir: source.root, choice })
-    const done = await live.swap(manifest, confirm, oid, filling(choice))
+    const done = await live.swap(manifest, confirm, oid, createCommitContext(choice))
     expect(done.warnings).toBeUndefined()
     expect(await notes()).toEqual(['after', 'before', 'later'])
     await source.cluster.query(`insert into orders values ('last')`)
     await source.driver.switchWal()
     const again = await live.restoreAside(quiet(), manifest, source.artifacts, { dir: source.root, choice })
-    await live.swap(manifest, confirm, again.oid, filling(choice))
+    await live.swap(manifest, confirm, again.oid, createCommitContext(choice))
     expect(await notes()).toEqual(['after', 'before', 'last', 'later'])
   })
 
-  it('has what was in a tablespace that the log creates, and the files of the replaced cluster stay as they are', async () => {
+  it('restores a tablespace created after the backup without touching the tablespace files of the old cluster', async () => {
     const space = await createPostgresDir(join(source.root, 'space'))
     await source.cluster.query(`create tablespace apart location '${space}'`)
     await source.cluster.query(`create table far tablespace apart as select generate_series(1, 1000) as n`)
@@ -119,7 +122,7 @@ describe('a restore over a live cluster', () => {
     await callService(service().stop)
     const files = async () => (await run({ program: 'find', args: [space, '-printf', '%p %i %T@ %C@\\n'] })).stdout
     const before = await files()
-    const done = await live.swap(manifest, confirm, oid, filling(choice))
+    const done = await live.swap(manifest, confirm, oid, createCommitContext(choice))
     expect(done.warnings).toEqual([
       expect.stringMatching(/the tablespace \d+, which was created after the backup, is now inside the data directory/),
     ])
@@ -130,7 +133,7 @@ describe('a restore over a live cluster', () => {
     await source.cluster.query('drop tablespace apart')
   })
 
-  it('of a backup with tablespaces is refused before anything is read', async () => {
+  it('the preflight check rejects a backup with tablespaces', async () => {
     const space = await createPostgresDir(join(source.root, 'another'))
     await source.cluster.query(`create tablespace apart location '${space}'`)
     const spaced = await source
@@ -142,7 +145,7 @@ describe('a restore over a live cluster', () => {
     })
   })
 
-  it('stops at a time that is asked for', async () => {
+  it('stops at the target time', async () => {
     await source.cluster.query(`insert into orders values ('in time') on conflict do nothing`)
     const [row] = await source.cluster.query(`select to_char(clock_timestamp() at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as now`)
     await source.cluster.query(`insert into orders values ('too late')`)
@@ -151,19 +154,19 @@ describe('a restore over a live cluster', () => {
     expect(now).toBe(Number.parseInt(String(await timeline()), 16))
     const choice = { to: String(row?.['now']) }
     const { oid } = await live.restoreAside(quiet(), manifest, source.artifacts, { dir: source.root, choice })
-    const done = await live.swap(manifest, await live.fingerprint(), oid, filling(choice))
+    const done = await live.swap(manifest, await live.fingerprint(), oid, createCommitContext(choice))
     expect(done.notes?.join()).toContain(`time ${choice.to}`)
     expect(await notes()).toContain('in time')
     expect(await notes()).not.toContain('too late')
   })
 
-  it('is refused where it is not confirmed, or another cluster is, and the answer shows the command that is right', async () => {
+  it('rejects a missing or wrong fingerprint and prints the correct command', async () => {
     const refused = mismatchWith(await live.fingerprint())
     await expect(live.check(manifest, '')).rejects.toMatchObject(refused)
     await expect(live.check(manifest, `db1:${dataDir}:1234567890`)).rejects.toMatchObject(refused)
   })
 
-  it('is refused without room, and onto a standby', async () => {
+  it('is rejected if disk space is insufficient or the cluster is a standby', async () => {
     const fingerprint = await live.fingerprint()
     await expect(live.check({ ...manifest, sizeBytes: 1e17 }, fingerprint)).rejects.toMatchObject({ code: 'SPACE_SHORT' })
     const signal = join(dataDir, 'standby.signal')
@@ -175,7 +178,7 @@ describe('a restore over a live cluster', () => {
     await rm(signal)
   })
 
-  it('without a service is refused while the server runs, which is named', async () => {
+  it('without a configured service, is rejected while the server runs and reports its pid', async () => {
     const own = liveOf({ service: undefined })
     await expect(own.check(manifest, await own.fingerprint())).rejects.toMatchObject({
       code: 'SOURCE_LOCKED',
@@ -185,29 +188,29 @@ describe('a restore over a live cluster', () => {
     await own.check(manifest, await own.fingerprint())
   })
 
-  it('without a service is put in the place of a server that was stopped, and ends its recovery when somebody starts it', async () => {
+  it('without a configured service, replaces a stopped cluster, which finishes recovery when started', async () => {
     const own = liveOf({ service: undefined })
     await callService(service().stop)
     const { oid } = await own.restoreAside(quiet(), manifest, source.artifacts)
-    const { warnings, notes: said } = await own.swap(manifest, await own.fingerprint(), oid, filling())
+    const { warnings, notes: said } = await own.swap(manifest, await own.fingerprint(), oid, createCommitContext())
     expect(warnings?.join()).toContain('start the server on')
     expect(said?.join()).toContain('when it accepts writes: rm -r')
     await callService(service().start)
-    // A start is over for pg_ctl before the recovery is.
+    // pg_ctl start returns before recovery has finished.
     const recovered = () => notes().catch(() => false as const)
     expect(await until(recovered, { timeoutMs: 60_000, what: 'the recovery to end' })).toEqual(['before'])
   })
 
-  it('whose own login does not work on what was restored says so, and what takes writes by now stays', async () => {
+  it('warns and does not roll back if Holdfast cannot log in to the restored cluster', async () => {
     const blind = createPostgresPhysical(source.config, source.cluster.connection('gone')).live as InPlaceRestore
     const { oid } = await live.restoreAside(quiet(), manifest, source.artifacts)
-    const done = await blind.swap(manifest, await blind.fingerprint(), oid, filling())
+    const done = await blind.swap(manifest, await blind.fingerprint(), oid, createCommitContext())
     expect(done.warnings?.join()).toContain('database "gone" does not exist')
     expect(await notes()).toEqual(['before'])
     expect(await readFile(join(dataDir, 'postgresql.auto.conf'), 'utf8')).not.toMatch(/recovery|restore_command/)
   })
 
-  it('is not over because a server elsewhere answers, of the same system and promoted', async () => {
+  it('does not mistake another primary with the same system identifier for the restored server', async () => {
     const folder = join(source.root, 'elsewhere')
     const socket = await createPostgresDir(join(folder, 'socket'), 0o755)
     await callService(service().stop)
@@ -233,31 +236,31 @@ describe('a restore over a live cluster', () => {
     }
   })
 
-  it('of contents that are not what was recorded never takes the place', async () => {
+  it('discards a staged cluster that differs from the manifest', async () => {
     const altered = structuredClone(manifest)
     Object.assign(altered.content?.tables['public.orders'] ?? {}, { rows: 7 })
     await expect(live.restoreAside(quiet(), altered, source.artifacts)).rejects.toMatchObject({ code: 'VERIFY_FAILED' })
-    expect(await beside()).toEqual([])
+    expect(await listSiblingDirs()).toEqual([])
   })
 
-  it('whose swap is not confirmed changes nothing; whose new server does not start is undone: the old one is back, and runs', async () => {
+  it('changes nothing for a wrong fingerprint, and rolls back if the restored server does not start', async () => {
     const own = liveOf({
       service: { ...service(), start: ['sh', '-c', `[ -e "$0/recovery.signal" ] || exec "$@"; exit 1`, dataDir, ...service().start] },
     })
     const confirm = await own.fingerprint()
     const { oid } = await own.restoreAside(quiet(), manifest, source.artifacts)
-    await expect(own.swap(manifest, `db1:${dataDir}:absent`, oid, filling())).rejects.toMatchObject(mismatchWith(confirm))
+    await expect(own.swap(manifest, `db1:${dataDir}:absent`, oid, createCommitContext())).rejects.toMatchObject(mismatchWith(confirm))
     expect(await notes()).toEqual(expect.arrayContaining(['after']))
     const swapping = withFastClock({}, (fast) => own.swap(manifest, confirm, oid, fast))
     await expect(swapping).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
     await own.removeAside(manifest)
-    expect(await beside()).toEqual([])
+    expect(await listSiblingDirs()).toEqual([])
     await source.cluster.query('select 1')
     expect(await notes()).toEqual(expect.arrayContaining(['after']))
   })
 })
 
-describe('a swap that was killed', () => {
+describe('a commit that was killed', () => {
   let confirm: string
   let oid: string
   const kept = () => `${dataDir}.before-${ID}`
@@ -269,23 +272,23 @@ describe('a swap that was killed', () => {
     await rename(dataDir, kept())
   })
 
-  it('between its two renames is ended by the next try', async () => {
-    expect(await live.swap(manifest, confirm, oid, filling())).toMatchObject({ keptAs: kept() })
+  it('is completed by the next attempt if it stopped between the two renames', async () => {
+    expect(await live.swap(manifest, confirm, oid, createCommitContext())).toMatchObject({ keptAs: kept() })
     expect(await notes()).toEqual(['before'])
-    expect(await beside()).toEqual([basename(kept())])
+    expect(await listSiblingDirs()).toEqual([basename(kept())])
   })
 
-  it('after both is found again: the server is started, and nothing else is renamed', async () => {
+  it('only starts the server on the next attempt if both renames were done', async () => {
     await rename(join(dirname(dataDir), oid.split('/')[0] ?? '', 'data'), dataDir)
-    expect(await live.swap(manifest, confirm, oid, filling())).toMatchObject({ keptAs: kept() })
+    expect(await live.swap(manifest, confirm, oid, createCommitContext())).toMatchObject({ keptAs: kept() })
     expect(await notes()).toEqual(['before'])
-    expect(await beside()).toEqual([basename(kept())])
+    expect(await listSiblingDirs()).toEqual([basename(kept())])
   })
 
-  it('is refused where somebody made a new cluster meanwhile, and both are still there; once that is gone it is undone, and the old one runs', async () => {
+  it('fails if a new cluster was created meanwhile, and can be rolled back once that cluster is removed', async () => {
     await mkdir(dataDir)
     await writeFile(join(dataDir, 'PG_VERSION'), 'new')
-    await expect(live.swap(manifest, confirm, oid, filling())).rejects.toMatchObject({
+    await expect(live.swap(manifest, confirm, oid, createCommitContext())).rejects.toMatchObject({
       code: 'STORE_CONFLICT',
       message: expect.stringContaining(kept()),
     })
@@ -294,33 +297,33 @@ describe('a swap that was killed', () => {
     await live.removeAside(manifest)
     expect(await live.fingerprint()).toBe(confirm)
     expect(await notes()).toEqual(expect.arrayContaining(['after']))
-    expect(await beside()).toEqual([])
+    expect(await listSiblingDirs()).toEqual([])
   })
 })
 
-describe('onto a host whose cluster is gone', () => {
+describe('restoring in place on a host that lost its cluster', () => {
   const lose = async (empty: boolean) => {
     await callService(service().stop)
     await rm(dataDir, { recursive: true, force: true })
     if (empty) await mkdir(dataDir)
   }
 
-  it.each([false, true])('it is there again, takes writes and archives (an empty folder: %s)', async (empty) => {
+  it.each([false, true])('restores a cluster that accepts writes (empty data directory exists: %s)', async (empty) => {
     await source.driver.switchWal()
     await lose(empty)
     const confirm = await live.fingerprint()
     expect(confirm).toBe(`db1:${dataDir}:absent`)
     await live.check(manifest, confirm)
     const { oid } = await live.restoreAside(quiet(), manifest, source.artifacts)
-    const done = await live.swap(manifest, confirm, oid, filling())
+    const done = await live.swap(manifest, confirm, oid, createCommitContext())
     expect(done).not.toHaveProperty('keptAs')
     expect(done.warnings).toBeUndefined()
     await source.cluster.query(`insert into orders values ('new')`)
     expect(await notes()).toEqual(['before', 'new'])
-    expect(await beside()).toEqual([])
+    expect(await listSiblingDirs()).toEqual([])
   })
 
-  it('whose archive cannot be read does not begin without what came after', async () => {
+  it('fails if the archive is unreadable instead of opening without the later WAL, and succeeds on retry', async () => {
     await source.driver.switchWal()
     await lose(false)
     const confirm = await live.fingerprint()
@@ -331,12 +334,12 @@ describe('onto a host whose cluster is gone', () => {
     const swapping = withFastClock(choice, (fast) => live.swap(manifest, confirm, oid, fast))
     await expect(swapping).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
     await rename(away, source.configFile)
-    const done = await live.swap(manifest, confirm, oid, filling(choice))
+    const done = await live.swap(manifest, confirm, oid, createCommitContext(choice))
     expect(done.warnings).toBeUndefined()
     expect(await notes()).toContain('after')
   })
 
-  it('where a package made a cluster of its own, that one has to be named', async () => {
+  it('requires the fingerprint of an unrelated cluster found in the data directory', async () => {
     await callService(service().stop)
     await rename(dataDir, `${dataDir}-hidden`)
     const other = await createCluster({ start: false })
@@ -352,7 +355,7 @@ describe('onto a host whose cluster is gone', () => {
     }
   })
 
-  it('where other files stand in its place, nothing is touched', async () => {
+  it('rejects a data directory that contains unrelated files', async () => {
     await callService(service().stop)
     await rename(dataDir, `${dataDir}-hidden`)
     await mkdir(dataDir)

@@ -1,4 +1,4 @@
-/** The same in an encrypted repository in S3 over TLS; and on a host that has only the manifest and the keys. */
+/** Tests physical backups in an encrypted S3 repository over TLS, including a restore on a host that has only the manifest and the keys. */
 import { randomBytes } from 'node:crypto'
 import { readFile, stat } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -6,7 +6,7 @@ import { afterAll, beforeAll, expect, test } from 'vitest'
 import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { createPostgresPhysical, type PhysicalDriver } from '../../src/drivers/postgres-physical/driver.ts'
-import { createPhysicalSource, inCopy, type PhysicalSource, quiet } from '../support/physical.ts'
+import { createPhysicalSource, withRestoredInstance, type PhysicalSource, quiet } from '../support/physical.ts'
 import { withCommandLines } from '../support/spawned.ts'
 
 const cipherPass = randomBytes(24).toString('base64url')
@@ -42,13 +42,13 @@ afterAll(async () => {
   await s3?.stop()
 })
 
-/** A driver on a host without any configuration of pgBackRest. */
-const elsewhere = (settings: Record<string, string>): PhysicalDriver =>
+/** Creates a driver for a host that has no pgBackRest configuration. */
+const createUnconfiguredDriver = (settings: Record<string, string>): PhysicalDriver =>
   createPostgresPhysical({ ...source.config, pgbackrestConfig: '/nowhere/pgbackrest.conf' }, source.cluster.connection(), {
     fromManifest: { settings },
   })
 
-test('the passphrase stands in the repository for the age recipients only, and secrets in no manifest and no argument', async () => {
+test('stores the passphrase encrypted with age, and puts no secret in the manifest or on a command line', async () => {
   expect(point.artifacts.map(({ role, encryption }) => [role, encryption])).toEqual([
     ['passphrase', 'age'],
     ['wal', 'age'],
@@ -61,8 +61,8 @@ test('the passphrase stands in the repository for the age recipients only, and s
   expect((await stat(source.configFile)).mode & 0o007).toBe(0)
 })
 
-test('a proof of it is green, and a window is seen', async () => {
-  await inCopy(source, point, {}, async ({ target }) => {
+test('the backup passes verification and has a recovery window', async () => {
+  await withRestoredInstance(source, point, {}, async ({ target }) => {
     const assertions = await source.driver.verify(quiet(), point, target, { depth: 'restore', assertions: [] })
     expect(assertions.filter(({ ok }) => !ok)).toEqual([])
     expect(assertions.map(({ name }) => name)).toContain('table public.orders')
@@ -71,19 +71,21 @@ test('a proof of it is green, and a window is seen', async () => {
   expect((await source.driver.window()).windows).toMatchObject([{ timeline: 1, from: { label: point.reference?.label } }])
 })
 
-test('another host restores it from the manifest, the age identity and the keys of the store', async () => {
-  const driver = elsewhere({ 'repo1-s3-key': s3.accessKeyId, 'repo1-s3-key-secret': s3.secretAccessKey })
-  await inCopy(source, point, { driver }, async ({ target }, rows) => {
+test('another host restores the backup from the manifest, the age identity and the S3 credentials', async () => {
+  const driver = createUnconfiguredDriver({ 'repo1-s3-key': s3.accessKeyId, 'repo1-s3-key-secret': s3.secretAccessKey })
+  await withRestoredInstance(source, point, { driver }, async ({ target }, rows) => {
     expect(await rows('select count(*)::int as n from orders')).toEqual([{ n: 500 }])
     const assertions = await driver.verify(quiet(), point, target, { depth: 'restore', assertions: [] })
     expect(assertions.filter(({ ok }) => !ok)).toEqual([])
   })
 })
 
-test('a wrong passphrase, a missing one and wrong keys of the store each say so', async () => {
+test('a wrong passphrase, a missing passphrase and wrong S3 credentials have distinct error codes', async () => {
   const keys = { 'repo1-s3-key': s3.accessKeyId, 'repo1-s3-key-secret': s3.secretAccessKey }
-  const restore = (driver: PhysicalDriver, manifest = point) => inCopy(source, manifest, { driver }, async () => {})
-  await expect(restore(elsewhere({ ...keys, 'repo1-cipher-pass': 'another' }))).rejects.toMatchObject({ code: 'KEY_WRONG' })
-  await expect(restore(elsewhere(keys), { ...point, artifacts: [] })).rejects.toMatchObject({ code: 'KEY_MISSING' })
-  await expect(restore(elsewhere({ ...keys, 'repo1-s3-key-secret': 'another' }))).rejects.toMatchObject({ code: 'STORE_DENIED' })
+  const restore = (driver: PhysicalDriver, manifest = point) => withRestoredInstance(source, manifest, { driver }, async () => {})
+  await expect(restore(createUnconfiguredDriver({ ...keys, 'repo1-cipher-pass': 'another' }))).rejects.toMatchObject({ code: 'KEY_WRONG' })
+  await expect(restore(createUnconfiguredDriver(keys), { ...point, artifacts: [] })).rejects.toMatchObject({ code: 'KEY_MISSING' })
+  await expect(restore(createUnconfiguredDriver({ ...keys, 'repo1-s3-key-secret': 'another' }))).rejects.toMatchObject({
+    code: 'STORE_DENIED',
+  })
 })

@@ -1,4 +1,7 @@
-/** The two renames of a physical live restore, and their undo, with another try or a supervisor at work meanwhile; folders only, no server. */
+/**
+ * Tests the two renames that commit a physical restore in place, and their rollback, with interference from another attempt or a process
+ * supervisor. Uses plain directories and no server.
+ */
 import { mkdir, readdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
@@ -21,14 +24,14 @@ let copy: string
 let made: string
 let place: LiveCluster
 
-/** A cluster to whoever asks for its control file. */
+/** Creates a stand-in for a data directory, with an empty control file and a `name` file that identifies it. */
 async function cluster(dir: string, name: string, files: string[] = []): Promise<void> {
   await mkdir(join(dir, 'global'), { recursive: true })
   for (const file of ['global/pg_control', ...files]) await writeFile(join(dir, file), '')
   await writeFile(join(dir, 'name'), name)
 }
 const nameIn = (dir: string) => readFile(join(dir, 'name'), 'utf8')
-/** A service whose commands are lines of a shell, and leave a word that they ran. */
+/** Returns a service whose stop and start commands run a shell snippet and record that they ran. */
 const service = (stop: string, start = 'true') => ({
   stop: ['sh', '-ec', `${stop}; echo stop >> ${root}/called`],
   start: ['sh', '-ec', `${start}; echo start >> ${root}/called`],
@@ -54,11 +57,11 @@ describe('between the two renames', () => {
     await writeSwapJournal(dataDir, { made, kept })
   })
 
-  it('the cluster set aside is the one that is confirmed, so that the same command goes on', async () => {
+  it('the fingerprint is read from the renamed old cluster, so the same command can resume', async () => {
     expect(await readClusterFingerprint(place)).toBe(`db1:${dataDir}:7`)
   })
 
-  it('a server that something started on the old one is found: that is back in its place, and it is said', async () => {
+  it('the commit fails and moves the old cluster back if a process was started on it', async () => {
     const server = await startDaemon({ program: 'sleep', args: ['600'], cwd: kept }, { logFile: join(root, 'log') })
     try {
       const works = async () => (await processesIn(kept)).some(({ name }) => name === 'sleep')
@@ -78,10 +81,10 @@ describe('between the two renames', () => {
   })
 })
 
-describe('a try that was frozen and thaws', () => {
+describe('a stale attempt that resumes', () => {
   beforeEach(() => cluster(dataDir, 'old'))
 
-  it('and was given up stops no server, and renames nothing', async () => {
+  it('does not stop the server or rename anything if it was abandoned', async () => {
     const stillWanted = () => Promise.reject(new HoldfastError('CANCELLED', 'try 1 of swapIn was given up'))
     const attempt = swapDataDirectory({ ...place, service: service('true') }, manifest, { made, ...yes, stillWanted }, quiet())
     await expect(attempt).rejects.toMatchObject({ code: 'CANCELLED' })
@@ -89,14 +92,14 @@ describe('a try that was frozen and thaws', () => {
     expect(await nameIn(dataDir)).toBe('old')
   })
 
-  it('while another swapped it in goes on from there', async () => {
+  it('succeeds if another attempt has committed meanwhile', async () => {
     const stillWanted = async () => void (await swapDataDirectory(place, manifest, { made, ...yes }, quiet()))
     expect(await swapDataDirectory(place, manifest, { made, ...yes, stillWanted }, quiet())).toEqual({ kept })
     expect(await nameIn(dataDir)).toBe('new')
     expect(await nameIn(kept)).toBe('old')
   })
 
-  it('while another put the old one back leaves that where it is', async () => {
+  it('does not move the old cluster if another attempt has rolled back meanwhile', async () => {
     await swapDataDirectory(place, manifest, { made, ...yes }, quiet())
     await rollBackSwap({ ...place, service: service(`mv ${dataDir} ${copy}; mv ${kept} ${dataDir}; rm -r ${root}/data.p-*`) }, quiet())
     expect(await nameIn(dataDir)).toBe('old')
@@ -104,20 +107,20 @@ describe('a try that was frozen and thaws', () => {
   })
 })
 
-describe('the undo', () => {
+describe('rollback', () => {
   beforeEach(async () => {
     await cluster(dataDir, 'old')
     await swapDataDirectory(place, manifest, { made, ...yes }, quiet())
   })
 
-  it('puts the old one back while the new one has not ended its recovery', async () => {
+  it('moves the old cluster back if the new cluster is still in recovery', async () => {
     await rollBackSwap({ ...place, service: service('true') }, quiet())
     expect(await nameIn(dataDir)).toBe('old')
     expect(await called()).toEqual(['stop', 'start'])
     expect(await underWay()).toBe(false)
   })
 
-  it('leaves the new one that has, whatever its server answers: it may have taken writes', async () => {
+  it('keeps the new cluster if it has finished recovery, because it may have accepted writes', async () => {
     await rm(join(dataDir, 'recovery.signal'))
     await rollBackSwap({ ...place, service: service('true') }, quiet())
     expect(await nameIn(dataDir)).toBe('new')
@@ -126,7 +129,7 @@ describe('the undo', () => {
     expect(await underWay()).toBe(false)
   })
 
-  it('leaves it and starts it again where it ended its recovery until it was stopped', async () => {
+  it('keeps and restarts the new cluster if it finished recovery while being stopped', async () => {
     await rollBackSwap({ ...place, service: service(`rm ${dataDir}/recovery.signal`) }, quiet())
     expect(await nameIn(dataDir)).toBe('new')
     expect(await called()).toEqual(['stop', 'start'])

@@ -1,4 +1,4 @@
-/** A cluster that pg_upgrade took to another major version: what was backed up before it is as good as ever. */
+/** Tests that backups taken before a major version upgrade with pg_upgrade remain usable. */
 import { mkdir, realpath, rm, symlink } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
@@ -17,7 +17,7 @@ import type { InPlaceRestore } from '../../src/drivers/driver.ts'
 import { createPostgresPhysical, type PhysicalDriver } from '../../src/drivers/postgres-physical/driver.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
-import { createPhysicalSource, dropTemplates, inCopy, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
+import { createPhysicalSource, dropTemplates, withRestoredInstance, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
 
 const path = process.env['PATH']
 let programs: string
@@ -28,7 +28,7 @@ let before: Manifest
 let after: Manifest
 let moment: string
 
-/** By the programs of both versions, as an administrator does it. */
+/** Upgrades the cluster to PostgreSQL 17 with pg_upgrade, and upgrades the pgBackRest stanza. */
 async function upgrade(old: Cluster): Promise<Cluster> {
   const dir = join(source.root, 'upgraded')
   const backrest = join(source.root, 'backrest-17', 'pgbackrest.conf')
@@ -50,7 +50,7 @@ async function upgrade(old: Cluster): Promise<Cluster> {
   return cluster
 }
 
-const known = (manifest: Manifest, postgresql: string): Manifest => ({ ...manifest, versions: { postgresql } })
+const withServerVersion = (manifest: Manifest, postgresql: string): Manifest => ({ ...manifest, versions: { postgresql } })
 
 describe.skipIf(!lookUpProgram('postgres-17') || !lookUpProgram('pgbackrest-newest'))(
   'after an upgrade of PostgreSQL',
@@ -59,13 +59,14 @@ describe.skipIf(!lookUpProgram('postgres-17') || !lookUpProgram('pgbackrest-newe
     beforeAll(async () => {
       programs = await createAccessibleTempDir('holdfast-upgrade-')
       await mkdir(join(programs, 'bin'))
-      // The one of Debian 12 does not know PostgreSQL 17. PostgreSQL's user cannot follow a link in root's folder.
+      // The pgBackRest of Debian 12 does not support PostgreSQL 17. The link is resolved because the postgres user cannot follow links in
+      // root's directory.
       await symlink(await realpath(findProgram('pgbackrest-newest')), join(programs, 'bin', 'pgbackrest'))
       process.env['PATH'] = [join(programs, 'bin'), postgresBin(17), path].join(':')
       source = await createPhysicalSource({ keepTemplates: true })
       await source.cluster.query(`create table orders (note text primary key); insert into orders values ('before')`)
-      before = known(await source.take('20260101_000000_full', 'full'), '15.1')
-      // Times of backups are whole seconds.
+      before = withServerVersion(await source.take('20260101_000000_full', 'full'), '15.1')
+      // Backup timestamps have a resolution of one second.
       const taken = Date.parse(before.completedAt)
       await until(() => Date.now() > taken + 2000, { timeoutMs: 60_000, what: 'a moment that is surely after the backup' })
       await source.cluster.query(`insert into orders values ('kept')`)
@@ -74,7 +75,7 @@ describe.skipIf(!lookUpProgram('postgres-17') || !lookUpProgram('pgbackrest-newe
       await source.cluster.query(`insert into orders values ('too late')`)
       await source.driver.switchWal()
       upgraded = await upgrade(source.cluster)
-      after = known(await source.take('20260102_000000_full', 'full', { driver }), '17.1')
+      after = withServerVersion(await source.take('20260102_000000_full', 'full', { driver }), '17.1')
     })
     afterAll(async () => {
       await upgraded?.destroy()
@@ -83,8 +84,8 @@ describe.skipIf(!lookUpProgram('postgres-17') || !lookUpProgram('pgbackrest-newe
       if (programs) await rm(programs, { recursive: true })
     })
 
-    it('a recovery point from before it is verified with the programs of its version', async () => {
-      await inCopy(source, before, { driver }, async ({ target }, rows) => {
+    it('an earlier recovery point is verified with the programs of its own version', async () => {
+      await withRestoredInstance(source, before, { driver }, async ({ target }, rows) => {
         expect(await rows('show server_version_num')).toEqual([{ server_version_num: expect.stringMatching(/^15/) }])
         const assertions = await driver.verify(quiet(), before, target, { depth: 'full', assertions: [] })
         expect(assertions.filter(({ ok }) => !ok)).toEqual([])
@@ -92,18 +93,18 @@ describe.skipIf(!lookUpProgram('postgres-17') || !lookUpProgram('pgbackrest-newe
       })
     })
 
-    it('a moment from before it can still be recovered to', async () => {
+    it('point-in-time recovery to a time before the upgrade still works', async () => {
       const { windows } = await driver.window()
       expect(windows.map(({ from }) => from.label)).toEqual([before.reference?.label, after.reference?.label])
       const to = { time: moment }
       expect(await driver.plan(to, [before, after])).toMatchObject({ label: before.reference?.label })
-      await inCopy(source, before, { driver, to }, async (_, rows) => {
+      await withRestoredInstance(source, before, { driver, to }, async (_, rows) => {
         expect(await rows('select note from orders order by 1')).toEqual([{ note: 'before' }, { note: 'kept' }])
       })
       expect(await driver.plan({ latest: true }, [before, after])).toMatchObject({ label: after.reference?.label })
     })
 
-    it('a restore of the old version in the place of the new one is refused before anything is read', async () => {
+    it('the preflight check rejects restoring the old version in place of the new version', async () => {
       const service = { stop: ['true'], start: ['true'] }
       const config = { ...source.config, dataDir: upgraded.dataDir, service }
       const live = createPostgresPhysical(config, upgraded.connection()).live as InPlaceRestore

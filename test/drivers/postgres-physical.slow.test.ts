@@ -1,4 +1,4 @@
-/** Physical points of a real cluster, through real pgBackRest: taken, proved, replayed to a moment and no further. */
+/** Tests physical backup, verification, point-in-time recovery and expiry with a real cluster and real pgBackRest. */
 import { spawnSync } from 'node:child_process'
 import { mkdir, readdir, readFile, readlink, rm, symlink, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -11,7 +11,15 @@ import { createPostgresDir } from '../../scripts/toolbox/postgres.ts'
 import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest/engine.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
-import { backrestPids, createPhysicalSource, inCopy, pauseArchiver, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
+import {
+  backrestPids,
+  createPhysicalSource,
+  withRestoredInstance,
+  pauseArchiver,
+  type PhysicalSource,
+  quiet,
+  STANZA,
+} from '../support/physical.ts'
 
 let source: PhysicalSource
 let first: Manifest
@@ -37,14 +45,14 @@ const failures = (assertions: { ok: boolean; name: string }[]) => assertions.fil
 
 const backrestSessions = () => source.cluster.query(`select 1 from pg_stat_activity where application_name like 'pgBackRest%'`)
 
-/** Resolves once a backup holds its lock and has ended a WAL segment, which the paused archiver does not archive. */
+/** Resolves once a backup holds its lock and has completed a WAL segment, which the paused archiver leaves unarchived. */
 async function untilBackupIsUnderWay(): Promise<void> {
   const sql = `select from pg_ls_archive_statusdir(), pg_stat_activity where name like '%.ready' and application_name like 'pgBackRest%'`
   await until(async () => (await source.cluster.query(sql)).length > 0, { timeoutMs: 120_000, everyMs: 200, what: 'the backup to begin' })
 }
 
-describe('taking', () => {
-  test('preflight finds a well archived cluster fit, and says which settings it looked at', async () => {
+describe('backup', () => {
+  test('preflight passes for a cluster with working archiving, and warns about an unavailable extension', async () => {
     const { findings, versions, estimateBytes } = await source.driver.preflight(quiet())
     expect(findings.filter(({ ok }) => !ok)).toEqual([])
     expect(findings.map(({ name }) => name)).toEqual(
@@ -58,7 +66,7 @@ describe('taking', () => {
     expect(later.findings.filter(({ ok }) => !ok)).toMatchObject([{ required: false, detail: expect.stringContaining('not_installed') }])
   })
 
-  test('the first incremental is a full one, with a warning; the next ones build on it', async () => {
+  test('the first incremental backup falls back to a full backup with a warning; later backups build on it', async () => {
     expect(first.reference?.type).toBe('full')
     expect(first.warnings.join()).toMatch(/full backup was taken instead of incremental/)
     const incremental = await source.take('second', 'incremental')
@@ -72,7 +80,7 @@ describe('taking', () => {
     expect(differential.storedBytes).toBeLessThan(first.storedBytes / 2)
   })
 
-  test('a pgbackrest killed midway leaves no lock and no backup; the retry of the point leaves exactly one', async () => {
+  test('a killed pgBackRest leaves no lock or backup, and retries create exactly one backup', async () => {
     const resume = await pauseArchiver(source)
     const killed = source.take('killed', 'full')
     const refused = expect(killed).rejects.toMatchObject({ name: 'HoldfastError' })
@@ -95,7 +103,7 @@ describe('taking', () => {
     await expect.poll(backrestSessions).toEqual([])
   })
 
-  test('a backup that is cancelled leaves no process, no lock and no backup mode', async () => {
+  test('a cancelled backup leaves no process, lock, backup or session', async () => {
     await pauseArchiver(source)
     const cancel = new AbortController()
     const cancelled = source.take('cancelled', 'full', { signal: cancel.signal })
@@ -109,7 +117,7 @@ describe('taking', () => {
     await expect.poll(backrestSessions).toEqual([])
   })
 
-  test('an archive that fails now is found by preflight, and nothing waits for it in vain', async () => {
+  test('a failing archive_command is reported by a WAL switch, preflight and the archive health check', async () => {
     const [before] = await source.cluster.query('show archive_command')
     await source.cluster.query(`alter system set archive_command = '/bin/false pgbackrest'`)
     await source.cluster.query('select pg_reload_conf()')
@@ -134,7 +142,7 @@ describe('taking', () => {
     await source.driver.switchWal()
   })
 
-  test('two backups at once: the second is told who is in the way', async () => {
+  test('a second concurrent backup fails with the retryable error BUSY', async () => {
     const resume = await pauseArchiver(source)
     const running = source.take('running', 'differential')
     await untilBackupIsUnderWay()
@@ -145,12 +153,12 @@ describe('taking', () => {
   })
 })
 
-describe('proving', () => {
-  test('contents at a barrier under load are the contents of the copy, down to pages and indexes', async () => {
+describe('verification', () => {
+  test('a backup taken under write load matches its recorded contents and passes page and index checks', async () => {
     const insert = `insert into orders (note) values ('under load')`
     await source.cluster.query(insert)
-    // While files are copied a few writes are enough. From the mark on they are so many that one of them surely commits between a
-    // snapshot and a mark that no lock holds together.
+    // Writers are throttled while files are copied. From the `mark` phase on they run at full speed, so that a transaction would commit
+    // between the snapshot and the restore point if no lock prevented it.
     const marking = Promise.withResolvers<void>()
     let writing = true
     const writers = Array.from({ length: 6 }, async () => {
@@ -178,7 +186,7 @@ describe('proving', () => {
     points.set('loaded', manifest)
     expect(manifest.warnings).toEqual([])
     expect(Object.keys(manifest.content?.tables ?? {})).toEqual(['public."Odd name"', 'public.orders'])
-    await inCopy(source, manifest, {}, async ({ target, stoppedAt }) => {
+    await withRestoredInstance(source, manifest, {}, async ({ target, stoppedAt }) => {
       expect(stoppedAt).toMatchObject({ paused: true, lsn: manifest.consistency.lsn, timeline: 1 })
       const assertions = await source.driver.verify(quiet(), manifest, target, {
         depth: 'full',
@@ -203,9 +211,9 @@ describe('proving', () => {
     })
   })
 
-  test('one altered row turns the proof red and is named', async () => {
+  test('fails if one row was changed, and names the table', async () => {
     const manifest = points.get('loaded') as Manifest
-    await inCopy(source, manifest, { promote: true }, async ({ target }, rows) => {
+    await withRestoredInstance(source, manifest, { promote: true }, async ({ target }, rows) => {
       expect(failures(await source.driver.verify(quiet(), manifest, target, { depth: 'restore', assertions: [] }))).toEqual([])
       await rows(`update orders set note = 'altered' where id = 77`)
       expect(failures(await source.driver.verify(quiet(), manifest, target, { depth: 'restore', assertions: [] }))).toEqual([
@@ -214,27 +222,27 @@ describe('proving', () => {
     })
   })
 
-  test('a writer that never ends keeps the barrier out: the backup is taken without it, and says so', async () => {
+  test('skips the content comparison if an open write transaction blocked the barrier lock during the backup', async () => {
     const holder = await connect(source.cluster.connection())
     await holder.query(`begin; insert into orders (note) values ('open')`)
     const manifest = await source.take('blocked', 'incremental').finally(() => holder.end())
     expect(manifest.warnings.join()).toMatch(/Cannot take the lock of barrier/)
     expect(manifest.content).toBeUndefined()
-    await inCopy(source, manifest, {}, async ({ target }) => {
+    await withRestoredInstance(source, manifest, {}, async ({ target }) => {
       const assertions = await source.driver.verify(quiet(), manifest, target, { depth: 'restore', assertions: [] })
       expect(failures(assertions)).toEqual([])
       expect(assertions.map(({ name }) => name).join()).toMatch(/no barrier: contents not compared/)
     })
   })
 
-  test('a manifest of the engine that was exchanged is refused before anything is restored', async () => {
+  test('rejects a pgBackRest manifest whose digest does not match', async () => {
     const manifest = { ...first, reference: { ...(first.reference as NonNullable<Manifest['reference']>), manifestDigest: '0'.repeat(64) } }
     await expect(source.driver.restore(quiet(), manifest, source.artifacts, { dir: source.scratch() })).rejects.toMatchObject({
       code: 'INTEGRITY',
     })
   })
 
-  test('a damaged file in the repository is found by reading it, and by a restore', async () => {
+  test('a corrupt repository file is detected by the repository check and by a restore', async () => {
     expect(await source.driver.verifyRepository(quiet())).toEqual({ ok: true, problems: [] })
     const files = await readdir(join(source.root, 'repo/backup', STANZA, String(first.reference?.label)), {
       recursive: true,
@@ -254,20 +262,20 @@ describe('proving', () => {
       const verdict = await source.driver.verifyRepository(quiet())
       expect(verdict.ok).toBe(false)
       expect(verdict.problems.join()).toContain('checksum invalid: 1')
-      await expect(inCopy(source, first, {}, async () => {})).rejects.toMatchObject({ code: 'INTEGRITY' })
+      await expect(withRestoredInstance(source, first, {}, async () => {})).rejects.toMatchObject({ code: 'INTEGRITY' })
     } finally {
       await writeFile(large.path, large.bytes)
     }
   })
 
-  test('a restore that the disk cannot hold is refused before it begins', async () => {
-    await expect(inCopy(source, { ...first, sizeBytes: 1e15 }, {}, async () => {})).rejects.toMatchObject({
+  test('rejects a restore if disk space is insufficient', async () => {
+    await expect(withRestoredInstance(source, { ...first, sizeBytes: 1e15 }, {}, async () => {})).rejects.toMatchObject({
       code: 'SPACE_SHORT',
       next: expect.stringMatching(/free \d+ MiB there/),
     })
   })
 
-  test.runIf(process.getuid?.() === 0)('a disk that fills during a restore is named as that', async () => {
+  test.runIf(process.getuid?.() === 0)('reports SPACE_SHORT if the disk fills up during a restore', async () => {
     const small = join(source.root, 'small')
     await mkdir(small)
     await run({ program: 'mount', args: ['-t', 'tmpfs', '-o', 'nr_inodes=100,mode=777', 'tmpfs', small] })
@@ -280,7 +288,7 @@ describe('proving', () => {
   })
 })
 
-describe('point in time', () => {
+describe('point-in-time recovery', () => {
   const marks: { before: { count: number; time: string; lsn: string }; xid: string }[] = []
   const count = async () => Number((await source.cluster.query('select count(*) as n from orders'))[0]?.n)
 
@@ -299,12 +307,12 @@ describe('point in time', () => {
   })
 
   const recovered = async (to: ReplayStopTarget, base = 'loaded') =>
-    inCopy(source, points.get(base) as Manifest, { to, promote: true }, async ({ stoppedAt }, rows) => ({
+    withRestoredInstance(source, points.get(base) as Manifest, { to, promote: true }, async ({ stoppedAt }, rows) => ({
       stoppedAt,
       count: Number((await rows('select count(*) as n from orders'))[0]?.n),
     }))
 
-  test('by time, LSN, xid and name: to it and no further', async () => {
+  test('stops exactly at a target time, LSN, xid or restore point name', async () => {
     const [one, two] = marks as [(typeof marks)[0], (typeof marks)[0]]
     const byTime = await recovered({ time: two.before.time })
     expect(byTime.count).toBe(two.before.count)
@@ -315,11 +323,11 @@ describe('point in time', () => {
     expect((await recovered({ name: 'by_hand' })).count).toBe(two.before.count + 1)
   })
 
-  test('latest reaches the end of the archive, and a copy that writes never archives into the stanza', async () => {
+  test('the target latest reaches the end of the archive, and the restored instance never archives into the stanza', async () => {
     const before = await archived()
     const files = async () => (await readdir(source.root, { recursive: true })).filter((name) => name.startsWith('repo/archive')).sort()
     const listing = await files()
-    await inCopy(source, points.get('loaded') as Manifest, { to: { latest: true } }, async ({ stoppedAt }, rows) => {
+    await withRestoredInstance(source, points.get('loaded') as Manifest, { to: { latest: true } }, async ({ stoppedAt }, rows) => {
       expect(stoppedAt?.paused).toBe(false)
       expect(Number((await rows('select count(*) as n from orders'))[0]?.n)).toBe(await count())
       await rows(`insert into orders (note) select repeat('x', 1000) from generate_series(1, 1000)`)
@@ -334,7 +342,7 @@ describe('point in time', () => {
     expect(await files()).toEqual(listing)
   })
 
-  test('the plan takes the newest backup that stopped before the target', async () => {
+  test('the plan selects the newest backup that ended before the target', async () => {
     const manifests = [first, ...points.values()]
     const [one] = marks as [(typeof marks)[0]]
     expect(await source.driver.plan({ lsn: one.before.lsn }, manifests)).toMatchObject({
@@ -347,7 +355,7 @@ describe('point in time', () => {
     expect(await source.driver.plan({ lsn: String(second.consistency.lsn) }, manifests)).toMatchObject({ pointId: 'third' })
   })
 
-  test('a target before the first and after the last recoverable moment is refused, naming both', async () => {
+  test('rejects a target outside the recovery window and reports both ends of the window', async () => {
     const long = { time: '2001-01-01T00:00:00+00:00' }
     await expect(source.driver.plan(long)).rejects.toMatchObject({
       code: 'TARGET_OUT_OF_RANGE',
@@ -359,7 +367,7 @@ describe('point in time', () => {
     await expect(source.driver.plan({ time: '2025-01-01 10:00:00' })).rejects.toMatchObject({ code: 'INPUT_INVALID' })
   })
 
-  test('a tablespace that was made after the backup is in the copy, and nothing of the live one is touched', async () => {
+  test('restores a tablespace created after the backup without touching the live tablespace', async () => {
     const space = await createPostgresDir(join(source.root, 'space'))
     const dropped = await createPostgresDir(join(source.root, 'dropped'))
     const { cluster } = source
@@ -375,11 +383,16 @@ describe('point in time', () => {
     const far = async () => (await cluster.query('select count(*)::int as rows, sum(n)::int as sum from far'))[0]
     const files = async () => (await readdir(space, { recursive: true })).sort()
     const before = { rows: await far(), files: await files() }
-    await inCopy(source, points.get('loaded') as Manifest, { to: { lsn: String(at?.lsn) }, promote: true }, async (_, rows) => {
-      expect(await rows('select count(*)::int as rows, sum(n)::int as sum from far')).toEqual([{ rows: 1000, sum: 500500 }])
-      await rows('truncate far; create table more (n int) tablespace apart; checkpoint')
-    })
-    // What the server holds in memory would hide what happened to its files.
+    await withRestoredInstance(
+      source,
+      points.get('loaded') as Manifest,
+      { to: { lsn: String(at?.lsn) }, promote: true },
+      async (_, rows) => {
+        expect(await rows('select count(*)::int as rows, sum(n)::int as sum from far')).toEqual([{ rows: 1000, sum: 500500 }])
+        await rows('truncate far; create table more (n int) tablespace apart; checkpoint')
+      },
+    )
+    // Restart the server, because its buffer cache would hide changes to its files.
     await cluster.stop()
     await cluster.start()
     expect({ rows: await far(), files: await files() }).toEqual(before)
@@ -387,7 +400,7 @@ describe('point in time', () => {
     await cluster.query('drop table far')
   })
 
-  test('links and tablespaces that the engine is configured to put back where the live ones are stay in the copy', async () => {
+  test('ignores link-all and tablespace-map in the pgBackRest configuration, so live paths are not overwritten', async () => {
     const outside = await createPostgresDir(join(source.root, 'outside'))
     await writeFile(join(outside, 'note'), 'of the backup')
     await symlink(outside, join(source.cluster.dataDir, 'linked'))
@@ -413,7 +426,7 @@ describe('point in time', () => {
     }
   })
 
-  test('a name that was never written ends the copy: where replay did stop is said', async () => {
+  test('fails for an unknown restore point name and reports where replay ended', async () => {
     await expect(recovered({ name: 'never' })).rejects.toMatchObject({
       code: 'TARGET_NOT_REACHED',
       message: expect.stringMatching(/replay ended at \S+, its last commit at/),
@@ -421,7 +434,7 @@ describe('point in time', () => {
     })
   })
 
-  test('limits that the source raised after the backup do not stop replay for good', async () => {
+  test('completes replay if the source raised max_connections after the backup', async () => {
     await source.cluster.query(`alter system set max_connections = 90`)
     await source.cluster.stop()
     await source.cluster.start()
@@ -430,7 +443,7 @@ describe('point in time', () => {
     expect((await recovered({ latest: true })).count).toBe(await count())
   })
 
-  test('after a promotion the timelines are told apart, and each is reached', async () => {
+  test('reports both timelines after a promotion and can recover to each', async () => {
     await source.cluster.query(`insert into orders (note) values ('last on timeline 1')`)
     const before = await count()
     const [at] = await source.cluster.query('select pg_current_wal_lsn()::text as lsn')
@@ -449,7 +462,7 @@ describe('point in time', () => {
     expect(old).toMatchObject({ count: before, stoppedAt: { timeline: 1 } })
   })
 
-  test('a hole in the WAL is in the window, and a target beyond it is refused', async () => {
+  test('reports a WAL gap in the recovery window and rejects targets beyond it', async () => {
     const manifest = points.get('loaded') as Manifest
     const folder = join(source.root, 'repo/archive', STANZA, '15-1', '0000000100000000')
     const stop = String(manifest.reference?.walStop)
@@ -467,8 +480,8 @@ describe('point in time', () => {
   })
 })
 
-describe('expiring', () => {
-  test('a backup that another needs stays; one that nobody needs goes, twice without complaint', async () => {
+describe('expiry', () => {
+  test('protects a backup that others depend on, and expires an unneeded backup idempotently', async () => {
     await expect(source.driver.expirePoint(first.reference?.label ?? '')).rejects.toMatchObject({
       code: 'POINT_PROTECTED',
       message: expect.stringContaining(String(points.get('third')?.reference?.label)),
@@ -485,7 +498,7 @@ describe('expiring', () => {
     expect((await archived())[0]).toBe(oldest)
   })
 
-  test('WAL between older backups goes only when asked, and never what one of them needs for itself', async () => {
+  test('expires WAL between older backups only on request, and keeps the WAL needed for their consistency', async () => {
     const before = await archived()
     await source.driver.expireWal()
     expect(await archived()).toEqual(before)

@@ -1,4 +1,7 @@
-/** What goes wrong around a capture of Qdrant, on the stand-in: nothing damaged becomes a point, nothing is left on the server. */
+/**
+ * Tests failures during a Qdrant backup, using the stand-in server. Damaged data must not become a recovery point, and no temporary data
+ * may remain on the server.
+ */
 import { truncate, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
@@ -29,13 +32,13 @@ const capture = async (request: BackupRequest, snapshot: SnapshotHandle) => {
   const captured = await stage.driver.capture(contextFor(), { ...request, snapshot }, sink)
   return manifestOf('qdrant', request, captured, { qdrant: '1.19.0' })
 }
-const theOne = async (collection: string) => {
+const getFirstSnapshotName = async (collection: string) => {
   const [made] = await stage.client.listSnapshots(collection)
   return made?.name ?? ''
 }
 
-describe('a snapshot that does not come as it was made', () => {
-  it('is no point where its checksum is another', async () => {
+describe('a snapshot download that is damaged', () => {
+  it('fails the backup if the checksum does not match', async () => {
     await stage.server.fail({ method: 'POST', path: '/collections/docs/snapshots', wrongChecksum: true })
     const taking = takePoint(stage.driver, stage.repository, nextRequest())
     await expect(taking).rejects.toMatchObject({
@@ -45,7 +48,7 @@ describe('a snapshot that does not come as it was made', () => {
     expect(await leftOn(stage.client)).toEqual([])
   })
 
-  it('is taken once more where the connection broke in the middle', async () => {
+  it('succeeds on retry after the connection broke', async () => {
     const request = nextRequest()
     const made = await snapshot(request)
     await stage.server.fail({ method: 'GET', path: '/collections/docs/snapshots/*', cutAfterBytes: 5000 })
@@ -56,10 +59,10 @@ describe('a snapshot that does not come as it was made', () => {
     expect(await leftOn(stage.client)).toEqual([])
   })
 
-  it('is no point where it ends early and the server says nothing of that', async () => {
+  it('fails the backup if the file is truncated without a server error', async () => {
     const request = nextRequest()
     const made = await snapshot(request)
-    await truncate(join(stage.server.dir, 'snapshots/docs', await theOne('docs')), 4096)
+    await truncate(join(stage.server.dir, 'snapshots/docs', await getFirstSnapshotName('docs')), 4096)
     await expect(capture(request, made)).rejects.toMatchObject({
       code: 'INTEGRITY',
       retryable: true,
@@ -70,8 +73,8 @@ describe('a snapshot that does not come as it was made', () => {
   })
 })
 
-describe('a collection that is written to meanwhile', () => {
-  it('is compared by its count and by points that stayed the same, and the point says so', async () => {
+describe('a collection that changes during the backup', () => {
+  it('is verified only by its count and a sample of unchanged points, with a warning', async () => {
     const request = nextRequest()
     const made = await snapshot(request)
     await stage.client.upsert('docs', { wait: true, points: [{ id: 3, vector: {}, payload: { n: 'another' } }] })
@@ -80,7 +83,7 @@ describe('a collection that is written to meanwhile', () => {
     expect(manifest.warnings).toEqual(['docs changed during the backup, so a verification compares only the number of points and a sample'])
     expect(manifest.inventory?.['collection docs']).toMatchObject({ points: 61, sampled: 60 })
     expect(manifest.inventory?.['collection docs']).not.toHaveProperty('payloads')
-    // The snapshot is of the moment before.
+    // The snapshot was taken before the writes.
     const assertions = await stage.proof(manifest)
     expect(failures(assertions)).toEqual([])
     expect(assertions.find(({ name }) => name === 'sample of docs')).toMatchObject({ expected: '60 points equal' })
@@ -88,7 +91,7 @@ describe('a collection that is written to meanwhile', () => {
     expect(assertions.find(({ name }) => name === 'content of images')).toBeDefined()
   })
 
-  it('is compared in full where the same points were only written again', async () => {
+  it('is verified in full if points were rewritten with the same values', async () => {
     const request = nextRequest()
     const made = await snapshot(request)
     await stage.client.upsert('images', { wait: true, points: [{ id: 3, vector: [3, 1, 2, 3 / 7], payload: { n: 3 } }] })
@@ -97,7 +100,7 @@ describe('a collection that is written to meanwhile', () => {
     expect(failures(await stage.proof(manifest))).toEqual([])
   })
 
-  it('may have a count that nobody knows exactly: then it is compared with both', async () => {
+  it('is verified against a range of counts if it changed while the snapshot was created', async () => {
     const request = nextRequest()
     const held = await stage.hold('POST', '/collections/images/snapshots')
     const making = snapshot(request)
@@ -116,7 +119,7 @@ describe('a collection that is written to meanwhile', () => {
     ])
   })
 
-  it('is left out where it was removed, with a word of it; the others are in the point', async () => {
+  it('is recorded as an omission if it was deleted, and the other collections are backed up', async () => {
     const request = nextRequest()
     const made = await snapshot(request)
     await stage.client.deleteCollection('images')
@@ -129,7 +132,7 @@ describe('a collection that is written to meanwhile', () => {
   })
 })
 
-it('a collection that was removed before its snapshot is said to be lacking', async () => {
+it('a collection deleted before its snapshot is recorded as an omission', async () => {
   const request = nextRequest()
   const held = await stage.hold('GET', '/collections/images/cluster')
   const making = snapshot(request)
@@ -143,7 +146,7 @@ it('a collection that was removed before its snapshot is said to be lacking', as
   expect(await leftOn(stage.client)).toEqual([])
 })
 
-it('a collection beyond digestUpTo is read once, and compared by a sample', async () => {
+it('a collection larger than digestUpTo is verified by a sample', async () => {
   await stage.configure({ compare: { digestUpTo: 60, sample: 30 } })
   const manifest = await stage.point()
   expect(manifest.warnings).toEqual([expect.stringContaining('docs has more than 60 points')])
@@ -152,7 +155,7 @@ it('a collection beyond digestUpTo is read once, and compared by a sample', asyn
   expect(failures(await stage.proof(manifest))).toEqual([])
 })
 
-it('an export that fails is a warning, or the end, as configured; the snapshot is what counts', async () => {
+it('a failed export is recorded as an omission, or fails the backup if the export is required', async () => {
   const broken = { method: 'POST', path: '/collections/docs/points/scroll', status: 400, error: 'Bad request: ordered' } as const
   await stage.configure({ compare: { digestUpTo: 0, sample: 0 } })
   await stage.server.fail(broken)
@@ -169,7 +172,7 @@ it('an export that fails is a warning, or the end, as configured; the snapshot i
   expect(await leftOn(stage.client)).toEqual([])
 })
 
-it('a snapshot may take longer than any other answer; one that takes too long names the setting', async () => {
+it('snapshots have their own timeout, and the timeout error names the setting', async () => {
   // All other requests must be answered within this limit, also on a busy machine.
   await stage.configure({ timeouts: { request: '15s', snapshot: '200s' } })
   const slow = { method: 'POST', path: '/collections/docs/snapshots' } as const
@@ -184,7 +187,7 @@ it('a snapshot may take longer than any other answer; one that takes too long na
   })
 })
 
-it('damage that only the server sees is a red proof, and what was uploaded of it goes too', async () => {
+it('a snapshot that the server cannot unpack fails verification, and the upload is removed', async () => {
   const manifest = await stage.initialPoint()
   const noise = Buffer.from('this is no snapshot')
   const { store, identity } = stage.repository
@@ -195,14 +198,14 @@ it('damage that only the server sees is a red proof, and what was uploaded of it
   expect(red.map(({ name, actual }) => [name, actual])).toEqual([['load of docs', expect.stringContaining('failed to unpack')]])
   expect(await leftOn(stage.client)).toEqual([])
   expect(await stage.snapshotFiles()).toEqual([])
-  // Whoever wants to use it is told at once.
+  // A restore that is meant for use (`promote`) throws immediately.
   const dir = join(stage.scratchRoot, 'used')
   const using = stage.driver.restore(contextFor(), damaged, stage.artifacts(), { dir, promote: true })
   await expect(using).rejects.toMatchObject({ code: 'INTEGRITY' })
   expect(await stage.snapshotFiles()).toEqual([])
 })
 
-it('what the server cannot read is a red proof, and a server that is busy is none at all', async () => {
+it('a server read error fails verification, but a busy server causes a retryable error', async () => {
   const manifest = await stage.initialPoint()
   const scrolled = { method: 'POST', path: '/collections/holdfast_scratch_*_images/points/scroll' } as const
   await stage.server.fail({ ...scrolled, status: 500, error: 'Service internal error: corrupted' })
@@ -213,7 +216,7 @@ it('what the server cannot read is a red proof, and a server that is busy is non
   await expect(stage.proof(manifest)).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE', retryable: true })
 })
 
-it('a server without any collection is backed up as one', async () => {
+it('a server without collections can be backed up, but preflight fails if an included collection is missing', async () => {
   for (const name of ['docs', 'images']) await stage.client.deleteCollection(name)
   const manifest = await stage.point()
   expect(manifest.inventory).toEqual({ aliases: { count: 0, digest: expect.any(String) } })
@@ -222,7 +225,7 @@ it('a server without any collection is backed up as one', async () => {
   expect(findings.filter(({ ok, required }) => required && !ok).map(({ detail }) => detail)).toEqual(['there is no collection docs'])
 })
 
-it('snapshots of other people stay, also one that was there before', async () => {
+it('does not delete snapshots that Holdfast did not create', async () => {
   const theirs = await stage.client.createSnapshot('docs')
   await writeFile(join(stage.server.dir, 'snapshots/docs/by-hand.snapshot'), 'theirs')
   await stage.point()

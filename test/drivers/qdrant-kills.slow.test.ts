@@ -1,4 +1,6 @@
-/** Tries that are killed, frozen or repeated, on the stand-in: what they made is found again, and nobody else's. */
+/**
+ * Tests killed, stale and repeated attempts, using the Qdrant stand-in. Cleanup must remove the data that they created and no other data.
+ */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
@@ -26,11 +28,11 @@ afterEach(async () => {
 const snapshot = (request: BackupRequest) => stage.driver.snapshot?.(contextFor(), request)
 const remove = ({ id }: BackupRequest) => stage.driver.removeSnapshot?.(contextFor(), id)
 const names = async (collection: string) => (await stage.client.listSnapshots(collection)).map(({ name }) => name).sort()
-const THEIRS = 'by-hand.snapshot'
-const putTheirs = (name = THEIRS) => writeFile(join(stage.server.dir, 'snapshots/docs', name), 'theirs')
+const FOREIGN_SNAPSHOT = 'by-hand.snapshot'
+const writeForeignSnapshot = (name = FOREIGN_SNAPSHOT) => writeFile(join(stage.server.dir, 'snapshots/docs', name), 'theirs')
 
-/** Kills a worker, with SIGKILL, while the server holds its request for a snapshot. The result lets the server make it. */
-async function killedIn({ id }: BackupRequest, collection: string): Promise<() => Promise<void>> {
+/** Kills a worker with SIGKILL while the server holds its snapshot request. Returns a function that lets the server create the snapshot. */
+async function killWorkerDuringSnapshot({ id }: BackupRequest, collection: string): Promise<() => Promise<void>> {
   proxy = await startFlakyProxy(stage.server.url)
   await stage.configure({}, proxy.endpoint)
   const held = await stage.hold('POST', `/collections/${collection}/snapshots`)
@@ -42,8 +44,8 @@ async function killedIn({ id }: BackupRequest, collection: string): Promise<() =
   return held.release
 }
 
-/** The point's artifacts, whose snapshots stop before their last bytes until that was done. */
-function beforeTheEndOf(meanwhile: () => Promise<unknown>): ReturnType<Stage['artifacts']> {
+/** Returns an artifact source whose snapshot streams do not end until `meanwhile` has completed. */
+function withHookBeforeStreamEnd(meanwhile: () => Promise<unknown>): ReturnType<Stage['artifacts']> {
   const artifacts = stage.artifacts()
   return {
     ...artifacts,
@@ -58,8 +60,8 @@ function beforeTheEndOf(meanwhile: () => Promise<unknown>): ReturnType<Stage['ar
   }
 }
 
-describe('snapshots of a worker that was killed', () => {
-  it('between their making and their download are removed by whoever knows the id', async () => {
+describe('snapshots of a killed worker', () => {
+  it('can be removed by another driver instance using the recovery point id', async () => {
     const request = nextRequest()
     await snapshot(request)
     expect((await leftOn(stage.client)).length).toBe(3)
@@ -69,7 +71,7 @@ describe('snapshots of a worker that was killed', () => {
     await remove(request)
   })
 
-  it('are removed by its second try, which makes its own', async () => {
+  it('are replaced by the second attempt', async () => {
     const request = nextRequest()
     await snapshot(request)
     await snapshot({ ...request, attempt: 2 })
@@ -79,25 +81,25 @@ describe('snapshots of a worker that was killed', () => {
     expect(await leftOn(stage.client)).toEqual([])
   })
 
-  it('while the server still makes one are removed too, and not what was there before', async () => {
+  it('are removed even if the server was still creating them, and earlier snapshots are kept', async () => {
     const request = nextRequest()
     await stage.client.createSnapshot('images')
     const theirs = await names('images')
-    const release = await killedIn(request, 'images')
+    const release = await killWorkerDuringSnapshot(request, 'images')
     const listings = () => proxy?.requests.filter((one) => one.startsWith('GET /collections/images/snapshots')).length ?? 0
     const before = listings()
     const removing = remove(request)
     await until(() => listings() > before, { timeoutMs: 60_000, what: 'the removal to look for the snapshot' })
     await release()
     await removing
-    // It was waited for: when the worker was killed it was not there yet.
+    // The removal had to wait for the snapshot, which did not exist when the worker was killed.
     expect(proxy?.requests.filter((one) => one.startsWith('DELETE /collections/images/snapshots/'))).toHaveLength(1)
     expect(await names('images')).toEqual(theirs)
     expect(await names('docs')).toEqual([])
     expect((await leftOn(stage.client)).filter((name) => name.startsWith('holdfast_'))).toEqual([])
   })
 
-  it('that the server refused to make are not waited for, those whose answer got lost are', async () => {
+  it('are cleaned up after a rejected request and after a lost response', async () => {
     const request = nextRequest()
     const asked = { method: 'POST', path: '/collections/docs/snapshots' } as const
     await stage.server.fail({ ...asked, status: 500, error: 'Service internal error: ordered' })
@@ -111,22 +113,22 @@ describe('snapshots of a worker that was killed', () => {
     expect(await leftOn(stage.client)).toEqual([])
   })
 
-  it('are left and named where somebody else made one meanwhile, and nobody can tell which is whose', async () => {
+  it('are kept and reported if they cannot be told apart from a snapshot created by another client', async () => {
     const request = nextRequest()
-    const release = await killedIn(request, 'docs')
+    const release = await killWorkerDuringSnapshot(request, 'docs')
     await release()
     await until(async () => (await names('docs')).length === 1, { timeoutMs: 60_000, what: 'the snapshot of the killed worker' })
-    await putTheirs()
+    await writeForeignSnapshot()
     await expect(remove(request)).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
-      message: expect.stringContaining(`docs/${THEIRS}`),
+      message: expect.stringContaining(`docs/${FOREIGN_SNAPSHOT}`),
       retryable: false,
     })
     expect((await names('docs')).length).toBe(2)
     await remove(request)
   })
 
-  it('are removed by the next backup of another day where nobody could before', async () => {
+  it('are removed by a backup on a later day if they were never cleaned up', async () => {
     const old = { ...nextRequest(), id: '20200101_000000_scheduled' }
     await snapshot(old)
     const request = nextRequest()
@@ -137,19 +139,19 @@ describe('snapshots of a worker that was killed', () => {
     expect(await leftOn(stage.client)).toEqual([])
   })
 
-  it('are not left by one that was frozen, where the run was given up meanwhile', async () => {
+  it('are removed by the stale attempt itself if its run was abandoned meanwhile', async () => {
     const request = nextRequest()
     const held = await stage.hold('POST', '/collections/docs/snapshots')
     const frozen = expect(snapshot(request)).rejects.toMatchObject({ code: 'NOT_FOUND' })
     await held.arrived()
-    // While it waits for the answer, all that it has written is taken away.
+    // Delete the attempt's bookkeeping collection while the attempt waits for the response.
     await stage.client.deleteCollection(`holdfast_capture_vectors_${request.id}`)
     await held.release()
     await frozen
     expect(await leftOn(stage.client)).toEqual([])
   })
 
-  it('on a server that is no node of the source any more are named in the next point, which is taken all the same', async () => {
+  it('cause a warning in the next backup if their server is no longer a node of the source', async () => {
     await snapshot({ ...nextRequest(), id: '20200101_000000_scheduled' })
     proxy = await startFlakyProxy(stage.server.url)
     await stage.configure({}, proxy.endpoint)
@@ -162,21 +164,21 @@ describe('snapshots of a worker that was killed', () => {
   })
 })
 
-describe('a restore that is only looked at', () => {
-  it('and thaws when a later try has removed it makes nothing again', async () => {
+describe('a restore for verification', () => {
+  it('recreates nothing if a stale attempt resumes after the instance was destroyed', async () => {
     const manifest = await stage.initialPoint()
     const dir = join(stage.scratchRoot, 'proof-1')
-    const frozen = beforeTheEndOf(() => stage.driver.destroy({ dir }))
+    const frozen = withHookBeforeStreamEnd(() => stage.driver.destroy({ dir }))
     await expect(stage.driver.restore(contextFor(), manifest, frozen, { dir })).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await leftOn(stage.client)).toEqual([])
     expect(await stage.snapshotFiles()).toEqual([])
   })
 
-  it('is removed by what is written in its folder, also where it was killed in the middle', async () => {
+  it('is cleaned up from the record in its directory, even if it was only partly created', async () => {
     const manifest = await stage.initialPoint()
     const dir = join(stage.scratchRoot, 'proof-2')
     await stage.driver.restore(contextFor(), manifest, stage.artifacts(), { dir })
-    // The server has the upload and lost the collection; another one was not yet begun.
+    // Simulate a partial restore: the server has the uploaded snapshot, but not the collection.
     const [made = ''] = (await leftOn(stage.client)).filter((name) => name.startsWith('holdfast_scratch_') && name.endsWith('_docs'))
     await stage.client.deleteCollection(made)
     expect(await stage.snapshotFiles()).not.toEqual([])
@@ -187,8 +189,8 @@ describe('a restore that is only looked at', () => {
   })
 })
 
-describe('a restore over the live server', () => {
-  it('that is repeated after it succeeded does not touch what was written since', async () => {
+describe('restoring Qdrant in place', () => {
+  it('keeps later writes if a successful commit is repeated', async () => {
     const manifest = await stage.initialPoint()
     const { swap } = await stage.aside(manifest)
     await swap()
@@ -199,7 +201,7 @@ describe('a restore over the live server', () => {
     expect(await leftOn(stage.client)).toEqual([])
   })
 
-  it('that broke off between two collections goes on with the second', async () => {
+  it('resumes with the second collection if the commit failed between two collections', async () => {
     const before = await contentsOf(stage.client)
     const manifest = await stage.initialPoint()
     await stage.client.delete('images', { wait: true, points: [1] })
@@ -213,13 +215,13 @@ describe('a restore over the live server', () => {
     expect(await contentsOf(stage.client)).toBe(before)
   })
 
-  it('that thaws when another try has done its work does not put the point over it', async () => {
+  it('does not overwrite data if a stale attempt resumes after another attempt has committed', async () => {
     const manifest = await stage.initialPoint()
     const { swap } = await stage.aside(manifest, { parts: ['images'] })
     const aside = (await leftOn(stage.client)).find((name) => name.startsWith('holdfast_aside_') && !name.includes('/')) ?? ''
     await stage.client.upsert('images', { wait: true, points: [{ id: 800, vector: [1, 2, 3, 4] }] })
     const { artifacts } = stage
-    const frozen = beforeTheEndOf(() => stage.client.deleteCollection(aside))
+    const frozen = withHookBeforeStreamEnd(() => stage.client.deleteCollection(aside))
     stage.artifacts = () => frozen
     await expect(swap()).rejects.toMatchObject({ code: 'CANCELLED', message: 'another attempt has already restored images' })
     stage.artifacts = artifacts
@@ -228,7 +230,7 @@ describe('a restore over the live server', () => {
     expect((await stage.client.retrieve('images', { ids: [800] })).length).toBe(1)
   })
 
-  it('that is given up leaves nothing aside, and nothing changed', async () => {
+  it('removes the staged collections and changes nothing if it is abandoned', async () => {
     const manifest = await stage.initialPoint()
     await stage.client.delete('docs', { wait: true, points: [1] })
     const before = await contentsOf(stage.client)
@@ -240,7 +242,7 @@ describe('a restore over the live server', () => {
     expect(await contentsOf(stage.client)).toBe(before)
   })
 
-  it('is not given up any more once the alias leads to what was restored', async () => {
+  it('does not remove a staged collection once an alias points to it', async () => {
     await stage.client.updateCollectionAliases({ actions: [{ create_alias: { alias_name: 'live', collection_name: 'docs' } }] })
     const manifest = await stage.point()
     const { swap, remove: removeAside } = await stage.aside(manifest, { parts: ['docs'] })
@@ -249,7 +251,7 @@ describe('a restore over the live server', () => {
     expect(await stage.client.count('live', { exact: true })).toEqual({ count: 61 })
   })
 
-  it('changes nothing where what was filled is not what the point says', async () => {
+  it('changes nothing if the staged data differs from the manifest', async () => {
     const manifest = await stage.initialPoint()
     const other = structuredClone(manifest)
     Object.assign(other.inventory?.['collection docs'] ?? {}, { payloads: '0'.repeat(64) })
@@ -259,7 +261,7 @@ describe('a restore over the live server', () => {
     expect(await leftOn(stage.client)).toEqual([])
   })
 
-  it('does not go to a server that was not confirmed', async () => {
+  it('rejects a missing, outdated or wrong fingerprint', async () => {
     const manifest = await stage.initialPoint()
     const live = stage.driver.live
     await expect(live?.check(manifest, '')).rejects.toMatchObject({

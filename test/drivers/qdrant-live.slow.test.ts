@@ -1,4 +1,7 @@
-/** A restore over a live Qdrant: by a change of aliases where there are any, else in place; on the stand-in. */
+/**
+ * Tests restoring Qdrant in place, using the stand-in server. Collections with aliases are restored by switching the aliases. Other
+ * collections are overwritten.
+ */
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
@@ -32,7 +35,7 @@ const restore = async (manifest: Manifest, choice: DriverRestoreOptions = {}): P
   (await stage.aside(manifest, choice)).swap()
 
 describe('collections without aliases', () => {
-  it('are recovered in place, whole, with what was added since gone', async () => {
+  it('are restored in place, and later changes are discarded', async () => {
     const manifest = await stage.initialPoint()
     await change()
     await client.deleteCollection('images')
@@ -43,7 +46,7 @@ describe('collections without aliases', () => {
     expect(await leftOn(client)).toEqual([])
   })
 
-  it('are restored one by one by name; the others stay as they are', async () => {
+  it('can be restored individually by name without changing the others', async () => {
     const images = await contentsOf(client, ['images'])
     const manifest = await stage.initialPoint()
     await change('docs')
@@ -54,7 +57,7 @@ describe('collections without aliases', () => {
     await expect(restore(manifest, { parts: ['nope'] })).rejects.toMatchObject({ code: 'INPUT_INVALID', next: 'choose from docs, images' })
   })
 
-  it('that were deleted come back with their aliases', async () => {
+  it('a deleted collection is restored together with its aliases', async () => {
     await alias('live', 'docs')
     before = await contentsOf(client)
     const manifest = await stage.point()
@@ -64,7 +67,7 @@ describe('collections without aliases', () => {
     expect(await leftOn(client)).toEqual([])
   })
 
-  it('with other vectors by now are refused, and may be restored into another name', async () => {
+  it('are rejected if their vector configuration has changed, but can be restored under another name', async () => {
     const manifest = await stage.initialPoint()
     await client.deleteCollection('docs')
     await fillPlain(client, 'docs')
@@ -78,7 +81,7 @@ describe('collections without aliases', () => {
     expect(await client.count('docs again', { exact: true })).toEqual({ count: 61 })
   })
 
-  it('are refused with mode empty where they are there', async () => {
+  it('are rejected in empty mode if they exist', async () => {
     const manifest = await stage.initialPoint()
     await expect(stage.aside(manifest, { mode: 'empty' })).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
     await client.deleteCollection('docs')
@@ -87,8 +90,8 @@ describe('collections without aliases', () => {
   })
 })
 
-describe('collections that an alias leads to', () => {
-  it('are restored beside the old one, and the alias leads to it then; the old one is kept as it was', async () => {
+describe('collections with aliases', () => {
+  it('are restored to a new collection; the alias is switched and the old collection is kept', async () => {
     await alias('live', 'docs')
     const manifest = await stage.point()
     await change()
@@ -110,7 +113,7 @@ describe('collections that an alias leads to', () => {
     expect(await leftOn(client)).toEqual([])
   })
 
-  it('are switched with all other aliases in one request, or not at all', async () => {
+  it('have all their aliases switched in one atomic request', async () => {
     await alias('live', 'docs')
     await alias('pictures', 'images')
     const manifest = await stage.point()
@@ -129,19 +132,19 @@ describe('collections that an alias leads to', () => {
     expect((await client.getAliases()).aliases.map(({ collection_name }) => collection_name).join(', ')).toBe(swapped.database)
   })
 
-  it('are said where the source would not back up what the alias leads to now', async () => {
+  it('cause a warning if the source configuration would not back up the new collection', async () => {
     await alias('live', 'docs')
     await stage.configure({ collections: { include: ['docs'] } })
     const swapped = await restore(await stage.point())
     expect(swapped.warnings).toEqual([expect.stringMatching(/docs_restored_.* will not be backed up/)])
-    // By the name of the alias it is.
+    // Including the collection by its alias covers the new collection.
     await stage.configure({ collections: { include: ['live'] } })
     expect((await restore(await stage.point())).warnings).toBeUndefined()
   })
 })
 
 describe('a portable export', () => {
-  it('is merged into what is there: its points come back, others stay', async () => {
+  it('is upserted into existing collections and keeps other points', async () => {
     const manifest = await stage.initialPoint()
     await change()
     await client.upsert('images', { wait: true, points: [{ id: 77, vector: [1, 1, 1, 1] }] })
@@ -152,7 +155,7 @@ describe('a portable export', () => {
     expect(await leftOn(client)).toEqual([])
   })
 
-  it('goes where the snapshots of another version do not, and makes what is not there', async () => {
+  it('recreates missing collections if the snapshots are from an incompatible version', async () => {
     const manifest = await stage.initialPoint()
     const older = { ...manifest, versions: { ...manifest.versions, qdrant: '1.17.2' } }
     for (const name of ['docs', 'images']) await client.deleteCollection(name)
@@ -164,7 +167,7 @@ describe('a portable export', () => {
     expect(await contentsOf(client)).toBe(before)
   })
 
-  it('fills another name that the alias leads to then', async () => {
+  it('can be restored under another name, and the alias is switched to it', async () => {
     await alias('live', 'docs')
     const manifest = await stage.point()
     await change()
@@ -183,7 +186,7 @@ const [snapshotByHand = '', exportByHand = ''] = blocks('sh')
 describe('the README of qdrant', () => {
   const shell = (script: string) =>
     run({ program: 'bash', args: ['-e', '-o', 'pipefail', '-c', script], cwd: stage.scratchRoot, env: { QDRANT: stage.server.url } })
-  /** The stored object and the key, as somebody has them who has nothing else. */
+  /** Writes a stored artifact and the age key to files, for a manual restore without Holdfast. */
   const fetchTo = async (manifest: Manifest, part: string, name: string) => {
     const { store, identity } = stage.repository
     const artifact = manifest.artifacts.find((one) => one.part === part)
@@ -194,7 +197,7 @@ describe('the README of qdrant', () => {
     return artifact
   }
 
-  it('shows a configuration that holds', () => {
+  it('has a valid configuration example', () => {
     const [example = ''] = blocks('yaml')
     const { sources } = parse(example) as { sources: Record<string, unknown> }
     expect(sourceSchema.parse(sources['vectors'])).toMatchObject({
@@ -204,7 +207,7 @@ describe('the README of qdrant', () => {
     })
   })
 
-  it('restores a snapshot and its alias by age, zstd and curl', async () => {
+  it('has commands that restore a snapshot and its alias with age, zstd and curl', async () => {
     await client.updateCollectionAliases({ actions: [{ create_alias: { alias_name: 'live', collection_name: 'docs' } }] })
     before = await contentsOf(client)
     const manifest = await stage.point()
@@ -217,7 +220,7 @@ describe('the README of qdrant', () => {
     expect(await contentsOf(client)).toBe(before)
   })
 
-  it('restores an export by curl alone', async () => {
+  it('has commands that restore an export with curl', async () => {
     await fetchTo(await stage.initialPoint(), 'collections/images/export', 'export.zst.age')
     await stage.client.deleteCollection('images')
     await shell(exportByHand)

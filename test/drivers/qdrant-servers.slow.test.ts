@@ -1,4 +1,4 @@
-/** Keys, certificates, several nodes and large snapshots, on the stand-in. */
+/** Tests API keys, TLS certificates, multiple nodes and large snapshots, using the Qdrant stand-in. */
 import { mkdtemp, readFile, rm } from 'node:fs/promises'
 import { request } from 'node:http'
 import { createServer, type Server } from 'node:https'
@@ -29,7 +29,7 @@ describe('an API key', () => {
   const withKey = useStage({ apiKey: KEY })
   beforeEach(() => open(withKey))
 
-  it('opens the server, and stands in no record', async () => {
+  it('authenticates requests and is not written to the manifest', async () => {
     const manifest = await stage.point()
     expect(failures(await stage.proof(manifest))).toEqual([])
     expect(JSON.stringify(manifest)).not.toContain(KEY)
@@ -38,7 +38,7 @@ describe('an API key', () => {
   it.each([
     ['that is missing', undefined, 'Must provide an API key'],
     ['that is wrong', 'another key', 'Invalid API key'],
-  ])('%s is refused for good, and is not in the message', async (_, apiKey, said) => {
+  ])('%s causes a non-retryable error that does not contain the key', async (_, apiKey, said) => {
     await stage.configure({ apiKey })
     const refused = await stage.driver.preflight(contextFor()).catch((error: unknown) => error)
     expect(refused).toMatchObject({ code: 'SOURCE_UNREACHABLE', retryable: false, message: expect.stringContaining(said) })
@@ -47,7 +47,7 @@ describe('an API key', () => {
     await expect(manifestless).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE', retryable: false })
   })
 
-  it('of the scratch server is its own', async () => {
+  it('is configured separately for the scratch server', async () => {
     const other = await startQdrantStandIn({ apiKey: 'of the other' })
     cleanup.push(() => other.stop())
     await stage.configure({ scratch: { url: other.url, apiKey: 'of the other' } })
@@ -62,7 +62,7 @@ describe('an API key', () => {
   })
 })
 
-describe('an encrypted server', () => {
+describe('a server with TLS', () => {
   let secure: Server
   let url: string
   let caFile: string
@@ -91,19 +91,19 @@ describe('an encrypted server', () => {
     })
   })
 
-  it('is trusted by the authority that the source names: downloads and uploads too', async () => {
+  it('is trusted for downloads and uploads if its CA is configured', async () => {
     await stage.configure({ tls: { caFile } }, url)
     expect(failures(await stage.proof(await stage.point()))).toEqual([])
   })
 
-  it('is not trusted without', async () => {
+  it('is rejected if its CA is not configured', async () => {
     await stage.configure({}, url)
     const refused = stage.driver.preflight(contextFor())
     await expect(refused).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE', message: expect.stringMatching(/certificate/) })
   })
 })
 
-describe('several nodes', () => {
+describe('a cluster with several nodes', () => {
   let second: QdrantStandIn
   beforeEach(async () => {
     await open()
@@ -113,7 +113,7 @@ describe('several nodes', () => {
     await fillPlain(clientOf(second.url), 'images', 5)
   })
 
-  it('have a snapshot each of every collection, removed on each afterwards', async () => {
+  it('is backed up with one snapshot per node and collection, which is removed afterwards', async () => {
     await stage.configure({}, [stage.server.url, second.url])
     const { artifacts, consistency } = await stage.point()
     const snapshots = artifacts.filter(({ role }) => role === 'snapshot')
@@ -128,7 +128,7 @@ describe('several nodes', () => {
     for (const { url } of [stage.server, second]) expect(await leftOn(clientOf(url))).toEqual([])
   })
 
-  it('are all needed: while one is down there is no point, and nothing is left on the others', async () => {
+  it('cannot be backed up while a node is down, and nothing is left on the other nodes', async () => {
     await stage.configure({}, [stage.server.url, second.url])
     await second.stop()
     await expect(stage.driver.preflight(contextFor())).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE', retryable: true })
@@ -138,7 +138,7 @@ describe('several nodes', () => {
     expect(await leftOn(stage.client)).toEqual([])
   })
 
-  it('are two only where two servers answer', async () => {
+  it('fails preflight if two addresses belong to the same node', async () => {
     await stage.configure({}, [stage.server.url, stage.server.url.replace('127.0.0.1', 'localhost')])
     const { findings } = await stage.driver.preflight(contextFor())
     expect(findings.filter(({ ok, required }) => required && !ok)).toEqual([
@@ -146,7 +146,7 @@ describe('several nodes', () => {
     ])
   })
 
-  it('are restored to be looked at on a server that stands alone, or from the export', async () => {
+  it('needs a scratch server to verify snapshots, but can be verified from the export', async () => {
     await stage.configure({}, [stage.server.url, second.url])
     const manifest = await stage.point()
     await expect(stage.proof(manifest)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'scratch.url' })
@@ -156,7 +156,7 @@ describe('several nodes', () => {
     await stage.driver.destroy({ dir })
   })
 
-  it('get each its own snapshot back in a live restore, and only where their shards still are', async () => {
+  it('restores the snapshot of each node in place, and rejects the restore if the shards no longer exist', async () => {
     await stage.configure({}, [stage.server.url, second.url])
     const manifest = await stage.point()
     const others = clientOf(second.url)
@@ -174,7 +174,7 @@ describe('several nodes', () => {
   })
 })
 
-it('memory stays flat however large a snapshot is, both ways', async () => {
+it('memory use does not grow with the snapshot size during download and upload', async () => {
   await open()
   const script = join(import.meta.dirname, '../support/qdrant-memory-probe.ts')
   const rss = async (mebibytes: number) =>
@@ -183,7 +183,7 @@ it('memory stays flat however large a snapshot is, both ways', async () => {
   expect(much - little).toBeLessThan(120)
 })
 
-it('a source has either a url or nodes, and addresses without a key', () => {
+it('the configuration rejects url together with nodes, a key in the URL, and scratch.apiKey without scratch.url', () => {
   const problems = (config: Record<string, unknown>) => expect(() => qdrantConfig('http://a', '/tmp', config))
   problems({ nodes: ['http://b'] }).toThrow('either url or nodes')
   problems({ url: 'http://key@a:6333' }).toThrow('without a key')

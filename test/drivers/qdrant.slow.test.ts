@@ -1,4 +1,7 @@
-/** Qdrant as every driver: on the stand-in, and on a real server where QDRANT_URL names one that holds nothing else. */
+/**
+ * Runs the shared driver tests for Qdrant on the stand-in, and on a real server if QDRANT_URL is set. That server must contain no other
+ * data.
+ */
 import { mkdtemp, readdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -22,7 +25,7 @@ async function openHarness(given: string): Promise<DriverHarness> {
   await fillPlain(client, NAMES.plain)
   await client.updateCollectionAliases({ actions: [{ create_alias: { collection_name: NAMES.rich, alias_name: `${NAMES.rich}-live` } }] })
   const scratchRoot = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
-  // Without a sample, which would have all of these few points: what a proof finds, it finds by its digests.
+  // Disable sampling. A sample would cover all of these few points, and the test must show that the digests detect changes.
   const wanted = { collections: { include: [NAMES.rich, NAMES.plain] }, compare: { sample: 0 } }
   const made = async () =>
     (await client.getCollections()).collections.map(({ name }) => name).filter((name) => name.startsWith('holdfast_'))
@@ -49,7 +52,7 @@ async function openHarness(given: string): Promise<DriverHarness> {
         { name: 'broken', collection: NAMES.plain, filter: { must: 'everything' } },
       ],
     },
-    // Nothing that somebody uses leads to it.
+    // No alias may point to a scratch collection.
     leaks: async () =>
       (await client.getAliases()).aliases
         .filter(({ collection_name }) => collection_name.startsWith('holdfast_'))

@@ -17,7 +17,7 @@ let before: string
 const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 const liveOf = async (more?: object) => (await source.driver(more)).live as InPlaceRestore
 const kept = async () => (await readdir(join(source.dir, 'cluster'))).filter((name) => name.includes('.pre_restore_')).sort()
-const allHold = async (contents: string) => {
+const waitForContentsOnAllNodes = async (contents: string) => {
   for (const node of source.cluster.nodes)
     await until(async () => (await source.contents(node).catch(() => '')) === contents, {
       timeoutMs: 90_000,
@@ -37,17 +37,17 @@ afterAll(async () => {
   await source?.remove()
   await rm(repository.dir, { recursive: true, force: true })
 })
-// The tests share the cluster, and each leaves it running. Each starts with data that differs from the point on every node.
+// The tests share the cluster and must leave it running. Each test starts with data that differs from the recovery point on every node.
 beforeEach(async () => {
   for (const name of await source.leftovers()) await rm(join(source.cluster.dir, name), { recursive: true })
   const leader = await source.leader()
   await put(leader, 'orders/3', 'changed')
   await put(leader, 'later/0', crypto.randomUUID())
-  await allHold(await source.contents())
+  await waitForContentsOnAllNodes(await source.contents())
 })
 
-describe('a restore over a live cluster', () => {
-  it('brings every node back to the moment of the snapshot; what each had is kept beside it, and writes go on', async () => {
+describe('restoring a Raft cluster in place', () => {
+  it('restores the snapshot on every node, keeps the old data and accepts writes afterwards', async () => {
     const live = await liveOf()
     const confirm = await live.fingerprint()
     await live.check(manifest, confirm)
@@ -63,14 +63,14 @@ describe('a restore over a live cluster', () => {
     expect(basename(swapped.keptAs ?? '')).toBe((await kept())[0])
     expect(dirname(swapped.keptAs ?? '')).toBe(join(source.dir, 'cluster'))
 
-    // Again, as after a worker that was killed once all was done: nothing happens.
+    // Repeating the commit changes nothing. This happens if a worker is killed just after it finished.
     expect(await live.swap(manifest, confirm, oid)).toEqual(swapped)
     await live.removeAside(manifest)
     expect(await source.contents()).toContain('orders/3=after')
     expect(await source.leftovers()).toEqual(await kept())
   })
 
-  it('is refused without its fingerprint, and where nobody said how the nodes are stopped', async () => {
+  it('is rejected without the fingerprint, or if a node has no service commands', async () => {
     const live = await liveOf()
     const fingerprint = await live.fingerprint()
     await expect(live.check(manifest, '')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH', object: fingerprint })
@@ -80,7 +80,7 @@ describe('a restore over a live cluster', () => {
   })
 })
 
-describe('a swap that does not come to its end', { timeout: 240_000 }, () => {
+describe('an incomplete commit', { timeout: 240_000 }, () => {
   let live: InPlaceRestore
   let confirm: string
   let oid: string | undefined
@@ -93,19 +93,19 @@ describe('a swap that does not come to its end', { timeout: 240_000 }, () => {
   })
   const cluster = () => join(source.dir, 'cluster')
 
-  it('because a node brings its log back: refused, and the old cluster runs as before', async () => {
+  it('is rolled back if the Raft log of a node reappears', async () => {
     const nodes = source.config().nodes
-    // What moves things aside there leaves a log behind, as a node does that somebody started again meanwhile.
+    // This shell recreates the log directory after the data was moved away, as a node would if it were restarted meanwhile.
     const raft = join(cluster(), 'node-2', 'raft')
     const shell = ['sh', '-c', `sh -c "$0" && case "$0" in *touch*) mkdir -p ${raft}/log;; esac`]
     const spoiled = await liveOf({ nodes: { ...nodes, 'node-2': { ...nodes['node-2'], shell } } })
     await expect(spoiled.swap(manifest, confirm, oid)).rejects.toMatchObject({ message: expect.stringContaining('Cannot clear node-2') })
-    await allHold(changed)
+    await waitForContentsOnAllNodes(changed)
     expect(await live.fingerprint()).toBe(confirm)
     expect(await kept()).toEqual([])
   })
 
-  it('because a node cannot be started: the old cluster runs as before', async () => {
+  it('is rolled back if a node cannot be started', async () => {
     const nodes = source.config().nodes
     const broken = {
       ...nodes['node-3'],
@@ -119,20 +119,20 @@ describe('a swap that does not come to its end', { timeout: 240_000 }, () => {
       code: 'VERIFY_FAILED',
       message: expect.stringContaining('the old data was put back'),
     })
-    await allHold(changed)
+    await waitForContentsOnAllNodes(changed)
     expect(await kept()).toEqual([])
     await live.removeAside(manifest)
     expect(await source.leftovers()).toEqual([])
   })
 
-  describe('because its worker was killed', () => {
+  describe('whose worker was killed', () => {
     beforeEach(async () => {
       const [first, second] = source.cluster.nodes
       const stamp = '20260101_000000'
       await writeFile(join(cluster(), 'node-1.restore-under-way.json'), JSON.stringify({ made: oid, confirm, stamp }))
       for (const { id } of source.cluster.nodes)
         await run({ program: source.config().nodes[`node-${id}`]?.service?.stop[0] ?? '', args: ['stop', join(cluster(), `node-${id}`)] })
-      // All of the first node was moved, half of the second.
+      // Simulate a kill after all data of the first node and half the data of the second node were moved.
       await mkdir(`${first?.dir}.pre_restore_${stamp}`)
       await mkdir(`${second?.dir}.pre_restore_${stamp}`)
       for (const part of ['raft', 'store']) await rename(join(first?.dir ?? '', part), join(`${first?.dir}.pre_restore_${stamp}`, part))
@@ -140,15 +140,15 @@ describe('a swap that does not come to its end', { timeout: 240_000 }, () => {
       await rename(join(second?.dir ?? '', 'raft'), join(`${second?.dir}.pre_restore_${stamp}`, 'raft'))
     })
 
-    it('is ended by the next try', async () => {
+    it('is completed by the next attempt', async () => {
       await live.swap(manifest, confirm, oid)
-      await allHold(before)
+      await waitForContentsOnAllNodes(before)
       expect(await kept()).toHaveLength(3)
     })
 
-    it('is undone: the old cluster runs as before, once and again', async () => {
+    it('can be rolled back idempotently', async () => {
       await live.removeAside(manifest)
-      await allHold(changed)
+      await waitForContentsOnAllNodes(changed)
       await live.removeAside(manifest)
       expect(await live.fingerprint()).toBe(confirm)
       expect(await source.leftovers()).toEqual([])
@@ -156,7 +156,7 @@ describe('a swap that does not come to its end', { timeout: 240_000 }, () => {
   })
 })
 
-it('a cluster that is lost with its machines is back on new ones with other addresses, from the repository alone', async () => {
+it('restores a lost cluster on new machines with different addresses, using only the repository', async () => {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-loss-'))
   const repository = await openRepository()
   const old = await openClusterSource()

@@ -53,7 +53,7 @@ beforeEach(async () => {
 })
 
 describe('a hot snapshot', () => {
-  it('is taken again on the next leader where the first goes away in the middle of it', async () => {
+  it('is retried on the new leader if the leader is killed during the snapshot', async () => {
     const first = await source.leader()
     await first.fail({ snapshot: 'held' })
     const request: BackupRequest = { ...nextRequest(), kind: 'snapshot' }
@@ -67,7 +67,7 @@ describe('a hot snapshot', () => {
     expect(await source.leftovers()).toEqual([])
   })
 
-  it('that fails, as on a full disk, is an error that says where to look, and leaves nothing', async () => {
+  it('fails with a hint about the disk if the disk is full, and leaves no files', async () => {
     const leader = await source.leader()
     await leader.fail({ disk: 'full' })
     await expect(driver.snapshot?.(contextFor(), nextRequest())).rejects.toMatchObject({
@@ -78,7 +78,7 @@ describe('a hot snapshot', () => {
     expect(await source.leftovers()).toEqual([])
   })
 
-  it('has what was acknowledged before it, though another one was under way that has not', async () => {
+  it('contains all acknowledged writes, even if an older snapshot was in progress', async () => {
     const leader = await source.leader()
     await leader.fail({ snapshot: 'held' })
     await fetch(`${leader.url}/admin/snapshot`, { method: 'POST' })
@@ -94,7 +94,7 @@ describe('a hot snapshot', () => {
     expect(manifest.inventory?.['snapshot']).toMatchObject({ index, 'entries at least': entries, 'entries at most': entries })
   })
 
-  it('whose bytes changed on the node after it was taken is not uploaded', async () => {
+  it('is not uploaded if its file was modified on the node', async () => {
     const request = nextRequest()
     const context = contextFor()
     const snapshot = await driver.snapshot?.(context, request)
@@ -110,7 +110,7 @@ describe('a hot snapshot', () => {
     expect(await source.leftovers()).toEqual([])
   })
 
-  it('is found again by its id at a second try', async () => {
+  it('is reused by a second attempt with the same id', async () => {
     const request = nextRequest()
     const first = await driver.snapshot?.(contextFor(), request)
     await source.cluster.put('later/0', 'value 0')
@@ -122,7 +122,7 @@ describe('a hot snapshot', () => {
 const never = () => Promise.reject(new Error('nothing is stored'))
 
 describe('a cold backup', () => {
-  it('has the store, counts exactly, says how long writes were paused, and proves', async () => {
+  it('includes the store, records the exact entry count and the pause duration, and passes verification', async () => {
     const entries = await totalEntries()
     const manifest = await takePoint(driver, repository, cold())
     expect(await source.paused()).toBe(false)
@@ -138,7 +138,7 @@ describe('a cold backup', () => {
     await driver.destroy({ dir: target.dir })
   })
 
-  it('without a way to start a node is checked as files, and the proof says so', async () => {
+  it('is verified only as files if scratch.start is not configured, and the verification reports this', async () => {
     const offline = await source.driver({ scratch: undefined })
     const manifest = await takePoint(offline, repository, cold())
     const artifacts = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
@@ -156,20 +156,20 @@ describe('a cold backup', () => {
     await offline.destroy({ dir: target.dir })
   })
 
-  it('that fails in the middle has resumed writes', async () => {
+  it('resumes writes if it fails', async () => {
     await (await source.leader()).fail({ snapshot: 'fails' })
     await expect(driver.snapshot?.(contextFor(), cold())).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
     expect(await source.paused()).toBe(false)
   })
 
-  it('that is cancelled in the middle has resumed writes', async () => {
+  it('resumes writes if it is cancelled', async () => {
     await (await source.leader()).fail({ snapshot: 'held' })
     const context = contextFor(({ phase }, count) => phase.startsWith('snapshot on') && count > 5)
     await expect(driver.snapshot?.(context, cold())).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await source.paused()).toBe(false)
   })
 
-  it('whose leader changes in the middle resumes writes under the next one', async () => {
+  it('resumes writes on the new leader if the leader changes', async () => {
     const first = await source.leader()
     await first.fail({ snapshot: 'held' })
     const taking = driver.snapshot?.(contextFor(), cold())
@@ -180,7 +180,7 @@ describe('a cold backup', () => {
     expect(await source.paused()).toBe(false)
   })
 
-  it('leaves a pause alone that somebody else began, and says so', async () => {
+  it('warns and does not resume writes if they were already paused', async () => {
     await admin('pause-writes')
     const manifest = await takePoint(driver, repository, cold())
     expect(manifest.warnings).toEqual([expect.stringContaining('somebody else had paused writes')])
@@ -188,7 +188,7 @@ describe('a cold backup', () => {
   })
 })
 
-describe('a worker that is killed while writes are paused', () => {
+describe('after a worker is killed while writes are paused', () => {
   const killedAt = async (id: string): Promise<void> => {
     await (await source.leader()).fail({ snapshot: 'held' })
     const child = spawn(process.execPath, [CHILD, JSON.stringify(source.config()), id], { stdio: 'inherit' })
@@ -199,7 +199,7 @@ describe('a worker that is killed while writes are paused', () => {
     expect(await source.paused()).toBe(true)
   }
 
-  it('has them resumed by the undo of its run, and nothing is left', async () => {
+  it('the cleanup of its run resumes writes and leaves no files', async () => {
     const { id } = cold()
     await killedAt(id)
     await driver.removeSnapshot?.(contextFor(), id)
@@ -207,9 +207,9 @@ describe('a worker that is killed while writes are paused', () => {
     expect(await source.leftovers()).toEqual([])
   })
 
-  it('has them resumed by the next backup, where nobody undid it', async () => {
+  it('the next backup resumes writes if no cleanup ran', async () => {
     await killedAt(cold().id)
-    // The one of the killed worker is still written.
+    // The snapshot of the killed worker is still in progress, so restart the leader to end it.
     const leader = await source.leader()
     await leader.stop()
     await leader.start()
@@ -218,7 +218,7 @@ describe('a worker that is killed while writes are paused', () => {
     expect(await source.leftovers()).toEqual([])
   })
 
-  it('is not taken for whoever paused writes after it, where its mark stayed on a node that was away', async () => {
+  it('a stale pause marker on a node does not cause cleanup to end a later, unrelated pause', async () => {
     const { id } = cold()
     await killedAt(id)
     const mark = join(source.dir, 'cluster', 'node-3.holdfast-orders', id, 'paused')
@@ -236,7 +236,7 @@ describe('a worker that is killed while writes are paused', () => {
 const readme = await readFile('src/drivers/raft-cluster/README.md', 'utf8')
 const block = (language: string) => new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``).exec(readme)?.[1] ?? ''
 
-it('the README shows a configuration that holds', () => {
+it('the README has a valid configuration example', () => {
   const { sources } = parse(block('yaml')) as { sources: Record<string, unknown> }
   expect(sourceSchema.parse(sources['pages'])).toMatchObject({
     driver: 'raft-cluster',
@@ -245,7 +245,7 @@ it('the README shows a configuration that holds', () => {
   })
 })
 
-it('the README opens a point with stock tools, and every file is what the point says', async () => {
+it('the README commands extract a recovery point with standard tools, and all checksums match', async () => {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-raft-readme-'))
   try {
     const manifest = await takePoint(driver, repository, { ...nextRequest(), kind: 'full' })
@@ -275,9 +275,9 @@ it('a cluster of one node passes the preflight, and can be backed up online and 
   for (const request of [nextRequest(), cold()]) expect((await takePoint(alone, repository, request)).artifacts).not.toEqual([])
 })
 
-it('files are reached through the shell of each node, as over ssh', async () => {
+it('accesses files through the configured shell command of each node, such as ssh', async () => {
   const log = join(scratch, 'ssh.log')
-  // One word for the whole line, as ssh gives it to the shell of the other side.
+  // Stand-in for ssh. Like ssh, it joins its arguments into one command line for the remote shell.
   const ssh = join(scratch, 'ssh')
   await writeFile(ssh, `#!/bin/sh\necho "$1" >> ${log}\nshift\nexec sh -c "$*"\n`, { mode: 0o755 })
   const { nodes } = source.config()
@@ -289,12 +289,12 @@ it('files are reached through the shell of each node, as over ssh', async () => 
   await expect((await through('false')).preflight(contextFor())).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE' })
 })
 
-describe('a point by number of entries', () => {
+describe('backups triggered by entry count', () => {
   beforeEach(async () => {
     driver = await source.driver({ every: { entries: 20 }, keepSnapshots: '7d' })
   })
 
-  it('is due at first, and then once so many came', async () => {
+  it('a backup is due at first, and again after the configured number of entries', async () => {
     expect(await driver.due?.(contextFor(), undefined)).toMatchObject({ due: true })
     const manifest = await takePoint(driver, repository, nextRequest())
     expect(await driver.due?.(contextFor(), manifest)).toMatchObject({ due: false, detail: expect.stringContaining('0 entries since') })
@@ -304,7 +304,7 @@ describe('a point by number of entries', () => {
     expect(await driver.due?.(contextFor(), manifest)).toMatchObject({ due: true, detail: expect.stringContaining('21 entries since') })
   })
 
-  it('does not hinder a mark for a set: the leader says where it stands', async () => {
+  it('a marker for a backup set reports the leader, log index and entry count', async () => {
     expect(await driver.mark?.(contextFor(), 'evening')).toEqual({
       leader: `node-${(await source.leader()).id}`,
       index: expect.any(String),
@@ -312,7 +312,7 @@ describe('a point by number of entries', () => {
     })
   })
 
-  it('is due where there are fewer than there were: what came since a restore is in no point', async () => {
+  it('a backup is due if the entry count has decreased, as happens after a restore', async () => {
     const manifest = await takePoint(driver, repository, nextRequest())
     const more = {
       ...manifest,
@@ -321,7 +321,7 @@ describe('a point by number of entries', () => {
     expect(await driver.due?.(contextFor(), more)).toMatchObject({ due: true })
   })
 
-  it('is a schedule that looks every minute', () => {
+  it('the schedule checks every minute whether a backup is due', () => {
     const sources = { pages: { ...source.config({ every: { entries: 10_000 } }) } }
     const config = configSchema.parse({
       repositories: { hot: { type: 'folder', path: '/srv/hot' } },
@@ -341,16 +341,16 @@ describe('a point by number of entries', () => {
 })
 
 // Last, because a node cannot restart once its snapshots are deleted.
-describe('snapshots that lie on the nodes', () => {
+describe('expiring snapshots on the nodes', () => {
   beforeEach(async () => {
     driver = await source.driver({ every: { entries: 20 }, keepSnapshots: '7d' })
   })
 
-  it('go once they are old and a good point has their content; the newest never', async () => {
+  it('deletes old snapshots that a verified recovery point contains, but never the newest', async () => {
     const leader = await source.leader()
     const folder = join(leader.dir, 'raft', 'snapshots')
     const names = async () => (await readdir(folder)).sort()
-    // Snapshots of earlier tests. The nodes have read them already.
+    // Delete the snapshots of earlier tests. The nodes have already read them.
     for (const { dir } of source.cluster.nodes) {
       const snapshots = join(dir, 'raft', 'snapshots')
       for (const name of await readdir(snapshots).catch(() => [])) await rm(join(snapshots, name))
@@ -364,7 +364,7 @@ describe('snapshots that lie on the nodes', () => {
     expect(await names()).toEqual([one, two, three])
     const clean = (dryRun = false) => driver.expireSnapshots?.(contextFor(), { keep: '7d', good: [first, third], dryRun })
     expect(await clean()).toEqual({ removed: 0, unproved: 0 })
-    // Each a second younger: of equal age, the newest would be whichever the file system lists last.
+    // Set modification times one second apart. With equal times, the directory order would decide which snapshot is the newest.
     for (const [age, name] of [one, two, three].entries()) await utimes(join(folder, name), age + 1, age + 1)
     expect(await clean(true)).toEqual({ removed: 1, unproved: 1 })
     expect(await names()).toEqual([one, two, three])

@@ -32,7 +32,7 @@ let archive: string
 let source: ClusterSource
 let driver: SourceDriver
 let manifest: Manifest
-/** Of the last entry that is wanted, and the index of the one after it. */
+/** The recovery target: the time of the last entry to restore, and the cluster contents at that time. */
 let wanted: { time: string; contents: string }
 const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 const scratch = () => join(root, 'scratch')
@@ -69,8 +69,8 @@ afterAll(async () => {
   for (const folder of [root, repository?.dir]) if (folder) await rm(folder, { recursive: true, force: true })
 })
 
-describe('recovery to a moment', { timeout: 240_000 }, () => {
-  it('stops where it should in a scratch node, from the point that is before it', async () => {
+describe('point-in-time recovery', { timeout: 240_000 }, () => {
+  it('restores the preceding recovery point to a scratch node and stops at the target time', async () => {
     const to = { time: wanted.time }
     expect(await driver.plan?.(to, [manifest])).toMatchObject({ pointId: manifest.id })
     const { target, stoppedAt } = await driver.restore(contextFor(), manifest, artifacts(), { dir: scratch(), to })
@@ -80,7 +80,7 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
     await driver.destroy({ dir: target.dir })
   })
 
-  it('is refused across a gap, before the point, and where the archive ends too early', async () => {
+  it('rejects a target before the recovery point, beyond the end of the archive or after a gap', async () => {
     await expect(driver.plan?.({ time: '2001-01-01T00:00:00Z' }, [manifest])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
     await expect(driver.plan?.({ lsn: '0/1' }, [manifest])).rejects.toMatchObject({ code: 'INPUT_INVALID' })
     const later = { time: new Date(Date.now() + 3_600_000).toISOString() }
@@ -100,7 +100,7 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
       })
   })
 
-  it('is refused over a torn or damaged segment, and leaves nothing', async () => {
+  it('fails on a truncated or corrupt segment and removes the scratch directory', async () => {
     const index = Number(manifest.inventory?.['snapshot']?.['index'])
     const name = (await readdir(archive)).sort().find((one) => Number(one.slice(21, 41)) > index) ?? ''
     const text = await readFile(join(archive, name), 'utf8')
@@ -117,7 +117,7 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
     }
   })
 
-  /** The archive as `holdfast wal-push` would have filled it, and the source on it. */
+  /** Pushes all segments to an archive as `holdfast wal-push` does, and returns a driver that reads this archive. */
   async function shipped() {
     const shop = { archive: 'shop', store: createMemoryStore(), verifier, identityFile: repository.identity.file }
     const pushing = { ...shop, signer, recipients: [repository.identity.recipient], compressionLevel: 3 }
@@ -135,7 +135,7 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
     await named.destroy({ dir: target.dir })
   }
 
-  it('reads a copy of that archive, says so, and trusts no time at which the copy was made', async () => {
+  it('reads from an archive replica, reports this, and does not treat the replication time as WAL coverage', async () => {
     const { shop, taken } = await shipped()
     const late = new Date(Date.now() + 3_600_000)
     const copy = createMemoryStore({ now: () => late })
@@ -155,7 +155,7 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
     })
   })
 
-  it('reads what is damaged in that archive from a copy, and says so; where all are damaged it is refused', async () => {
+  it('falls back to a replica for a corrupt segment with a warning, and fails if the replica is corrupt too', async () => {
     const { shop, taken } = await shipped()
     const copy = createMemoryStore()
     const { held } = await listWalFiles(shop)
@@ -176,7 +176,7 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
     })
   })
 
-  it('is refused for a moment at which nothing was shipped: what came late is of before', async () => {
+  it('rejects a target after the last entry, even if the segments were uploaded after the target', async () => {
     const between = { time: new Date().toISOString() }
     const { named, taken } = await shipped()
     await expect(named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: between })).rejects.toMatchObject({
@@ -185,7 +185,7 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
     })
   })
 
-  it('reads an archive of holdfast wal-push as well, also once all has gone that no point needs', async () => {
+  it('reads an archive written by holdfast wal-push, also after unneeded segments were pruned', async () => {
     const { shop, named, taken } = await shipped()
     expect(await named.window?.()).toMatchObject({ windows: [{}], gaps: [] })
     await restoredOn(named, taken)
@@ -201,18 +201,18 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
       gaps: [],
     })
     await restoredOn(named, taken)
-    // One segment more, and it is refused.
+    // Deleting one more segment makes recovery impossible.
     const [needle] = held.filter(({ name }) => !go.includes(name))
     await deleteWalFiles(shop, needle ? [needle] : [])
     await expect(named.plan?.({ latest: true }, [taken])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
   })
 
-  it('is named in the manifest of a backup', async () => {
+  it('a backup records the name of the WAL archive in its manifest', async () => {
     const taken = await takePoint(await source.driver({ wal: { archive: 'shop' } }), repository, nextRequest())
     expect(taken.inventory?.['wal']).toEqual({ archive: 'shop' })
   })
 
-  it('is reached by the copy of a point and the copy of the log, and what came after the copying is refused', async () => {
+  it('works from replicas of the recovery point and the WAL alone, and rejects a target beyond the replica', async () => {
     const dir = join(root, 'copies')
     for (const folder of ['hot', 'dr', 'scratch']) await mkdir(join(dir, folder), { recursive: true })
     const { identity } = repository
@@ -243,7 +243,7 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
     expect(await inActivity(() => copies.copyLogs({ source: 'orders', to: 'dr' }))).toMatchObject([{ archive: 'shop' }])
     await rename(join(dir, 'hot'), join(dir, 'hot-gone'))
 
-    // As a worker that starts after the disaster.
+    // Create new services, like a worker that starts after the primary repository was lost.
     const later = createPitrActivities(createServices(config, {} as never))
     const recover = async (to: PitrTarget) => {
       const { repository, ...base } = await inActivity(() => later.planRecovery({ source: 'orders', target: to }))
@@ -255,7 +255,7 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
     const addr = await readFile(join(dirname(report.connection), 'node.json'), 'utf8')
     expect(await source.contents({ url: `http://${addr}` })).toBe(wanted.contents)
     await driver.destroy({ dir: dirname(report.connection) })
-    // The end of the copy is not known to be that of the log.
+    // The replica may end before the original WAL does, so recovery to the latest entry causes a warning.
     const end = await recover({ latest: true })
     expect(end).not.toHaveProperty('notes')
     expect(end.warnings).toEqual([expect.stringContaining('read from its copy in dr')])
@@ -265,7 +265,7 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
   })
 
   // Last, because it replaces the data and the archive of the cluster.
-  it('brings the live cluster there, once it has an archive of its own for what follows', async () => {
+  it('restores the live cluster in place only after a new archive is configured for later WAL', async () => {
     const live = driver.live as InPlaceRestore
     const confirm = await live.fingerprint()
     const choice = { to: wanted.time }
@@ -293,7 +293,8 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
     await until(async () => (await readdir(next)).length > 0, { timeoutMs: 30_000, what: 'the new archive to get segments' })
     expect((await readdir(archive)).sort()).toEqual(held)
 
-    // Points of now go with the new archive; with the old one there is no way from them, and they say so.
+    // New recovery points belong to the new archive. A backup that is still configured with the old archive has a warning and cannot be
+    // used for point-in-time recovery.
     expect((await takePoint(moved, repository, nextRequest())).inventory?.['wal']).toEqual({ archive: next })
     const mixed = await takePoint(driver, repository, nextRequest())
     expect(mixed.warnings).toEqual([expect.stringContaining('Set another archive')])
@@ -301,14 +302,14 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
   })
 })
 
-describe('the way through an archive', () => {
+describe('buildSegmentChain', () => {
   const segment = (first: number, last: number) => ({ name: `${first}-${last}`, first, last, archivedAt: new Date(0) })
-  it('goes over segments of two leaders that overlap', () => {
+  it('chains overlapping segments from two leaders', () => {
     const way = buildSegmentChain(4, [segment(1, 5), segment(3, 9), segment(6, 9), segment(10, 12)])
     expect(way).toMatchObject({ through: 12, segments: [{ first: 1 }, { first: 3 }, { first: 10 }] })
     expect(way.gap).toBeUndefined()
   })
-  it('ends at the first entry that is missing', () => {
+  it('stops at the first missing entry', () => {
     expect(buildSegmentChain(4, [segment(5, 6), segment(8, 9)])).toMatchObject({ through: 6, gap: { from: 7, to: 7 } })
     expect(buildSegmentChain(4, [segment(6, 9)])).toMatchObject({ through: 4, gap: { from: 5, to: 5 } })
   })

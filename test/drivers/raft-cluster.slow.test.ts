@@ -9,7 +9,7 @@ import { fill, openClusterSource } from '../support/raft-cluster.ts'
 const snapshotsOf = ({ dir }: RestoredInstance) => join(restoredDataDir(dir), 'raft', 'snapshots')
 const newestOf = async (target: RestoredInstance) => join(snapshotsOf(target), (await readdir(snapshotsOf(target))).sort().at(-1) ?? '')
 
-/** One letter of a value. */
+/** Changes one letter of a value in the newest snapshot. A second call reverts the change. */
 async function flip(target: RestoredInstance): Promise<void> {
   const file = await newestOf(target)
   const text = await readFile(file, 'utf8')

@@ -1,6 +1,7 @@
 /**
- * The other side of a real pair made a streaming standby again: whatever became of it, and without a look at who is at home.
- * The same pair serves failback runs up to their plan. Each test begins with the primary that the previous one left.
+ * Tests rebuilding a site of a real failover group as a streaming standby, from various states and regardless of which site is the
+ * configured primary.
+ * The same group is used for failback runs up to the approval of their plan. Each test starts with the primary that the previous test left.
  */
 import { chown, copyFile, readdir, rm, stat, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
@@ -23,8 +24,8 @@ import { inspectSite } from '../../src/failover/site.ts'
 import { until } from '../../src/process/wait.ts'
 import { createMemoryStore } from '../../src/repository/stores/memory.ts'
 import { catchUp, crash, failOver, holdBack, openSides, ownSettings, type Side } from '../support/failback.ts'
-import { failing } from '../support/workflows/failing.ts'
-import { pairFakes } from '../support/workflows/pair.ts'
+import { withFailureConversion } from '../support/workflows/failing.ts'
+import { failoverGroupFakes } from '../support/workflows/pair.ts'
 import { type Fakes, failureOf, openStage, type Stage } from '../support/workflows/stage.ts'
 
 let pair: Pair
@@ -64,8 +65,8 @@ function activities(): Fakes {
     encryption: { recipients: [] },
   }
   const services = { config: config as unknown as Config, store: async () => store } as unknown as Services
-  const { writeEvidence } = pairFakes()
-  return failing({ ...createFailoverActivities(services), ...createHostActivities(services), writeEvidence } as Fakes)
+  const { writeEvidence } = failoverGroupFakes()
+  return withFailureConversion({ ...createFailoverActivities(services), ...createHostActivities(services), writeEvidence } as Fakes)
 }
 
 let count = 0
@@ -75,8 +76,8 @@ const start = () =>
     workflowId: `rebuild-standby-${++count}`,
     args: [{ group: 'shop', requestedBy: 'ana' }],
   })
-/** Its report; what it asks an operator for is a failure here. */
-const rebuilt = (): Promise<StandbyReport & RunCompletion> =>
+/** Runs the rebuildStandby workflow and returns its report. Fails if the workflow asks for operator input. */
+const runRebuild = (): Promise<StandbyReport & RunCompletion> =>
   stage.play(activities(), async () => {
     const run = await start()
     const asked = async () => {
@@ -88,7 +89,7 @@ const rebuilt = (): Promise<StandbyReport & RunCompletion> =>
     return run.result() as Promise<StandbyReport & RunCompletion>
   })
 
-/** What rebuilds is real; what plans is not, because no plan is followed here. */
+/** Returns real rebuild activities and fake planning activities. No test here executes the plan. */
 function failbackActivities(epoch: number): Fakes {
   const group = { sites: { east: east.place.config, west: west.place.config }, database: pair.database, source: 'orders', traffic: [] }
   const config = {
@@ -98,13 +99,16 @@ function failbackActivities(epoch: number): Fakes {
   }
   const services: Pick<Services, 'config' | 'store'> = { config: config as unknown as Config, store: async () => store }
   return {
-    ...pairFakes({ epoch, from: 'west', to: 'east', fromHost: 'db2', toHost: 'db1' }),
+    ...failoverGroupFakes({ epoch, from: 'west', to: 'east', fromHost: 'db2', toHost: 'db1' }),
     ...createRebuildActivities(services),
   }
 }
 
 const by = { actor: 'bo', reason: 'looked at it' }
-/** A failback whose plan is rejected: where it has to ask about the export, it is told to go on. Gives what it asked. */
+/**
+ * Runs a failback and rejects its plan. If the workflow waits for an operator at the export step, skips that step and returns the reason
+ * for the wait.
+ */
 async function rejectedFailback(epoch: number): Promise<string | undefined> {
   return stage.play(failbackActivities(epoch), async () => {
     const run: WorkflowHandle = await stage.client.workflow.start('failback', {
@@ -134,7 +138,7 @@ async function rejectedFailback(epoch: number): Promise<string | undefined> {
 }
 
 /** Crashes the primary with a write that the standby never received, and promotes the standby. Returns the new epoch. */
-async function lose(primary: Side, standby: Side, sql: string): Promise<number> {
+async function failOverWithLostWrite(primary: Side, standby: Side, sql: string): Promise<number> {
   await catchUp(primary, standby)
   await holdBack(standby)
   await primary.place.query(sql)
@@ -144,7 +148,7 @@ async function lose(primary: Side, standby: Side, sql: string): Promise<number> 
   return epoch
 }
 
-async function beside({ site }: Side): Promise<string[]> {
+async function listSiblingDirs({ site }: Side): Promise<string[]> {
   return (await readdir(dirname(site.dataDir))).filter((name) => name.startsWith('data.') && name !== 'data.holdfast').sort()
 }
 const nextEpoch = async () => 1 + Math.max(...(await Promise.all([east, west].map(({ site }) => readEpoch(site)))))
@@ -158,54 +162,54 @@ const slotIsFree = () =>
   until(async () => (await listSlots(east.site)).every(({ active }) => !active), { timeoutMs: 60_000, what: 'the slot to be free' })
 const ids = async ({ place }: Side) => (await place.query('select id from t order by 1')).map(({ id }) => Number(id))
 
-test('a standby that streams is left alone', async () => {
+test('does not restart a standby that is streaming', async () => {
   const [before] = await west.place.query('select pg_postmaster_start_time()::text as at')
-  expect(await rebuilt()).toMatchObject({ outcome: 'success', primary: 'east', standby: 'west', method: 'none' })
+  expect(await runRebuild()).toMatchObject({ outcome: 'success', primary: 'east', standby: 'west', method: 'none' })
   expect((await west.place.query('select pg_postmaster_start_time()::text as at'))[0]).toEqual(before)
 })
 
-test('one that was stopped is started, also where its slot is gone, and nothing is copied', async () => {
+test('starts a stopped standby without copying data, even if its slot was dropped', async () => {
   await west.place.supervise('stop')
   await slotIsFree()
   await east.place.query(`select pg_drop_replication_slot('${pair.slot}')`)
   await east.place.query('insert into t values (0)')
-  expect(await rebuilt()).toMatchObject({ outcome: 'success', method: 'none' })
+  expect(await runRebuild()).toMatchObject({ outcome: 'success', method: 'none' })
   await catchUp(east, west)
   expect(await ids(west)).toEqual([0])
 })
 
-test('one that fell out of its log, and one whose data is gone, stream again by a new copy; nothing is left beside', async () => {
+test('reclones a standby that lacks required WAL or its data directory, and leaves no extra directories', async () => {
   await holdBack(west)
   await slotIsFree()
   await east.place.query(`select pg_drop_replication_slot('${pair.slot}')`)
   await east.place.query('insert into t values (1)')
-  expect(await rebuilt()).toMatchObject({ outcome: 'success', method: 'reclone', lost: { known: true, transactions: 0 } })
+  expect(await runRebuild()).toMatchObject({ outcome: 'success', method: 'reclone', lost: { known: true, transactions: 0 } })
   await catchUp(east, west)
   expect(await ids(west)).toEqual([0, 1])
-  expect(await beside(west)).toEqual([])
+  expect(await listSiblingDirs(west)).toEqual([])
 
   await ownSettings(pair)
   await west.place.supervise('stop')
   await rm(west.site.dataDir, { recursive: true })
-  expect(await rebuilt()).toMatchObject({ outcome: 'success', method: 'reclone' })
+  expect(await runRebuild()).toMatchObject({ outcome: 'success', method: 'reclone' })
   await east.place.query('insert into t values (2)')
   await catchUp(east, west)
   expect(await ids(west)).toEqual([0, 1, 2])
-  expect(await beside(west)).toEqual([])
+  expect(await listSiblingDirs(west)).toEqual([])
   expect(await exported()).toEqual([])
 })
 
-test('a failback leaves no copy behind of what it exported whole once the site streams, also where the plan is rejected', async () => {
-  const epoch = await lose(east, west, 'insert into t values (50)')
+test('a failback deletes the old data once all lost writes are exported, even if the plan is rejected', async () => {
+  const epoch = await failOverWithLostWrite(east, west, 'insert into t values (50)')
   expect(await rejectedFailback(epoch)).toBeUndefined()
   expect(await exported()).toEqual([expect.stringMatching(/lost\.shop\.public\.t\.csv/)])
-  expect(await beside(east)).toEqual([])
+  expect(await listSiblingDirs(east)).toEqual([])
 })
 
-test('a primary of before gives what only it has, also where the other side is at home', async () => {
-  await lose(west, east, 'insert into t values (100)')
+test('exports the lost writes of a former primary and rewinds it, also if it is the configured standby site', async () => {
+  await failOverWithLostWrite(west, east, 'insert into t values (100)')
   await east.place.query('insert into t values (3)')
-  const report = await rebuilt()
+  const report = await runRebuild()
   expect(report).toMatchObject({
     outcome: 'success',
     primary: 'east',
@@ -216,43 +220,43 @@ test('a primary of before gives what only it has, also where the other side is a
   expect(await exported()).toEqual([expect.stringMatching(/lost\.shop\.public\.t\.csv/)])
   await catchUp(east, west)
   expect(await ids(west)).toEqual([0, 1, 2, 3])
-  expect(await beside(west)).toEqual([])
+  expect(await listSiblingDirs(west)).toEqual([])
 })
 
-test('a failback asks about what could not all be exported, and asks again as long as its data is kept', async () => {
-  const epoch = await lose(east, west, 'create table late (id int)')
+test('a failback waits for an operator if the export is incomplete, and again as long as the old data is kept', async () => {
+  const epoch = await failOverWithLostWrite(east, west, 'create table late (id int)')
   expect(await rejectedFailback(epoch)).toContain('changed the schema')
-  expect(await beside(east)).toEqual(['data.before-rewind', 'data.before-rewind.json'])
+  expect(await listSiblingDirs(east)).toEqual(['data.before-rewind', 'data.before-rewind.json'])
   expect(await rejectedFailback(epoch), 'of a site that streams by now').toContain('changed the schema')
-  expect(await beside(east)).toEqual(['data.before-rewind', 'data.before-rewind.json'])
+  expect(await listSiblingDirs(east)).toEqual(['data.before-rewind', 'data.before-rewind.json'])
   const { kept, keptNote } = getRebuildPaths(east.site.dataDir)
   await rm(kept, { recursive: true })
   await rm(keptNote)
   expect(await rejectedFailback(epoch), 'once somebody has removed it').toBeUndefined()
 })
 
-test('a primary of before that somebody has started as a standby still gives what only it has', async () => {
-  await lose(west, east, 'insert into t values (200)')
+test('exports the lost writes of a former primary that was manually started as a standby', async () => {
+  await failOverWithLostWrite(west, east, 'insert into t values (200)')
   await unblockStart(west.site, await readEpoch(west.site))
   await writeFile(join(west.site.dataDir, 'standby.signal'), '')
   await chown(join(west.site.dataDir, 'standby.signal'), (await stat(west.site.dataDir)).uid, (await stat(west.site.dataDir)).gid)
   await west.place.supervise('unmask')
   await west.place.supervise('start')
   expect((await inspectSite(west.site)).role).toBe('standby')
-  expect(await rebuilt()).toMatchObject({ outcome: 'success', primary: 'east', standby: 'west', lost: { transactions: 1 } })
+  expect(await runRebuild()).toMatchObject({ outcome: 'success', primary: 'east', standby: 'west', lost: { transactions: 1 } })
   expect(await exported()).toEqual([expect.stringMatching(/lost\.shop\.public\.t\.csv/)])
   await catchUp(east, west)
   expect(await ids(west)).toEqual([0, 1, 2, 3])
 })
 
-test('a primary that was fenced without a crash is rewound, and keeps no slot', async () => {
+test('rewinds a primary that was fenced without a crash, and drops its replication slots', async () => {
   await failOver(east, west, await nextEpoch())
-  expect(await rebuilt()).toMatchObject({ primary: 'west', standby: 'east', method: 'rewind' })
+  expect(await runRebuild()).toMatchObject({ primary: 'west', standby: 'east', method: 'rewind' })
   await catchUp(west, east)
   expect(await listSlots(east.site), 'its own would keep its log for ever').toEqual([])
 })
 
-test('is refused while both sides take writes, and changes nothing', async () => {
+test('is rejected and changes nothing if both sites accept writes', async () => {
   await east.place.query('select pg_promote()')
   await until(async () => (await inspectSite(east.site)).role === 'primary', { timeoutMs: 30_000, what: 'the promotion' })
   const failed = await stage.play(activities(), async () => failureOf((await start()).result()))
@@ -260,7 +264,7 @@ test('is refused while both sides take writes, and changes nothing', async () =>
   expect([(await inspectSite(east.site)).role, (await inspectSite(west.site)).role]).toEqual(['primary', 'primary'])
 })
 
-test('one that somebody promoted by hand gives what only it has, and follows its primary past the timeline that the archive has of it', async () => {
+test('exports the lost writes of a manually promoted standby and does not follow its archived timeline', async () => {
   const archive = await createPostgresDir(join(pair.dir, 'archive'))
   await east.place.query(`alter system set restore_command = 'cp ${archive}/%f %p'`)
   await east.place.query('insert into t values (300)')
@@ -269,7 +273,7 @@ test('one that somebody promoted by hand gives what only it has, and follows its
   const walDir = join(east.site.dataDir, 'pg_wal')
   const histories = (await readdir(walDir)).filter((name) => name.endsWith('.history')).sort()
   for (const name of histories) await copyFile(join(walDir, name), join(archive, name))
-  expect(await rebuilt()).toMatchObject({ outcome: 'success', primary: 'west', standby: 'east', lost: { known: true, transactions: 1 } })
+  expect(await runRebuild()).toMatchObject({ outcome: 'success', primary: 'west', standby: 'east', lost: { known: true, transactions: 1 } })
   expect(await exported()).toEqual([expect.stringMatching(/lost\.shop\.public\.t\.csv/)])
   await catchUp(west, east)
   expect(await ids(east)).toEqual([0, 1, 2, 3, 4])

@@ -35,8 +35,8 @@ describe('redis', () => {
   const fromFolder = () => over({ fetch: 'folder', host: 'here', dataDir: join(dir, 'data') })
   const take = (driver: SourceDriver) => takePoint(driver, repository, nextRequest())
   const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-  /** What a proof finds against the point. */
-  const prove = async (driver: SourceDriver, manifest: Manifest, command?: string[], equals = '') => {
+  /** Restores and verifies the recovery point. Returns the failed checks. */
+  const restoreAndVerify = async (driver: SourceDriver, manifest: Manifest, command?: string[], equals = '') => {
     const place = join(dir, 'proof')
     const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir: place })
     const assertions = command ? [{ name: 'asked', command, equals }] : []
@@ -46,7 +46,7 @@ describe('redis', () => {
   }
   const persistence = async () => String(await ask(server.url, 'INFO', 'persistence'))
 
-  describe('saved on its host', () => {
+  describe('backup from the data directory', () => {
     const slowly = async () => {
       await withRedis(server.url, async (client) => {
         for (let i = 0; i < 400; i += 1) await client.set(`slow:${i}`, 'x')
@@ -54,12 +54,12 @@ describe('redis', () => {
       })
     }
 
-    it('holds what was written while a save of somebody else was running', async () => {
+    it('includes writes made while an earlier BGSAVE was running', async () => {
       await slowly()
       await ask(server.url, 'BGSAVE')
       await ask(server.url, 'SET', 'after', 'the other began')
       const driver = await fromFolder()
-      expect(await prove(driver, await take(driver), ['GET', 'after'], 'the other began')).toEqual([])
+      expect(await restoreAndVerify(driver, await take(driver), ['GET', 'after'], 'the other began')).toEqual([])
     })
 
     it('waits for a rewrite of the append-only file', async () => {
@@ -71,10 +71,10 @@ describe('redis', () => {
       expect(replies?.[1]?.[1]).toContain('aof_rewrite_in_progress:1')
       await ask(server.url, 'SET', 'after', 'the rewrite began')
       const driver = await fromFolder()
-      expect(await prove(driver, await take(driver), ['GET', 'after'], 'the rewrite began')).toEqual([])
+      expect(await restoreAndVerify(driver, await take(driver), ['GET', 'after'], 'the rewrite began')).toEqual([])
     })
 
-    it('is the file of that save, whatever is saved after it, and goes with the point', async () => {
+    it('keeps a snapshot file that later saves do not change, and removes it idempotently', async () => {
       await ask(server.url, 'SET', 'when', 'before')
       const driver = await fromFolder()
       const request = nextRequest()
@@ -89,7 +89,7 @@ describe('redis', () => {
       expect(await ask(server.url, 'CONFIG', 'GET', 'dbfilename')).toEqual(['dbfilename', 'dump.rdb'])
     })
 
-    it('is not taken from a folder that the server does not save to', async () => {
+    it('rejects a directory that the server does not save to', async () => {
       const driver = await over({ fetch: 'folder', host: 'here', dataDir: dir })
       await expect(take(driver)).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
       await writeFile(join(dir, 'dump.rdb'), 'old')
@@ -97,28 +97,28 @@ describe('redis', () => {
       await expect(take(driver)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('1970') })
     })
 
-    it('says so where the server cannot save', async () => {
+    it('reports that the server could not save', async () => {
       const driver = await fromFolder()
       await rm(join(dir, 'data'), { recursive: true })
       await expect(take(driver)).rejects.toMatchObject({ code: 'PROCESS_FAILED', message: expect.stringContaining('could not save') })
     })
   })
 
-  it('proves a point whose keys have ended since', async () => {
+  it('verifies a recovery point whose keys have expired since the backup', async () => {
     await server.stop()
     server = await startRedis({ args: ['--repl-diskless-sync-delay', '0', '--enable-debug-command', 'yes'] })
     await fillRedis(server.url)
-    // The key stays until it is read, so it is in the RDB even if the capture begins late.
+    // With active expiry off, the key remains until it is read, so it is in the RDB even if the backup starts late.
     await ask(server.url, 'DEBUG', 'SET-ACTIVE-EXPIRE', '0')
     await ask(server.url, 'SET', 'soon', 'gone', 'PX', '1500')
     const driver = await over()
     const manifest = await take(driver)
     await until(async () => (await ask(server.url, 'EXISTS', 'soon')) === 0, { timeoutMs: 60_000, what: 'the key to end' })
     expect(manifest.inventory?.['db 0']).toMatchObject({ expires: 2 })
-    expect(await prove(driver, manifest)).toEqual([])
+    expect(await restoreAndVerify(driver, manifest)).toEqual([])
   })
 
-  it('is exact while it is written to', async () => {
+  it('a backup taken during concurrent writes passes verification', async () => {
     await fillRedis(server.url)
     const driver = await over()
     let writing = true
@@ -131,10 +131,10 @@ describe('redis', () => {
     const manifest = await take(driver)
     writing = false
     await writer
-    expect(await prove(driver, manifest)).toEqual([])
+    expect(await restoreAndVerify(driver, manifest)).toEqual([])
   })
 
-  it('refuses an RDB that holds less than a server that nobody wrote to', async () => {
+  it('rejects an RDB with fewer keys than the server, unless the server was written to meanwhile', async () => {
     await fillRedis(server.url)
     await withServer({ host: '127.0.0.1', port: server.port }, async (client) => {
       const seen = await readCounters(client)
@@ -144,12 +144,12 @@ describe('redis', () => {
     })
   })
 
-  it('compares a point that was not loaded at its capture with its own RDB', async () => {
+  it('verifies a backup taken with load disabled against its own RDB', async () => {
     await fillRedis(server.url)
     const driver = await over({ load: false })
     const manifest = await take(driver)
     expect(Object.keys(manifest.inventory ?? {})).toEqual(['rdb'])
-    expect(await prove(driver, manifest, ['LLEN', 'jobs'], '300')).toEqual([])
+    expect(await restoreAndVerify(driver, manifest, ['LLEN', 'jobs'], '300')).toEqual([])
     const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir: join(dir, 'proof') })
     await withRedis(target.connection, (client) =>
       client.config('SET', 'replica-read-only', 'no').then(() => client.set('user:7', 'nobody')),
@@ -160,15 +160,15 @@ describe('redis', () => {
     await driver.destroy(target)
   })
 
-  it('compares digests of one version only: those of another are made again from the RDB', async () => {
+  it('recomputes the digest from the RDB if it was recorded by another Redis version', async () => {
     await fillRedis(server.url)
     const driver = await over()
     const manifest = await take(driver)
     const other = { ...manifest, inventory: { ...manifest.inventory, content: { digest: 'of another algorithm', engine: '6.9.9' } } }
-    expect(await prove(driver, other)).toEqual([])
+    expect(await restoreAndVerify(driver, other)).toEqual([])
   })
 
-  it('checks that an RDB is whole, undamaged and has nothing after its end', async () => {
+  it('rejects an RDB that is corrupt, truncated or has trailing data', async () => {
     await fillRedis(server.url)
     await ask(server.url, 'SAVE')
     const { checkRdb: program } = REDIS_PROGRAMS()
@@ -184,7 +184,7 @@ describe('redis', () => {
       await expect(changed(bytes)).rejects.toMatchObject({ code: 'INTEGRITY' })
   })
 
-  it('proves damage red, and shows it', async () => {
+  it('a truncated RDB fails verification and fails a restore with promote', async () => {
     await fillRedis(server.url)
     const driver = await over()
     const manifest = await take(driver)
@@ -207,7 +207,7 @@ describe('redis', () => {
     await driver.destroy({ dir: place })
   })
 
-  it('tells a server that is not there from one that refuses the password, and names neither', async () => {
+  it('retries an unreachable server but not a rejected password, and keeps the password out of errors', async () => {
     const nowhere = await redisDriver(redisConfig(`redis://:geheim@127.0.0.1:${await freePort()}`, dir))
     await expect(nowhere.preflight(contextFor())).rejects.toMatchObject({
       code: 'SOURCE_UNREACHABLE',
@@ -225,7 +225,7 @@ describe('redis', () => {
     }
   })
 
-  it('reads over TLS, and only from a server whose certificate is of the authority that is named', async () => {
+  it('supports TLS and requires a certificate from the configured CA', async () => {
     await server.stop()
     const { caFile, certFile, keyFile } = await createCertificate(dir)
     const port = await freePort()
@@ -245,11 +245,11 @@ describe('redis', () => {
     await fillRedis(server.url)
     const secured = (more: Record<string, unknown>) => redisDriver(redisConfig(`rediss://127.0.0.1:${port}`, dir, more))
     const driver = await secured({ tls: { caFile } })
-    expect(await prove(driver, await take(driver))).toEqual([])
+    expect(await restoreAndVerify(driver, await take(driver))).toEqual([])
     await expect((await secured({})).preflight(contextFor())).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE' })
   })
 
-  it('gives the password to no program as an argument', async () => {
+  it('does not put the password in redis-cli arguments or the manifest', async () => {
     const script = join(dir, 'cli')
     const seen = join(dir, 'seen')
     await writeFile(script, `#!/bin/sh\necho "$@" >> ${seen}\nexec ${REDIS_PROGRAMS().cli} "$@"\n`)
@@ -262,18 +262,18 @@ describe('redis', () => {
     expect(JSON.stringify(manifest)).not.toContain('sesam')
   })
 
-  it('has enough with the rights that its README lists, and names one that is missing', async () => {
+  it('works with the ACL permissions listed in the README, and names a missing permission', async () => {
     await fillRedis(server.url)
     const rights = /^ACL SETUSER holdfast (.*)$/m.exec(await readFile('src/drivers/redis/README.md', 'utf8'))?.[1]?.split(' ') ?? []
     await ask(server.url, 'ACL', 'SETUSER', 'holdfast', ...rights.map((right) => (right.startsWith('>') ? '>sesame' : right)))
     const driver = await over({ username: 'holdfast', password: 'sesame' })
     expect((await driver.preflight(contextFor())).findings.filter(({ ok }) => !ok)).toEqual([])
-    expect(await prove(driver, await take(driver))).toEqual([])
+    expect(await restoreAndVerify(driver, await take(driver))).toEqual([])
     await ask(server.url, 'ACL', 'SETUSER', 'holdfast', '-acl|list', '-info')
     await expect(driver.preflight(contextFor())).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('info') })
   })
 
-  it('keeps the users with hashes only, and sets them on request and not otherwise', async () => {
+  it('backs up ACL users with password hashes and restores them on request', async () => {
     await ask(server.url, 'ACL', 'SETUSER', 'reader', 'on', '>offen sesam', '~read:*', '+@read', '(~more:* +get)')
     const driver = await over()
     const manifest = await take(driver)
@@ -291,7 +291,7 @@ describe('redis', () => {
     })
   })
 
-  it('refuses what it cannot restore: a cluster, a replica without its master, programs that are older', async () => {
+  it('preflight rejects a disconnected replica, outdated programs and cluster mode', async () => {
     await ask(server.url, 'REPLICAOF', '127.0.0.1', '1')
     const red = async (driver: SourceDriver) =>
       (await driver.preflight(contextFor())).findings.filter(({ ok, required }) => required && !ok).map(({ name }) => name)

@@ -11,7 +11,7 @@ import { processesIn } from '../../src/process/find-processes.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { ask, contentsOf, fillRedis, REDIS_PROGRAMS, redisConfig, redisDriver } from '../support/redis.ts'
 
-describe('a restore over a live Redis', () => {
+describe('restoring Redis in place', () => {
   let repository: Repository
   let scratchDir: string
   let server: RedisServer
@@ -19,7 +19,7 @@ describe('a restore over a live Redis', () => {
   let manifest: Manifest
   let before: string
   const start = (dir: string) => startRedis({ dir, appendonly: true, password: 'sesame', args: ['--repl-diskless-sync-delay', '0'] })
-  // One point serves all tests. Each test restores it over a new server.
+  // All tests use one recovery point. Each test restores it over a new server.
   beforeAll(async () => {
     repository = await openRepository()
     const original = await start(join(repository.dir, 'original'))
@@ -54,7 +54,10 @@ describe('a restore over a live Redis', () => {
   const replication = async () => String(await ask(server.url, 'INFO', 'replication'))
   const setting = async (name: string) => ((await ask(server.url, 'CONFIG', 'GET', name)) as string[])[1]
   const running = async () => (await processesIn(scratchDir)).filter(({ cwd }) => !cwd.endsWith('/server'))
-  /** A context that runs the script when the comparison begins. The restore waits for it; `cli` is redis-cli on the live server. */
+  /**
+   * Returns a context that runs `script` synchronously when the comparison starts. In the script, `cli` runs redis-cli against the live
+   * server.
+   */
   const atCompare = (script: string) => {
     const output: string[] = []
     const cli = `cli() { REDISCLI_AUTH=sesame ${REDIS_PROGRAMS().cli} -p ${server.port} "$@"; }`
@@ -66,7 +69,7 @@ describe('a restore over a live Redis', () => {
     return { context, output }
   }
 
-  it('brings back everything without a restart, and its append-only file brings it back after one', async () => {
+  it('restores all data without a restart, and the data survives a restart through the append-only file', async () => {
     const confirm = await live().fingerprint()
     await live().check(manifest, confirm)
     const oid = await aside()
@@ -81,7 +84,7 @@ describe('a restore over a live Redis', () => {
     expect(await contentsOf(server.url)).toBe(before)
   })
 
-  it('does nothing when it is repeated: what was written since stays', async () => {
+  it('keeps later writes if the commit is repeated', async () => {
     const confirm = await live().fingerprint()
     const oid = await aside()
     await swap(confirm, oid)
@@ -92,14 +95,14 @@ describe('a restore over a live Redis', () => {
     expect(await replication()).toContain('role:master')
   })
 
-  it('takes no writes until what it holds is compared, and then does', async () => {
+  it('rejects writes until the restored data has been compared', async () => {
     const { context, output } = atCompare('cli SET meanwhile 1')
     await swap(await live().fingerprint(), await aside(), context)
     expect(output[0]).toMatch(/READONLY/)
     expect(await ask(server.url, 'SET', 'meanwhile', '1')).toBe('OK')
   })
 
-  it('ends when the append-only file is written anew, and not before', async () => {
+  it('waits for the rewrite of the append-only file to finish', async () => {
     const idle = `until [ "$(cli INFO persistence | grep -cE '^aof_rewrite_(in_progress|scheduled):0')" = 2 ]; do sleep 0.1; done`
     const { context, output } = atCompare(`${idle}; cli CONFIG SET rdb-key-save-delay 5000; cli BGREWRITEAOF`)
     await swap(await live().fingerprint(), await aside(), context)
@@ -109,7 +112,7 @@ describe('a restore over a live Redis', () => {
     expect(Number(/aof_last_rewrite_time_sec:(\d+)/.exec(info)?.[1])).toBeGreaterThan(0)
   })
 
-  it('goes on where a try was killed, in whichever step', async () => {
+  it('resumes after an attempt was cancelled in any phase', async () => {
     for (const phase of ['replicate', 'fetch', 'compare']) {
       await ask(server.url, 'SET', 'later', phase)
       const confirm = await live().fingerprint()
@@ -127,7 +130,7 @@ describe('a restore over a live Redis', () => {
     }
   })
 
-  it('that is given up lets the server take writes again, and forgets the password', async () => {
+  it('makes the server writable again and clears masterauth on rollback', async () => {
     const oid = await aside()
     const context = contextFor(({ phase }) => phase === 'replicate')
     await expect(swap(await live().fingerprint(), oid, context)).rejects.toMatchObject({ code: 'CANCELLED' })
@@ -139,7 +142,7 @@ describe('a restore over a live Redis', () => {
     expect(await running()).toEqual([])
   })
 
-  it('leaves a server closed that holds something else than the point', async () => {
+  it('leaves the server read-only if its data differs from the manifest', async () => {
     const confirm = await live().fingerprint()
     const oid = await aside()
     const wrong = {
@@ -150,14 +153,14 @@ describe('a restore over a live Redis', () => {
     await expect(live().swap(wrong, confirm, oid, filling)).rejects.toMatchObject({ code: 'VERIFY_FAILED' })
     await live().removeAside(manifest, place())
     await expect(ask(server.url, 'SET', 'x', '1')).rejects.toThrow(/READONLY/)
-    // And the next restore may go over it.
+    // A later restore can still overwrite the read-only server.
     const again = await live().fingerprint()
     await live().check(manifest, again)
     await swap(again, await aside())
     expect(await contentsOf(server.url)).toBe(before)
   })
 
-  it('says what the server holds where that cannot be compared, and lets it take writes', async () => {
+  it('warns and makes the server writable if the data cannot be compared', async () => {
     const without = await redisDriver(redisConfig(server.url, scratchDir, { programs: { cli: '/bin/false' } }))
     const filling = { context: contextFor(), source: artifacts(), ...place() }
     const swapped = await without.live?.swap(manifest, await live().fingerprint(), await aside(), filling)
@@ -168,7 +171,7 @@ describe('a restore over a live Redis', () => {
     expect(await ask(server.url, 'SET', 'open', '1')).toBe('OK')
   })
 
-  it('uses the password that the server knows for its master, and leaves it', async () => {
+  it('uses and preserves an existing masterauth setting', async () => {
     await ask(server.url, 'CONFIG', 'SET', 'masterauth', 'of its own')
     await ask(server.url, 'CONFIG', 'SET', 'masteruser', 'replicator')
     await swap(await live().fingerprint(), await aside())
@@ -176,7 +179,7 @@ describe('a restore over a live Redis', () => {
     expect(await setting('masterauth')).toBe('of its own')
   })
 
-  it('refuses to swap in what a straggler made again', async () => {
+  it('does not commit staged data that another attempt has recreated', async () => {
     const confirm = await live().fingerprint()
     const oid = await aside()
     await aside()
@@ -184,7 +187,7 @@ describe('a restore over a live Redis', () => {
     expect(await ask(server.url, 'GET', 'later')).toBe('goes')
   })
 
-  it('is refused without the fingerprint, after a restart, over a replica, and where writes would be lost', async () => {
+  it('rejects a missing or outdated fingerprint, invalid options, low maxmemory, a replica and writable replicas', async () => {
     const confirm = await live().fingerprint()
     const refused = (code: string, given = confirm, choice: DriverRestoreOptions = {}) =>
       expect(live().check(manifest, given, choice), code).rejects.toMatchObject({ code })

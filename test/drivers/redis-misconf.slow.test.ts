@@ -1,4 +1,4 @@
-/** A server with save points whose RDB file cannot be written. */
+/** Tests a server that has `save` rules configured but cannot write its RDB file. */
 import { realpathSync } from 'node:fs'
 import { mkdir, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -34,7 +34,7 @@ describe.each((['redis-server', 'valkey-8'] as const).filter(lookUpProgram))('%s
     await rm(join(dir, 'data'), { recursive: true })
   })
   afterEach(async () => {
-    // Otherwise it refuses to shut down.
+    // With `save` rules configured, the server refuses to shut down if it cannot save.
     await ask(server.url, 'CONFIG', 'SET', 'save', '')
     await server.stop()
     for (const one of [dir, repository.dir]) await rm(one, { recursive: true, force: true })
@@ -44,7 +44,7 @@ describe.each((['redis-server', 'valkey-8'] as const).filter(lookUpProgram))('%s
   const backUp = async (more?: object) => takePoint(await driver(more), repository, nextRequest())
   const problems = async () => (await (await driver()).preflight(contextFor())).findings.filter(({ ok }) => !ok)
 
-  it('says first that writes are refused after a failed BGSAVE, and can still be backed up without its disk', async () => {
+  it('reports that the server rejects writes after a failed BGSAVE, and still backs it up by diskless replication', async () => {
     await expect(backUp({ fetch: 'folder', host: 'here', dataDir: dir })).rejects.toMatchObject(REFUSES_WRITES)
     expect(await problems()).toMatchObject([{ required: false, detail: REFUSES_WRITES.message }])
     const manifest = await backUp()
@@ -63,7 +63,7 @@ describe.each((['redis-server', 'valkey-8'] as const).filter(lookUpProgram))('%s
 
   // Takes 30 s, because the server retries slowly, so it runs for one engine only.
   it.runIf(program === 'redis-server')(
-    'accepts writes after a default backup, and after a restore in place that it cannot load',
+    'accepts writes after a default backup, and after a restore in place that fails to load',
     async () => {
       const manifest = await backUp()
       const live = (await driver()).live as InPlaceRestore

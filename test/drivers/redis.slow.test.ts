@@ -44,7 +44,7 @@ describe('the README of redis', () => {
   })
   const shell = (script: string, env: Record<string, string> = {}) =>
     run({ program: 'sh', args: ['-e', '-c', script], cwd: dir, env }, { timeoutMs: 60_000 })
-  /** The stored object and the key, as somebody has them who has nothing else. */
+  /** Writes a stored artifact and the age key to files, for a manual restore without Holdfast. */
   const fetchTo = async (manifest: Manifest, part: string, name: string) => {
     const artifact = manifest.artifacts.find((one) => one.part === part)
     const chunks: Buffer[] = []
@@ -53,7 +53,7 @@ describe('the README of redis', () => {
     await writeFile(join(dir, 'key.txt'), await readFile(repository.identity.file))
   }
 
-  it('shows a configuration that holds', () => {
+  it('has a valid configuration example', () => {
     const [example = ''] = blocks('yaml')
     const { sources } = parse(example) as { sources: Record<string, unknown> }
     expect(sourceSchema.parse(sources['graph'])).toMatchObject({
@@ -63,7 +63,7 @@ describe('the README of redis', () => {
     })
   })
 
-  it('restores an RDB by hand onto a server with an append-only file, which starts empty of the RDB alone', async () => {
+  it('has commands that restore an RDB on a server with an append-only file, where copying the RDB is not enough', async () => {
     server = await startRedis({ dir: join(dir, 'data'), appendonly: true, args: ['--repl-diskless-sync-delay', '0'] })
     await fillRedis(server.url)
     const before = await contentsOf(server.url)
@@ -77,7 +77,7 @@ describe('the README of redis', () => {
     await shell(`${withoutLast}\ncp dump.rdb "$DATA/dump.rdb"\nredis-server "$CONF" --daemonize yes`, env)
     await expect.poll(() => contentsOf(url).catch(() => undefined)).toBe('')
     await stopProcessesIn(join(dir, 'data'))
-    // As in a service: the server in the background, and the next command once it answers.
+    // Like a service manager, run the server in the background and wait until it responds.
     await shell(
       byHand.replace(
         '--appendonly no',
@@ -92,7 +92,7 @@ describe('the README of redis', () => {
     expect(await contentsOf(server.url)).toBe(before)
   })
 
-  it.skipIf(lookUpProgram('falkordb-redis-server') === undefined)('makes a graph again by redis-cli alone', async () => {
+  it.skipIf(lookUpProgram('falkordb-redis-server') === undefined)('has commands that restore a graph with redis-cli', async () => {
     server = await startFalkorDB({ dir: join(dir, 'data'), args: ['--repl-diskless-sync-delay', '0'] })
     await fillGraphs(server.url)
     const before = await graphContents(server.url, 'social')
@@ -124,7 +124,7 @@ async function startSentinel(dir: string, master: number): Promise<Server & { ur
   return { url, ...server }
 }
 
-describe('a Redis that Sentinel watches', () => {
+describe('a Redis server monitored by Sentinel', () => {
   let dir: string
   let repository: Repository
   let master: RedisServer
@@ -149,7 +149,7 @@ describe('a Redis that Sentinel watches', () => {
     return infos.map((info) => /role:(\w+)/.exec(String(info))?.[1])
   }
 
-  it('is restored in place once Sentinel is paused by the printed command, and keeps its one master', async () => {
+  it('is restored in place after the printed command pauses Sentinel, and remains the only master', async () => {
     await fillRedis(master.url)
     const driver = await redisDriver(redisConfig(master.url, dir))
     const manifest = await takePoint(driver, repository, nextRequest())

@@ -8,7 +8,7 @@ import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { createMemoryStore } from '../../src/repository/stores/memory.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository } from '../conformance/driver.ts'
-import { adoptFrom, findIn } from '../support/adopt.ts'
+import { importWithDriver, findIn } from '../support/adopt.ts'
 import { holdOpen, LDB, ldb, makeStore, startWriter, type Store } from '../support/rocksdb.ts'
 
 let store: Store
@@ -23,9 +23,9 @@ const make = async (request: BackupRequest = nextRequest(), more: object = {}) =
   return { driver, request, folder: String(checkpoint), ...rest }
 }
 const remove = async ({ driver, request }: Awaited<ReturnType<typeof make>>) => driver.removeSnapshot?.(contextFor(), request.id)
-const beside = async () => (await readdir(store.dir)).filter((name) => name !== 'store').sort()
+const listSiblings = async () => (await readdir(store.dir)).filter((name) => name !== 'store').sort()
 
-/** A marked fake around the real one: for so many times the store flushes before its checkpoint has ended. */
+/** Creates a stand-in for ldb that wraps the real one. During the first `times` checkpoints, it makes the store flush. */
 async function flushingLdb(count: string, times: number): Promise<string> {
   const program = join(store.dir, 'ldb')
   const script = `#!/bin/sh
@@ -39,8 +39,8 @@ n=$(wc -l < "${count}")
   return program
 }
 
-describe('a checkpoint', () => {
-  it('is taken while a program has the store open, with what that has not flushed, and shares its files', async () => {
+describe('a RocksDB checkpoint', () => {
+  it('of an open store includes unflushed writes and hard-links the SST files', async () => {
     const close = await holdOpen(store.path)
     const made = await make()
     await close()
@@ -48,10 +48,10 @@ describe('a checkpoint', () => {
     const [sst = ''] = (await readdir(made.folder)).filter((name) => name.endsWith('.sst'))
     expect((await stat(join(made.folder, sst))).ino).toBe((await stat(join(store.path, sst))).ino)
     await remove(made)
-    expect(await beside()).toEqual([])
+    expect(await listSiblings()).toEqual([])
   })
 
-  it('during which the store flushed is thrown away and taken again: it may lack what was only in the log', async () => {
+  it('is discarded and retried if the store flushed meanwhile, because it may lack WAL-only writes', async () => {
     const count = join(store.dir, 'count')
     const made = await make(nextRequest(), { programs: { ldb: await flushingLdb(count, 2) } })
     expect(await readFile(count, 'utf8')).toBe('tried\ntried\ntried\n')
@@ -59,7 +59,7 @@ describe('a checkpoint', () => {
     expect(await store.contents(made.folder)).toBe(await store.contents())
   })
 
-  it('of a store that is never quiet is refused, and it is said what helps', async () => {
+  it('fails with SOURCE_LOCKED and suggests checkpoint.command if the store flushes during every attempt', async () => {
     const driver = store.driver({ programs: { ldb: await flushingLdb(join(store.dir, 'count'), 1e9) } }, 2_000)
     await expect(driver.snapshot?.(contextFor(), nextRequest())).rejects.toMatchObject({
       code: 'SOURCE_LOCKED',
@@ -68,7 +68,7 @@ describe('a checkpoint', () => {
     })
   })
 
-  it('has no hole while a program writes and flushes', async () => {
+  it('has no missing keys while another process writes and flushes', async () => {
     const path = join(store.dir, 'busy')
     const { child, stop } = await startWriter(path)
     try {
@@ -78,7 +78,7 @@ describe('a checkpoint', () => {
         const made = await make(nextRequest(), { path }).finally(() => clearTimeout(pause))
         child.kill('SIGCONT')
         const keys = (await ldb(made.folder, '--key_hex', 'scan', '--no_value')).trim().split('\n')
-        // Keys are numbers of eight bytes, and then text.
+        // Each key is an 8-byte number followed by text.
         expect(Number.parseInt(keys.at(-1)?.slice(2, 18) ?? '', 16)).toBe(keys.length - 1)
         await remove(made)
       }
@@ -87,7 +87,7 @@ describe('a checkpoint', () => {
     }
   })
 
-  it('that is there whole is found again by a second try; the half of a killed one is not taken for it', async () => {
+  it('is reused by a retry if it is complete, and a partial one from a killed attempt is ignored', async () => {
     const request = nextRequest()
     const folder = join(`${store.path}.checkpoints`, `orders-${request.id}`)
     for (const half of ['making-1', 'making-1.tmp', 'making-1-secondary']) await mkdir(join(folder, half), { recursive: true })
@@ -98,10 +98,10 @@ describe('a checkpoint', () => {
     expect(await ldb(second.folder, 'scan')).not.toContain('later')
     await remove(second)
     await remove(second)
-    expect(await beside()).toEqual([])
+    expect(await listSiblings()).toEqual([])
   })
 
-  it('by the call of the store itself is given both folders; without a database there it is none', async () => {
+  it('can be made by checkpoint.command, and fails if that command fails or creates no database', async () => {
     const call = ['sh', '-c', '"$0" --db="$1" checkpoint --checkpoint_dir="$2"', LDB, '{path}', '{checkpoint}']
     const made = await make(nextRequest(), { checkpoint: { command: call } })
     expect(await store.contents(made.folder)).toBe(await store.contents())
@@ -111,7 +111,7 @@ describe('a checkpoint', () => {
     await expect(make(nextRequest(), { checkpoint: { command: ['false'] } })).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
   })
 
-  it('goes where the configuration says, and that folder stays', async () => {
+  it('is created in checkpointDir, which is kept after the checkpoint is removed', async () => {
     const checkpointDir = join(store.dir, 'own')
     await mkdir(checkpointDir)
     const made = await make(nextRequest(), { checkpointDir })
@@ -120,7 +120,7 @@ describe('a checkpoint', () => {
     expect(await readdir(checkpointDir)).toEqual([])
   })
 
-  it('of a store that does not open any more is refused, but before a restore its files are kept as they are', async () => {
+  it('of a corrupt store fails, except for a pre-restore backup, which copies the files unchanged', async () => {
     const [manifest = ''] = (await readdir(store.path)).filter((name) => name.startsWith('MANIFEST'))
     await writeFile(join(store.path, manifest), 'nonsense')
     await expect(make()).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: store.path })
@@ -131,26 +131,26 @@ describe('a checkpoint', () => {
     await remove(made)
   })
 
-  it('of a folder that holds no database says so at once', async () => {
+  it('fails with SOURCE_UNFIT if the directory is not a RocksDB database', async () => {
     await rm(join(store.path, 'CURRENT'))
     await expect(make()).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('not a RocksDB database') })
   })
 })
 
-describe('before a backup it is said', () => {
+describe('RocksDB preflight', () => {
   const preflight = async (more: object = {}) => store.driver(more).preflight(contextFor())
   const findings = async (more: object) => (await preflight(more)).findings.filter(({ ok }) => !ok)
 
-  it('that the store is not there', async () => {
+  it('fails if the store does not exist', async () => {
     await expect(preflight({ path: join(store.dir, 'nope') })).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE' })
   })
 
-  it('which column family is lacking, and which there are', async () => {
+  it('names a missing column family and lists the existing ones', async () => {
     const [found] = await findings({ columnFamilies: ['users', 'orders'] })
     expect(found).toMatchObject({ name: 'column families', required: true, detail: 'there is no orders; there is default, users' })
   })
 
-  it('that checkpoints would be copies on another file system, or have no folder', async () => {
+  it('reports a checkpointDir that is on another file system or does not exist', async () => {
     const here = (await stat(store.path)).dev
     const elsewhere = async (folder: string) => ((await stat(folder).catch(() => undefined))?.dev ?? here) !== here
     const other = (await elsewhere('/dev/shm')) ? '/dev/shm' : '/var/tmp'
@@ -158,14 +158,14 @@ describe('before a backup it is said', () => {
     expect(await findings({ checkpointDir: join(store.dir, 'nope') })).toMatchObject([{ name: 'checkpoint folder', required: true }])
   })
 
-  it('that ldb cannot read it, which refuses nothing: its own call may', async () => {
+  it('only warns if ldb cannot read the store', async () => {
     await cp(store.path, join(store.dir, 'broken'), { recursive: true })
     await writeFile(join(store.dir, 'broken', 'CURRENT'), 'MANIFEST-999999\n')
     expect(await findings({ path: join(store.dir, 'broken') })).toMatchObject([{ name: 'column families', required: false }])
   })
 })
 
-describe('adoption', () => {
+describe('RocksDB import', () => {
   let repository: Repository
   let backups: string
   beforeAll(async () => {
@@ -176,8 +176,8 @@ describe('adoption', () => {
     backups = join(store.dir, 'backups')
   })
 
-  /** As a manager of somebody's own keeps them: the store is closed, so a copy of its files is what a checkpoint would be. */
-  async function keep(id: string, metadata: object = {}): Promise<string> {
+  /** Writes a backup in the layout of a third-party backup manager. The store is closed, so a file copy is equivalent to a checkpoint. */
+  async function writeLegacyBackup(id: string, metadata: object = {}): Promise<string> {
     const folder = join(backups, id)
     await mkdir(folder, { recursive: true })
     await cp(store.path, join(folder, 'data'), { recursive: true })
@@ -212,13 +212,13 @@ describe('adoption', () => {
     return Promise.all(names.map(async (name) => `${name} ${(await stat(join(folder, name))).mtimeMs}`))
   }
 
-  describe('a folder with metadata.json', () => {
-    it('becomes a point with all that its metadata says, restores to the last key, and stays as it was', async () => {
-      const folder = await keep('20251018_214530_manual')
+  describe('a backup directory with metadata.json', () => {
+    it('becomes a restorable recovery point with its metadata, and is not modified', async () => {
+      const folder = await writeLegacyBackup('20251018_214530_manual')
       const before = await treeOf(backups)
       const contents = await store.contents()
       await store.put('later', 'than the backup')
-      const [manifest] = (await adoptFrom(store.driver(), repository, [backups])) as [Manifest]
+      const [manifest] = (await importWithDriver(store.driver(), repository, [backups])) as [Manifest]
       expect(await treeOf(backups)).toEqual(before)
       expect(manifest).toMatchObject({
         kind: 'manual',
@@ -237,9 +237,17 @@ describe('adoption', () => {
       await on.destroy({ dir })
     })
 
-    it('keeps its own kind, words and schema version, and the order of time', async () => {
-      await keep('20251018_020000_scheduled', { backup_type: 'scheduled', created_at: '2025-10-18T04:00:00+02:00', description: null })
-      await keep('20251017_020000_strange', { backup_type: 'hourly', created_at: '2025-10-17T02:00:00Z', schema_version: 'v1' })
+    it('keeps its kind, description and schema version, and is listed in chronological order', async () => {
+      await writeLegacyBackup('20251018_020000_scheduled', {
+        backup_type: 'scheduled',
+        created_at: '2025-10-18T04:00:00+02:00',
+        description: null,
+      })
+      await writeLegacyBackup('20251017_020000_strange', {
+        backup_type: 'hourly',
+        created_at: '2025-10-17T02:00:00Z',
+        schema_version: 'v1',
+      })
       const { backups: found } = await findIn(store.driver(), [backups])
       expect(found).toMatchObject([
         {
@@ -257,27 +265,27 @@ describe('adoption', () => {
       ])
     })
 
-    it('that its manager took before a restore is no safety backup of Holdfast, which would go with the next retention', async () => {
-      await keep('20251018_214530_pre_restore', { backup_type: 'pre_restore' })
+    it('of type pre_restore is imported with kind adopted, so that it is not pruned as a safety backup', async () => {
+      await writeLegacyBackup('20251018_214530_pre_restore', { backup_type: 'pre_restore' })
       const { backups: found } = await findIn(store.driver(), [backups])
       expect(found).toMatchObject([{ kind: 'adopted' }])
     })
 
-    it('is found again as what was adopted, also where a verification has rewritten its metadata; its twin of another time is not it', async () => {
-      await keep('a')
+    it('counts as imported even after its metadata is rewritten, unlike identical data with another date', async () => {
+      await writeLegacyBackup('a')
       const { backups: first } = await findIn(store.driver(), [backups])
       const known = new Set(first.map(({ origin }) => origin))
-      await keep('a', { verified_at: '2025-10-19T00:00:00Z' })
-      await keep('b', { created_at: '2025-10-19T21:45:30Z' })
+      await writeLegacyBackup('a', { verified_at: '2025-10-19T00:00:00Z' })
+      await writeLegacyBackup('b', { created_at: '2025-10-19T21:45:30Z' })
       const again = await findIn(store.driver(), [backups], known)
       expect(again.already).toBe(1)
       expect(again.backups.map(({ from }) => from)).toEqual([join(backups, 'b')])
     })
 
-    it('whose checksum fits is told of without a warning; one that fits no known way, or none, with one', async () => {
-      await keep('other-way', { checksum: 'f'.repeat(64) })
-      await keep('none', { checksum: null })
-      await keep('less', { file_count: 3 })
+    it('gets a warning if its checksum is unverifiable or missing, or its file count is wrong', async () => {
+      await writeLegacyBackup('other-way', { checksum: 'f'.repeat(64) })
+      await writeLegacyBackup('none', { checksum: null })
+      await writeLegacyBackup('less', { file_count: 3 })
       const { backups: found } = await findIn(store.driver(), [backups])
       const warnings = Object.fromEntries(found.map(({ from, warnings: said }) => [from.slice(backups.length + 1), said.join()]))
       expect(warnings).toEqual({
@@ -287,8 +295,8 @@ describe('adoption', () => {
       })
     })
 
-    it('that was changed since it was looked at is not stored as what it was', async () => {
-      const folder = await keep('20251018_214530_manual')
+    it('fails with INTEGRITY if it changed between listing and import', async () => {
+      const folder = await writeLegacyBackup('20251018_214530_manual')
       const on = store.driver()
       const [backup] = (await findIn(on, [folder])).backups
       if (!backup) throw new Error('nothing was found')
@@ -297,12 +305,12 @@ describe('adoption', () => {
       await expect(on.adoption?.take(contextFor(), backup, 'x', sink)).rejects.toMatchObject({ code: 'INTEGRITY' })
     })
 
-    it('that cannot be a backup any more is called broken, and what never was one is only named', async () => {
-      const holed = await keep('holed')
+    it('is reported as broken if it is invalid, while an unrelated directory is only listed as skipped', async () => {
+      const holed = await writeLegacyBackup('holed')
       for (const name of await readdir(join(holed, 'data'))) if (name.startsWith('MANIFEST')) await rm(join(holed, 'data', name))
-      await rm(join(await keep('without'), 'metadata.json'))
-      await writeFile(join(await keep('unreadable'), 'metadata.json'), '{ "id": 1')
-      await keep('tomorrow', { created_at: new Date(Date.now() + 86_400_000).toISOString() })
+      await rm(join(await writeLegacyBackup('without'), 'metadata.json'))
+      await writeFile(join(await writeLegacyBackup('unreadable'), 'metadata.json'), '{ "id": 1')
+      await writeLegacyBackup('tomorrow', { created_at: new Date(Date.now() + 86_400_000).toISOString() })
       await mkdir(join(backups, 'lost+found'))
       const { backups: found, left } = await findIn(store.driver(), [backups])
       expect(found).toEqual([])

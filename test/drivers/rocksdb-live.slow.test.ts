@@ -15,11 +15,11 @@ let before: string
 const source = (signal?: AbortSignal) =>
   createArtifactSource({ store: repository.store, identityFile: repository.identity.file, ...(signal ? { signal } : {}) })
 const liveOf = async (more: object = {}) => store.driver(more).live as InPlaceRestore
-const beside = async () => (await readdir(store.dir)).filter((name) => name !== 'store').sort()
+const listSiblings = async () => (await readdir(store.dir)).filter((name) => name !== 'store').sort()
 
 beforeAll(async () => {
   repository = await openRepository()
-  // Every store starts with the same files, so one point serves all tests.
+  // Every store starts with the same files, so all tests share one recovery point.
   const original = await makeStore()
   before = await original.contents()
   manifest = await takePoint(original.driver(), repository, nextRequest())
@@ -33,8 +33,8 @@ beforeEach(async () => {
 })
 afterEach(() => store.remove())
 
-describe('a restore over a live store', () => {
-  it('is refused without its fingerprint, and the answer shows the command that is right', async () => {
+describe('a RocksDB restore in place', () => {
+  it('is refused without the right fingerprint, and the error shows the correct command', async () => {
     const fingerprint = await live.fingerprint()
     const refused = {
       code: 'CONFIRM_MISMATCH',
@@ -46,13 +46,13 @@ describe('a restore over a live store', () => {
     await live.check(manifest, fingerprint)
   })
 
-  it('is refused where it has no room, and for another path, which replaces nothing', async () => {
+  it('is refused if disk space is short or a target path is given', async () => {
     const fingerprint = await live.fingerprint()
     await expect(live.check({ ...manifest, sizeBytes: 1e17 }, fingerprint)).rejects.toMatchObject({ code: 'SPACE_SHORT' })
     await expect(live.check(manifest, fingerprint, { into: '/elsewhere' })).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'into' })
   })
 
-  it('is refused while somebody has it open, who is named; read-only looks at it count for nothing', async () => {
+  it('is refused while another process has the store open, and names that process', async () => {
     const close = await holdOpen(store.path)
     const fingerprint = await live.fingerprint()
     await expect(live.check(manifest, fingerprint)).rejects.toMatchObject({
@@ -68,14 +68,14 @@ describe('a restore over a live store', () => {
     expect(await store.contents()).toBe(opened)
   })
 
-  it('is not refused for being open where applications are stopped before the swap', async () => {
+  it('passes the check for an open store if dependent applications are configured', async () => {
     const close = await holdOpen(store.path)
     const own = await liveOf({ applications: ['api'] })
     await own.check(manifest, await own.fingerprint())
     await close()
   })
 
-  it('is made aside and compared, then takes the place; what was there is kept beside it, the folder is closed to others', async () => {
+  it('stages the restore, commits it idempotently with mode 0700, and keeps the old store', async () => {
     const confirm = await live.fingerprint()
     const changed = await store.contents()
     const { oid, bytes } = await live.restoreAside(contextFor(), manifest, source())
@@ -92,10 +92,10 @@ describe('a restore over a live store', () => {
     expect(await live.swap(manifest, confirm, oid)).toMatchObject({ keptAs })
     await live.removeAside(manifest)
     expect(await ldb(store.path, 'get', 'after')).toContain('the restore')
-    expect(await beside()).toEqual([basename(keptAs)])
+    expect(await listSiblings()).toEqual([basename(keptAs)])
   })
 
-  it.runIf(process.getuid?.() === 0)('belongs to whom the old store belonged', async () => {
+  it.runIf(process.getuid?.() === 0)('preserves the owner of the old store', async () => {
     for (const name of ['.', ...(await readdir(store.path))]) await chown(join(store.path, name), 65534, 65534)
     const confirm = await live.fingerprint()
     const { oid } = await live.restoreAside(contextFor(), manifest, source())
@@ -103,7 +103,7 @@ describe('a restore over a live store', () => {
     for (const name of ['.', 'CURRENT']) expect(await stat(join(store.path, name))).toMatchObject({ uid: 65534, gid: 65534 })
   })
 
-  it('of a store that is gone puts it there again', async () => {
+  it('recreates a deleted store', async () => {
     await rm(store.path, { recursive: true })
     const confirm = await live.fingerprint()
     expect(confirm).toBe(`${store.path}:absent`)
@@ -111,26 +111,26 @@ describe('a restore over a live store', () => {
     const { oid } = await live.restoreAside(contextFor(), manifest, source())
     expect(await live.swap(manifest, confirm, oid)).not.toHaveProperty('keptAs')
     expect(await store.contents()).toBe(before)
-    expect(await beside()).toEqual([])
+    expect(await listSiblings()).toEqual([])
   })
 
-  it('of what is not equal to its manifest never takes the place, and says so in the words that people search for', async () => {
+  it('fails with a checksum mismatch and removes the staged files if they differ from the manifest', async () => {
     const altered = structuredClone(manifest)
     Object.assign(altered.inventory?.['folder'] ?? {}, { checksum: '0'.repeat(64) })
     await expect(live.restoreAside(contextFor(), altered, source())).rejects.toMatchObject({
       code: 'VERIFY_FAILED',
       message: expect.stringMatching(new RegExp(`Checksum mismatch for backup ${manifest.id}: expected 0{64}, got [0-9a-f]{64}`)),
     })
-    expect(await beside()).toEqual([])
+    expect(await listSiblings()).toEqual([])
   })
 
-  it('that is stopped halfway leaves nothing beside the live one', async () => {
+  it('leaves no staging directory if it is cancelled', async () => {
     const context = contextFor((_, count) => count === 3)
     await expect(live.restoreAside(context, manifest, source(context.signal))).rejects.toMatchObject({ code: 'CANCELLED' })
-    expect(await beside()).toEqual([])
+    expect(await listSiblings()).toEqual([])
   })
 
-  it('a folder that another try made is not swapped in', async () => {
+  it('does not commit the staging directory of a stale attempt', async () => {
     const confirm = await live.fingerprint()
     const first = await live.restoreAside(contextFor(), manifest, source())
     const second = await live.restoreAside(contextFor(), manifest, source())
@@ -140,7 +140,7 @@ describe('a restore over a live store', () => {
   })
 })
 
-describe('a swap that was killed between its two renames', () => {
+describe('a commit that was killed between its two renames', () => {
   let confirm: string
   let oid: string
   let kept: string
@@ -152,20 +152,20 @@ describe('a swap that was killed between its two renames', () => {
     await rename(store.path, kept)
   })
 
-  it('is ended by the next try', async () => {
+  it('is completed by the next attempt', async () => {
     expect(await live.swap(manifest, confirm, oid)).toMatchObject({ keptAs: kept })
     expect(await store.contents()).toBe(before)
-    expect(await beside()).toEqual([basename(kept)])
+    expect(await listSiblings()).toEqual([basename(kept)])
   })
 
-  it('is undone: the old one is back in its place', async () => {
+  it('can be rolled back to the old store', async () => {
     await live.removeAside(manifest)
     expect(await live.fingerprint()).toBe(confirm)
     expect(await ldb(store.path, 'get', 'k1')).toContain('changed')
-    expect(await beside()).toEqual([])
+    expect(await listSiblings()).toEqual([])
   })
 
-  it('is refused where somebody made a new store meanwhile, and both are still there', async () => {
+  it('is refused if a new store was created meanwhile, and keeps both stores', async () => {
     await mkdir(store.path)
     await writeFile(join(store.path, 'CURRENT'), 'new')
     await expect(live.swap(manifest, confirm, oid)).rejects.toMatchObject({
@@ -177,7 +177,7 @@ describe('a swap that was killed between its two renames', () => {
   })
 })
 
-describe('with commands that stop and start its program', () => {
+describe('a RocksDB restore in place with service commands', () => {
   const log = () => join(store.dir, 'log')
   const said = async () => (await readFile(log(), 'utf8').catch(() => '')).trim()
   const says = (word: string, end = 0) => ['sh', '-c', `echo ${word} >> "$0"; exit ${end}`, log()]
@@ -189,7 +189,7 @@ describe('with commands that stop and start its program', () => {
     return own.swap(manifest, confirm, oid)
   }
 
-  it('a store that is open is stopped, replaced and started', async () => {
+  it('stops the service, replaces the store and starts the service', async () => {
     const close = await holdOpen(store.path)
     const pid = /pid (\d+)/.exec(String(await live.check(manifest, await live.fingerprint()).catch((error) => error)))?.[1] ?? ''
     await restore({ stop: ['sh', '-c', `echo stop >> "$0"; kill -9 ${pid}`, log()], start: says('start') })
@@ -198,18 +198,18 @@ describe('with commands that stop and start its program', () => {
     expect(await store.contents()).toBe(before)
   })
 
-  it('it is started again where the swap fails, and the store is what it was', async () => {
+  it('restarts the service and leaves the store unchanged if the stop command fails', async () => {
     const changed = await store.contents()
     await expect(restore({ stop: says('stop', 1), start: says('start') })).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
     expect(await said()).toBe('stop\nstart')
     expect(await store.contents()).toBe(changed)
     const own = await liveOf({ service: { stop: says('stop'), start: says('start') } })
     await own.removeAside(manifest)
-    expect(await beside()).toEqual(['log'])
+    expect(await listSiblings()).toEqual(['log'])
     expect(await said()).toBe('stop\nstart')
   })
 
-  it('a start that fails after the swap is told, and undoes nothing', async () => {
+  it('warns and does not roll back if the start command fails after the commit', async () => {
     const { warnings } = await restore({ stop: says('stop'), start: says('start', 1) })
     expect(warnings?.join()).toContain('starting its program failed')
     expect(await store.contents()).toBe(before)

@@ -15,7 +15,7 @@ import { LDB, ldb, makeStore, type Store } from '../support/rocksdb.ts'
 let repository: Repository
 let store: Store
 let scratch: string
-/** A full point of the store as each test finds it. */
+/** A full recovery point of the store in its initial state. */
 let full: Manifest
 beforeAll(async () => {
   repository = await openRepository()
@@ -40,18 +40,23 @@ const restored = async (manifest: Manifest, more: object = {}) => {
   const dir = join(scratch, 'copy')
   return { driver, dir, ...(await driver.restore(contextFor(), manifest, source(), { dir })) }
 }
-const prove = async (manifest: Manifest, more: object = {}, depth: 'restore' | 'full' = 'full', assertions: { name: string }[] = []) => {
+const restoreAndVerify = async (
+  manifest: Manifest,
+  more: object = {},
+  depth: 'restore' | 'full' = 'full',
+  assertions: { name: string }[] = [],
+) => {
   const { driver, target } = await restored(manifest, more)
   return driver.verify(contextFor(), manifest, target, { depth, assertions })
 }
-const own = ({ id, artifacts }: Manifest) => artifacts.filter(({ key }) => key.includes(`/${id}/`)).map(({ part }) => part)
+const uploadedParts = ({ id, artifacts }: Manifest) => artifacts.filter(({ key }) => key.includes(`/${id}/`)).map(({ part }) => part)
 
-describe('an incremental', () => {
-  it('uploads only what its base does not have by content, and is restored whole', async () => {
+describe('an incremental RocksDB backup', () => {
+  it('uploads only content that its base lacks, and restores completely', async () => {
     await store.put('k2', 'v2')
     const contents = await store.contents()
     const next = await take({}, full)
-    expect(own(next).filter((part) => part.endsWith('.sst')).length).toBeLessThan(
+    expect(uploadedParts(next).filter((part) => part.endsWith('.sst')).length).toBeLessThan(
       next.artifacts.filter(({ role }) => role === 'sst').length,
     )
     const big = full.artifacts.toSorted((a, b) => (b.plainBytes ?? 0) - (a.plainBytes ?? 0))[0]
@@ -59,31 +64,31 @@ describe('an incremental', () => {
     expect(next.storedBytes).toBeLessThan(full.storedBytes / 2)
     const { target } = await restored(next)
     expect(await store.contents(target.connection)).toBe(contents)
-    expect(failures(await prove(next))).toEqual([])
+    expect(failures(await restoreAndVerify(next))).toEqual([])
   })
 
-  it('takes no file for another that has its name: the parts of a point are unique, their contents are its own', async () => {
+  it('does not reuse a base file that has the same name but different content', async () => {
     const differs = structuredClone(full)
-    // As after the store was made anew: the same names over other contents.
+    // Simulates a recreated store: the same file names with different contents.
     for (const artifact of differs.artifacts) artifact.contentBlake3 = '0'.repeat(64)
     const next = await take({}, differs)
-    expect(own(next).sort()).toEqual(next.artifacts.map(({ part }) => part).sort())
+    expect(uploadedParts(next).sort()).toEqual(next.artifacts.map(({ part }) => part).sort())
     expect(new Set(next.artifacts.map(({ part }) => part)).size).toBe(next.artifacts.length)
   })
 
-  it('finds a content again under another name, and stores it under the name that it has now', async () => {
+  it('reuses content that the base has under another name, and records the current name', async () => {
     const renamed = structuredClone(full)
     for (const artifact of renamed.artifacts) artifact.part = `old-${artifact.part}`
     const next = await take({}, renamed)
-    expect(own(next)).toEqual([])
+    expect(uploadedParts(next)).toEqual([])
     expect(next.artifacts.every(({ part }) => !part.startsWith('old-'))).toBe(true)
-    expect(failures(await prove(next))).toEqual([])
+    expect(failures(await restoreAndVerify(next))).toEqual([])
   })
 })
 
-describe('a proof', () => {
-  it('opens read-only and reads every key of every column family, and leaves the copy as it was', async () => {
-    expect(await prove(full, {}, 'restore')).toMatchObject([
+describe('RocksDB verification', () => {
+  it('opens the restored store read-only and reads every key of every column family', async () => {
+    expect(await restoreAndVerify(full, {}, 'restore')).toMatchObject([
       { name: 'files', ok: true },
       { name: 'opens read-only', ok: true, actual: 'column families default, users' },
       { name: 'column family default', ok: true, actual: "about 2001 keys by the engine's count" },
@@ -93,7 +98,7 @@ describe('a proof', () => {
     ])
   })
 
-  it('reads what is in the files, not only that they are there: one flipped byte is seen without comparing digests', async () => {
+  it('detects a flipped byte by reading the data, without comparing digests', async () => {
     const { driver, target } = await restored(full)
     const big = full.artifacts.toSorted((a, b) => (b.plainBytes ?? 0) - (a.plainBytes ?? 0))[0]?.part ?? ''
     const bytes = await readFile(join(target.connection, big))
@@ -103,13 +108,13 @@ describe('a proof', () => {
     expect(red).toMatchObject([{ name: 'all of default', actual: expect.stringContaining('Corruption') }])
   })
 
-  it('counts a key of many lines once', async () => {
+  it('counts a key that contains newlines once', async () => {
     await ldb(store.path, '--key_hex', 'put', '0x0A0A0A', 'lines')
-    const found = await prove(await take())
+    const found = await restoreAndVerify(await take())
     expect(found.find(({ name }) => name === 'all of default')?.actual).toBe('2002 keys read')
   })
 
-  it('of a copy that is not there, or does not open, says so in the words that people search for', async () => {
+  it('reports a restored store that does not open or is missing', async () => {
     const { driver, target } = await restored(full)
     const ask = () => driver.verify(contextFor(), full, target, { depth: 'restore', assertions: [] })
     const [lost = ''] = (await readdir(target.connection)).filter((name) => name.startsWith('MANIFEST'))
@@ -121,7 +126,7 @@ describe('a proof', () => {
     expect(failures(await ask())).toMatchObject([{ name: 'folder', actual: `Backup directory not found: ${target.connection}` }])
   })
 
-  it('names the file whose content is another, and one that is not of the point', async () => {
+  it('names a modified file and a file that is not in the backup', async () => {
     const { driver, target } = await restored(full)
     const files = async (depth: 'restore' | 'full') =>
       (await driver.verify(contextFor(), full, target, { depth, assertions: [] })).find(({ name }) => name === 'files')
@@ -134,7 +139,7 @@ describe('a proof', () => {
     expect(await files('restore')).toMatchObject({ ok: false, actual: 'added is not in the backup' })
   })
 
-  it('lets a program of the user write to a copy of the copy, which is gone afterwards', async () => {
+  it('runs a user-defined command on a temporary writable copy, and removes that copy', async () => {
     const { driver, target } = await restored(full)
     const write = ['sh', '-c', '"$0" --db="$1" put written by-the-user && "$0" --db="$1" get written', LDB, '{path}']
     const assertions = [
@@ -146,26 +151,25 @@ describe('a proof', () => {
     expect((await readdir(join(scratch, 'copy'))).sort()).toEqual(['.holdfast-scratch', 'data'])
   })
 
-  it('asks the program of the store where ldb cannot open it', async () => {
-    expect((await prove(full, { openCheck: ['test', '-f', '{path}/CURRENT'] })).map(({ name, ok }) => [name, ok])).toContainEqual([
-      'opens',
-      true,
-    ])
-    expect(failures(await prove(full, { openCheck: ['false'] }))).toMatchObject([{ name: 'opens' }])
+  it('uses openCheck to open the store if it is configured', async () => {
+    expect(
+      (await restoreAndVerify(full, { openCheck: ['test', '-f', '{path}/CURRENT'] })).map(({ name, ok }) => [name, ok]),
+    ).toContainEqual(['opens', true])
+    expect(failures(await restoreAndVerify(full, { openCheck: ['false'] }))).toMatchObject([{ name: 'opens' }])
   })
 
-  it('misses a column family that has to be there', async () => {
-    const red = failures(await prove(full, { columnFamilies: ['orders'] }))
+  it('fails if a required column family is missing', async () => {
+    const red = failures(await restoreAndVerify(full, { columnFamilies: ['orders'] }))
     expect(red).toMatchObject([{ name: 'opens read-only', expected: 'column families default, orders, users' }])
   })
 })
 
-describe('a restore to a path of its own', () => {
+describe('a RocksDB restore to a new path', () => {
   const into = () => join(store.dir, 'other', 'restored')
   const restoreInto = async (manifest: Manifest, context = contextFor()) =>
     store.driver().restore(context, manifest, source(context.signal), { dir: join(scratch, 'restore-1'), choice: { into: into() } })
 
-  it('fills it, closed to others, and leaves the live one alone; who then discards the scratch folder does not lose it', async () => {
+  it('creates the store with mode 0700, leaves the live store unchanged, and survives scratch cleanup', async () => {
     const before = await store.contents()
     await store.put('k1', 'changed')
     const { target } = await restoreInto(full)
@@ -177,13 +181,13 @@ describe('a restore to a path of its own', () => {
     expect(await readdir(scratch)).toEqual([])
   })
 
-  it('is refused where something is; an empty folder is nothing', async () => {
+  it('accepts an empty directory and refuses a non-empty one', async () => {
     await mkdir(into(), { recursive: true })
     await restoreInto(full)
     await expect(restoreInto(full)).rejects.toMatchObject({ code: 'INPUT_INVALID', object: into() })
   })
 
-  it('that is stopped leaves nothing there', async () => {
+  it('leaves no files if it is cancelled', async () => {
     await expect(
       restoreInto(
         full,
@@ -195,7 +199,7 @@ describe('a restore to a path of its own', () => {
   })
 })
 
-it('a restore has several files under way at once, and is whole', async () => {
+it('a restore downloads several files concurrently and is complete', async () => {
   const real = source()
   const begun: string[] = []
   const toFile: typeof real.toFile = async (artifact, path) => {
@@ -207,7 +211,7 @@ it('a restore has several files under way at once, and is whole', async () => {
   expect(await store.contents(target.connection)).toBe(await store.contents())
 })
 
-it('a store whose checkpoint has a link in it is refused: what that leads to would not be in the backup', async () => {
+it('a backup fails if the checkpoint contains a symlink, whose target would not be backed up', async () => {
   const call = ['sh', '-c', '"$0" --db="$1" checkpoint --checkpoint_dir="$2" && ln -s /etc/passwd "$2/link"', LDB, '{path}', '{checkpoint}']
   await expect(take({ checkpoint: { command: call } })).rejects.toMatchObject({
     code: 'SOURCE_UNFIT',
@@ -216,20 +220,20 @@ it('a store whose checkpoint has a link in it is refused: what that leads to wou
   expect((await readdir(store.dir)).filter((name) => name !== 'store')).toEqual([])
 })
 
-it('a part whose name leads out of the folder is not written', async () => {
+it('a restore refuses a part whose name escapes the target directory', async () => {
   const evil = structuredClone(full)
   Object.assign(evil.artifacts[0] ?? {}, { part: '../../evil' })
   await expect(restored(evil)).rejects.toMatchObject({ code: 'INTEGRITY', object: '../../evil' })
 })
 
-it('a scratch folder with files of somebody else is left alone', async () => {
+it('a restore refuses a scratch directory with unrelated files and does not modify them', async () => {
   await mkdir(join(scratch, 'copy'))
   await writeFile(join(scratch, 'copy', 'precious'), 'x')
   await expect(restored(full)).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
   expect(await readFile(join(scratch, 'copy', 'precious'), 'utf8')).toBe('x')
 })
 
-it('a moment to restore to is refused: a checkpoint holds one', async () => {
+it('a restore refuses a point-in-time target', async () => {
   const driver = store.driver()
   const to = { time: '2026-01-15T12:00:00Z' }
   await expect(driver.restore(contextFor(), full, source(), { dir: scratch, to })).rejects.toMatchObject({
@@ -240,20 +244,20 @@ it('a moment to restore to is refused: a checkpoint holds one', async () => {
 const readme = await readFile('src/drivers/rocksdb/README.md', 'utf8')
 const block = (language: string) => new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``).exec(readme)?.[1] ?? ''
 
-describe('the README of rocksdb', () => {
-  it('shows a configuration that holds, with the defaults that it names', () => {
+describe('the RocksDB README', () => {
+  it('shows a valid configuration with the documented defaults', () => {
     const { sources } = parse(block('yaml')) as { sources: Record<string, unknown> }
     const source = sourceSchema.parse(sources['meridian'])
     expect(source).toMatchObject({ driver: 'rocksdb', autoVerify: true, freshness: '48h', sizeLimit: '100GB' })
     expect(resolveRetentionRules(source, 'hot').kinds).toMatchObject({ scheduled: { keepLast: 7 }, incremental: { keepLast: 10 } })
   })
 
-  it('a schedule that says how many of its points stay has the word', () => {
+  it('is right that keepLast of a schedule overrides the default retention', () => {
     const source = store.config({ schedules: { incremental: { calendar: 'hourly', keepLast: 5 } } })
     expect(resolveRetentionRules(source, 'hot').kinds).toMatchObject({ scheduled: { keepLast: 7 }, incremental: { keepLast: 5 } })
   })
 
-  it('restores an incremental point by hand', async () => {
+  it('has a script that restores an incremental recovery point manually', async () => {
     const dir = scratch
     await store.put('k2', 'v2')
     const manifest = await take({}, full)
@@ -270,9 +274,9 @@ describe('the README of rocksdb', () => {
     expect(await store.contents(join(dir, 'restored'))).toBe(await store.contents())
   })
 
-  it('says how the checksum of the whole is made', async () => {
+  it('describes how the checksum of the whole directory is computed', async () => {
     const { Blake3Hasher } = await import('@napi-rs/blake-hash')
-    // What b3sum prints: the digest, two spaces, the name.
+    // The output format of b3sum: digest, two spaces, file name.
     const lines = full.artifacts
       .map(({ part, contentBlake3 }) => `${contentBlake3}  ${part}\n`)
       .sort((a, b) => (a.slice(66) < b.slice(66) ? -1 : 1))
@@ -281,43 +285,43 @@ describe('the README of rocksdb', () => {
 })
 
 const driver = (...command: string[]) => store.driver({ storeVersion: { name: 'meridian', command } })
-const asked = (...command: string[]) => driver(...command).preflight(contextFor())
+const preflightWithVersionCommand = (...command: string[]) => driver(...command).preflight(contextFor())
 
-describe('the version of the program that owns a store', () => {
-  it('is asked at each backup and stands in the point, beside that of RocksDB', async () => {
+describe('storeVersion', () => {
+  it('is read at each backup and recorded in the manifest with the ldb version', async () => {
     const { versions } = await takePoint(driver('echo', 'meridian 0.1.0'), repository, nextRequest())
     expect(versions).toEqual({ meridian: '0.1.0', ldb: expect.stringMatching(/^\d+\./) })
-    expect((await asked('echo', 'meridian 0.2.0')).versions['meridian']).toBe('0.2.0')
+    expect((await preflightWithVersionCommand('echo', 'meridian 0.2.0')).versions['meridian']).toBe('0.2.0')
   })
 
   it.each([
     ['meridian v1.2.3-rc1+4f1d', '1.2.3-rc1+4f1d'],
     ['\\n  nightly of Monday\\nmore', 'nightly of Monday'],
-  ])('of %j is %j', async (said, version) => {
-    expect((await asked('printf', said)).versions['meridian']).toBe(version)
+  ])('parses the output %j as %j', async (said, version) => {
+    expect((await preflightWithVersionCommand('printf', said)).versions['meridian']).toBe(version)
   })
 
-  it('may need to know where the store is', async () => {
-    expect((await asked('sh', '-c', 'test -f "$0/CURRENT" && echo 3.1', '{path}')).versions['meridian']).toBe('3.1')
+  it('substitutes the store path in its command', async () => {
+    expect((await preflightWithVersionCommand('sh', '-c', 'test -f "$0/CURRENT" && echo 3.1', '{path}')).versions['meridian']).toBe('3.1')
   })
 
   it.each([
     ['fails', ['false']],
     ['says nothing', ['true']],
     ['is not there', ['/no/such/program']],
-  ])('whose program %s is a warning, and refuses no backup', async (_, command) => {
-    const { versions, findings } = await asked(...command)
+  ])('only causes a preflight warning if its command %s', async (_, command) => {
+    const { versions, findings } = await preflightWithVersionCommand(...command)
     expect(Object.keys(versions)).toEqual(['ldb'])
     expect(findings.filter(({ ok }) => !ok)).toEqual([
       expect.objectContaining({ name: 'version of meridian', required: false, next: expect.stringContaining('storeVersion.command') }),
     ])
   })
 
-  it('is left out of the point if its program fails', async () => {
+  it('is omitted from the manifest if its command fails', async () => {
     expect((await takePoint(driver('false'), repository, nextRequest())).versions).not.toHaveProperty('meridian')
   })
 
-  it('takes no name that another version has', () => {
+  it('rejects the reserved name ldb', () => {
     expect(() => store.config({ storeVersion: { name: 'ldb', command: ['true'] } })).toThrow(/not ldb/)
   })
 })

@@ -1,4 +1,4 @@
-/** Writes that exist only in the WAL, with this machine's ldb and with that of RocksDB 9. */
+/** Tests backups of writes that exist only in the WAL, with the system's ldb and with the ldb of RocksDB 9. */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { mkdir, mkdtemp, readdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
@@ -69,7 +69,7 @@ describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with 
     expect(await keys((await backUpAndRestore()).copy)).toBe('b')
   })
 
-  it('includes a separate wal_dir, which neither the copy nor a restore in place touches', async () => {
+  it('includes a separate wal_dir, which neither a restored instance nor a restore in place modifies', async () => {
     const walDir = join(dir, 'wal')
     await mkdir(walDir)
     await setOption('wal_dir', walDir)
@@ -90,7 +90,7 @@ describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with 
     await expect(driver().live?.check(manifest, '')).rejects.toMatchObject(refusal)
   })
 
-  it('fails if checkpoint.command omits writes that the source reads', async () => {
+  it('fails if the checkpoint from checkpoint.command lacks unflushed writes', async () => {
     await ldb(path, 'put', 'b', '2')
     const command = ['sh', '-c', 'cp -r "$0" "$1" && rm "$1"/*.log', '{path}', '{checkpoint}']
     await expect(takePoint(driver({ checkpoint: { command } }), repository, nextRequest())).rejects.toThrow(

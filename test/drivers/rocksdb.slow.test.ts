@@ -6,7 +6,7 @@ import { digestOfFile } from '../../src/drivers/common/digest.ts'
 import { describeDriver, type DriverHarness } from '../conformance/driver.ts'
 import { makeStore } from '../support/rocksdb.ts'
 
-/** Names and contents of a folder. */
+/** Returns the name and digest of each file in the directory. */
 async function stateOf(folder: string): Promise<string> {
   const names = (await readdir(folder)).sort()
   return (await Promise.all(names.map(async (name) => `${name} ${await digestOfFile(join(folder, name))}`))).join('\n')
@@ -19,7 +19,7 @@ const largest = async ({ connection }: RestoredInstance): Promise<string> => {
   return join(connection, sizes.sort((a, b) => b.size - a.size)[0]?.name ?? '')
 }
 
-/** In the middle of a block of data. */
+/** Flips one byte in the middle of a data block. */
 async function flip(target: RestoredInstance): Promise<void> {
   const file = await largest(target)
   const bytes = await readFile(file)

@@ -1,4 +1,4 @@
-/** The order of fsync calls in a swap, which decides what a power loss can leave behind. */
+/** Tests the order of fsync calls when a restore in place commits. The order determines the possible states after a power loss. */
 import { existsSync, readlinkSync } from 'node:fs'
 import { type FileHandle, mkdir, mkdtemp, open, realpath, rm, stat } from 'node:fs/promises'
 import { tmpdir } from 'node:os'

@@ -17,7 +17,7 @@ import { contextFor, failures, nextRequest, takePoint } from '../conformance/dri
 import { openTemporalBench, type TemporalBench } from '../support/temporal.ts'
 
 let bench: TemporalBench
-/** A full point of the unchanged sample. */
+/** A full recovery point of the unmodified sample. */
 let first: Manifest
 beforeAll(async () => {
   bench = await openTemporalBench()
@@ -25,7 +25,7 @@ beforeAll(async () => {
 })
 afterAll(() => bench?.close())
 
-const prove = async (manifest: Manifest) => {
+const restoreAndVerify = async (manifest: Manifest) => {
   const dir = join(bench.scratch, 'proof')
   const driver = bench.driver()
   const { target } = await driver.restore(contextFor(), manifest, bench.source, { dir })
@@ -40,8 +40,8 @@ const order = async (workflowId: string): Promise<void> => {
   }
   await until(closed, { timeoutMs: 90_000, everyMs: 250, what: 'the run to be listed' })
 }
-const own = ({ id, artifacts }: Manifest) => artifacts.filter(({ key }) => key.includes(`/${id}/`)).map(({ part }) => part)
-/** Maps of the API come in any order. */
+const uploadedParts = ({ id, artifacts }: Manifest) => artifacts.filter(({ key }) => key.includes(`/${id}/`)).map(({ part }) => part)
+/** Serializes canonically, because the API returns map entries in arbitrary order. */
 const events = (history: object): string => canonicalBytes(JSON.parse(JSON.stringify(history))).toString('utf8')
 const allOf = async <T>(items: AsyncIterable<T>): Promise<T[]> => {
   const all: T[] = []
@@ -50,8 +50,8 @@ const allOf = async <T>(items: AsyncIterable<T>): Promise<T[]> => {
 }
 const runIds = (lines: { runId: string }[]) => lines.map(({ runId }) => runId).sort()
 
-describe('a point', () => {
-  it('holds every run once, by how it ended; no open one is taken for closed', async () => {
+describe('a Temporal recovery point', () => {
+  it('contains every run once, with its status, and separates open from closed runs', async () => {
     const manifest = await bench.take(undefined, {}, { histories: 7, bytes: 1_000_000 })
     await bench.withHistories(manifest, async ({ lines }) => {
       const kinds = Object.groupBy(lines, ({ part, status }) => `${part.startsWith('open/') ? 'open' : 'closed'} ${status}`)
@@ -70,7 +70,7 @@ describe('a point', () => {
     expect(manifest.inventory?.['closed runs']).toMatchObject({ histories: 28, Failed: 3 })
   })
 
-  it('holds each history as the server gives it', async () => {
+  it('contains each history exactly as the server returns it', async () => {
     const { client } = bench.sample
     await bench.withHistories(first, async ({ dir, lines }) => {
       for (const { part, workflowId, runId } of lines.filter((line) => /^(refund-1|countdown|anna\/reminder)$/.test(line.workflowId))) {
@@ -82,7 +82,7 @@ describe('a point', () => {
     })
   })
 
-  it('has a run that ends while it is made, and still proves whole', async () => {
+  it('includes a run that closes during the backup, and passes verification', async () => {
     const { client } = bench.sample
     const handle = await client.workflow.start('reminder', { workflowId: 'ends-meanwhile', taskQueue: 'shop', args: ['x'] })
     const listed = () => client.workflow.count('WorkflowId = "ends-meanwhile"')
@@ -98,26 +98,29 @@ describe('a point', () => {
       lines.filter(({ runId }) => runId === handle.firstExecutionRunId),
     )
     expect(found.length).toBeGreaterThan(0)
-    expect(failures(await prove(manifest))).toEqual([])
+    expect(failures(await restoreAndVerify(manifest))).toEqual([])
   })
 
-  it('is without open or closed runs where the source says so', async () => {
+  it('omits open runs if histories.open is false', async () => {
     const manifest = await bench.take(undefined, { histories: { open: false, closed: true } })
     expect(Object.keys(manifest.inventory ?? {})).not.toContain('open runs')
     expect(manifest.artifacts.filter(({ part }) => part.startsWith('open/'))).toEqual([])
-    expect(failures(await prove(manifest))).toEqual([])
+    expect(failures(await restoreAndVerify(manifest))).toEqual([])
   })
 })
 
-describe('an incremental', () => {
-  it('takes over the bundles of its base by their keys, and adds what ended since', async () => {
+describe('an incremental Temporal backup', () => {
+  it('reuses the bundles of its base and adds the runs that closed since', async () => {
     const full = first
     await order('later-1')
     const next = await bench.take(full)
     const closed = full.artifacts.filter(({ part }) => part.startsWith('closed/'))
     expect(closed.length).toBeGreaterThan(0)
     for (const artifact of closed) expect(next.artifacts).toContainEqual(artifact)
-    expect(own(next).filter((part) => part.startsWith('closed/'))).toEqual(['closed/000002.histories', 'closed/000002.index.ndjson'])
+    expect(uploadedParts(next).filter((part) => part.startsWith('closed/'))).toEqual([
+      'closed/000002.histories',
+      'closed/000002.index.ndjson',
+    ])
     expect(next.storedBytes).toBeLessThan(full.storedBytes)
     await order('later-2')
     const last = await bench.take(next)
@@ -128,21 +131,21 @@ describe('an incremental', () => {
     ]
     expect(runIds(a)).toEqual(runIds(b))
     expect(a.map(({ workflowId }) => workflowId)).toEqual(expect.arrayContaining(['later-1', 'later-2']))
-    expect(failures(await prove(last))).toEqual([])
+    expect(failures(await restoreAndVerify(last))).toEqual([])
   })
 
-  it('takes again what had ended only just before its base: the list of runs lags behind', async () => {
+  it('stores runs again that closed within the settle time, because visibility lags', async () => {
     const settle = { settle: '1h' }
     const full = await bench.take(undefined, settle)
     expect(full.artifacts.filter(({ part }) => part.startsWith('closed/'))).toEqual([])
     const next = await bench.take(full, settle)
-    expect(own(next).sort()).toEqual(next.artifacts.map(({ part }) => part).sort())
+    expect(uploadedParts(next).sort()).toEqual(next.artifacts.map(({ part }) => part).sort())
     expect(await bench.withHistories(next, async ({ lines }) => runIds(lines))).toEqual(
       await bench.withHistories(full, async ({ lines }) => runIds(lines)),
     )
   })
 
-  it('keeps runs that the namespace has forgotten meanwhile', async () => {
+  it('keeps runs that were deleted from the namespace since its base', async () => {
     const full = first
     const { workflowService } = bench.sample.client
     const gone = async () =>
@@ -156,7 +159,7 @@ describe('an incremental', () => {
   })
 })
 
-describe('replay', () => {
+describe('replay during verification', () => {
   const code = () => join(bench.scratch, 'code')
   const changed = async (change: (text: string) => string): Promise<string> => {
     await rm(code(), { recursive: true, force: true })
@@ -181,16 +184,16 @@ describe('replay', () => {
   const ask = async (path: string, more: object = {}) =>
     (await verify([{ name: 'replay', replay: { workflowsPath: path, ...more } }])).find(({ name }) => name === 'replay')
 
-  it('says in its proof that nothing was replayed, where no assertion names code', async () => {
+  it('reports that only the structure was checked if no check names workflow code', async () => {
     expect((await verify([])).find(({ name }) => name === 'replayability')?.actual).toMatch(/only their structure/)
   })
 
-  it('is green with the code that made the histories, of every type', async () => {
+  it('passes with the workflow code that produced the histories', async () => {
     const file = await changed((text) => `${text}\n// a comment\n`)
     expect(await ask(file, { sample: 12 })).toMatchObject({ ok: true, expected: expect.stringMatching(/^12 histories/) })
   })
 
-  it('is red, with the run and the reason, where the code has become another', async () => {
+  it('fails with the run and the nondeterminism error if the workflow code changed', async () => {
     const file = await changed((text) =>
       text
         .replace("await sleep('365 days')", "await sleep('1 day'); await condition(() => false, '2 days')")
@@ -207,7 +210,7 @@ describe('replay', () => {
 const readme = await readFile('src/drivers/temporal/README.md', 'utf8')
 const block = (language: string) => new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``).exec(readme)?.[1] ?? ''
 
-describe('the README of temporal', () => {
+describe('the Temporal README', () => {
   let dir: string
   beforeAll(async () => {
     dir = await mkdtemp(join(tmpdir(), 'holdfast-temporal-readme-'))
@@ -216,16 +219,16 @@ describe('the README of temporal', () => {
     if (dir) await rm(dir, { recursive: true, force: true })
   })
 
-  it('shows a configuration that holds', () => {
+  it('shows a valid configuration', () => {
     const { sources } = parse(block('yaml')) as { sources: Record<string, unknown> }
     expect(sourceSchema.parse(sources['workflows'])).toMatchObject({ driver: 'temporal', namespace: 'shop', settle: '1m' })
   })
 
-  it('names every part that a restore can be asked for', () => {
+  it('names every part that can be selected for a restore', () => {
     for (const choice of SELECTABLE_PARTS) expect(readme).toContain(`\`${choice}\``)
   })
 
-  it('shows an event of a history with nothing but age, zstd, node and the published messages', async () => {
+  it('has scripts that decode a history with only age, zstd, node and the public protobuf messages', async () => {
     for (const part of ['closed/000001.histories', 'closed/000001.index.ndjson']) {
       const key = first.artifacts.find((artifact) => artifact.part === part)?.key ?? ''
       const chunks: Buffer[] = []

@@ -10,7 +10,7 @@ import { processesIn } from '../../src/process/find-processes.ts'
 import { until } from '../../src/process/wait.ts'
 import { createNamespaceEndpoint } from '../../src/temporal/namespace-session.ts'
 import { contextFor, describeDriver, type DriverHarness, type Tampering } from '../conformance/driver.ts'
-import { openTemporalBench, schedulesOf, type TemporalBench } from '../support/temporal.ts'
+import { openTemporalBench, describeSampleSchedules, type TemporalBench } from '../support/temporal.ts'
 
 // No test changes the sample.
 let bench: TemporalBench
@@ -21,12 +21,15 @@ beforeAll(async () => {
 })
 afterAll(() => bench?.close())
 
-const on = async (target: RestoredInstance, work: (connection: Connection, namespace: string) => Promise<unknown>): Promise<void> => {
+const withConnection = async (
+  target: RestoredInstance,
+  work: (connection: Connection, namespace: string) => Promise<unknown>,
+): Promise<void> => {
   const connection = await Connection.connect({ address: target.connection })
   await work(connection, target.database).finally(() => connection.close())
 }
 
-/** The list of schedules lags behind. */
+/** Waits for the schedule count, because the schedule list is eventually consistent. */
 const untilListed = ({ workflowService }: Connection, namespace: string, count: number) =>
   until(async () => (await workflowService.listSchedules({ namespace, maximumPageSize: 100 })).schedules.length === count, {
     timeoutMs: 90_000,
@@ -34,16 +37,18 @@ const untilListed = ({ workflowService }: Connection, namespace: string, count: 
     what: `${count} schedules in the list`,
   })
 
-/** Changes a schedule, and puts back what it was. */
+/** Returns a tampering that modifies a schedule. */
 function schedule(name: string, id: string, red: RegExp, alter: (state: Record<string, unknown>) => void): Tampering {
   let before: object | null | undefined
   const update = (target: RestoredInstance, to: object | null | undefined) =>
-    on(target, ({ workflowService }, namespace) => workflowService.updateSchedule({ namespace, scheduleId: id, schedule: to ?? {} }))
+    withConnection(target, ({ workflowService }, namespace) =>
+      workflowService.updateSchedule({ namespace, scheduleId: id, schedule: to ?? {} }),
+    )
   return {
     name,
     red,
     async change(target) {
-      await on(target, async ({ workflowService }, namespace) => {
+      await withConnection(target, async ({ workflowService }, namespace) => {
         before = (await workflowService.describeSchedule({ namespace, scheduleId: id })).schedule
       })
       const altered = structuredClone(JSON.parse(JSON.stringify(before))) as Record<string, unknown>
@@ -57,7 +62,7 @@ function schedule(name: string, id: string, red: RegExp, alter: (state: Record<s
   }
 }
 
-/** Changes one byte of a file, and puts it back. */
+/** Returns a tampering that flips one bit of a history file. A negative `at` counts from the end. */
 function file(name: string, part: string, at: number, red: RegExp): Tampering {
   const flip = async ({ dir }: RestoredInstance) => {
     const path = join(dir, 'histories', part)
@@ -86,7 +91,7 @@ function cut(name: string, part: string, red: RegExp): Tampering {
 async function leaks(target: RestoredInstance): Promise<string[]> {
   const found: string[] = []
   if (!/^127\.0\.0\.1:\d+$/.test(target.connection)) found.push(`it listens on ${target.connection}`)
-  await on(target, async ({ workflowService }, namespace) => {
+  await withConnection(target, async ({ workflowService }, namespace) => {
     const { schedules } = await workflowService.listSchedules({ namespace, maximumPageSize: 100 })
     for (const { scheduleId, info } of schedules) if (!info?.paused) found.push(`${scheduleId} runs`)
     const { count } = await workflowService.countWorkflowExecutions({ namespace })
@@ -102,7 +107,7 @@ async function openHarness(): Promise<DriverHarness> {
     return `${await sample.contents()}\n${count} runs`
   }
   return {
-    // Bundles of a few histories, so that there are several.
+    // Small bundles, so that the backup has several.
     driver: bench.driver({}, undefined, { histories: 7, bytes: 1_000_000 }),
     scratchRoot,
     state,
@@ -133,14 +138,14 @@ async function openHarness(): Promise<DriverHarness> {
         name: 'an added schedule',
         red: /^no other schedules$/,
         change: (target) =>
-          on(target, async (connection, namespace) => {
+          withConnection(target, async (connection, namespace) => {
             const { workflowService } = connection
             const { schedule: one } = await workflowService.describeSchedule({ namespace, scheduleId: 'cleanup' })
             await workflowService.createSchedule({ namespace, scheduleId: 'extra', schedule: one ?? {}, requestId: 'extra' })
             await untilListed(connection, namespace, 4)
           }),
         undo: (target) =>
-          on(target, async (connection, namespace) => {
+          withConnection(target, async (connection, namespace) => {
             await connection.workflowService.deleteSchedule({ namespace, scheduleId: 'extra' })
             await untilListed(connection, namespace, 3)
           }),
@@ -149,14 +154,14 @@ async function openHarness(): Promise<DriverHarness> {
         name: 'another owner',
         red: /^namespace$/,
         change: (target) =>
-          on(target, ({ workflowService }, namespace) =>
+          withConnection(target, ({ workflowService }, namespace) =>
             workflowService.updateNamespace({
               namespace,
               updateInfo: { description: 'orders and what becomes of them', ownerEmail: 'other@example.com' },
             }),
           ),
         undo: (target) =>
-          on(target, ({ workflowService }, namespace) =>
+          withConnection(target, ({ workflowService }, namespace) =>
             workflowService.updateNamespace({
               namespace,
               updateInfo: { description: 'orders and what becomes of them', ownerEmail: 'shop@example.com' },
@@ -167,11 +172,11 @@ async function openHarness(): Promise<DriverHarness> {
         name: 'an added search attribute',
         red: /^search attributes$/,
         change: (target) =>
-          on(target, ({ operatorService }, namespace) =>
+          withConnection(target, ({ operatorService }, namespace) =>
             operatorService.addSearchAttributes({ namespace, searchAttributes: { Extra: 5 } }),
           ),
         undo: (target) =>
-          on(target, ({ operatorService }, namespace) =>
+          withConnection(target, ({ operatorService }, namespace) =>
             operatorService.removeSearchAttributes({ namespace, searchAttributes: ['Extra'] }),
           ),
       },
@@ -185,7 +190,7 @@ async function openHarness(): Promise<DriverHarness> {
 
 describeDriver('temporal', openHarness)
 
-/** The cluster to restore into. Each test has a namespace of its own there. */
+/** The target cluster for restores. Each test uses its own namespace. */
 let other: TemporalServer
 let connection: Connection
 let client: Client
@@ -204,18 +209,18 @@ beforeEach(() => {
   client = new Client({ connection, namespace })
 })
 
-const there = (): SourceDriver => bench.driver({ address: other.address, namespace })
-const liveOf = (driver = there()): InPlaceRestore => driver.live as InPlaceRestore
-const looking = () => ({ context: contextFor(), source: bench.source })
-const filling = (choice: DriverRestoreOptions, dir = 'aside') => ({ ...looking(), dir: join(bench.scratch, dir), choice })
+const targetDriver = (): SourceDriver => bench.driver({ address: other.address, namespace })
+const liveOf = (driver = targetDriver()): InPlaceRestore => driver.live as InPlaceRestore
+const checkContext = () => ({ context: contextFor(), source: bench.source })
+const commitContext = (choice: DriverRestoreOptions, dir = 'aside') => ({ ...checkContext(), dir: join(bench.scratch, dir), choice })
 
-/** Staging starts a scratch server, and the swap uses nothing of it. So only one test for each choice of parts sets `staged`. */
+/** Staging starts a scratch server that the commit does not use, so only one test per selection of parts sets `staged`. */
 async function restore(choice: DriverRestoreOptions = {}, { staged = false } = {}) {
   const live = liveOf()
   const confirm = await live.fingerprint()
-  await live.check(point, confirm, choice, looking())
+  await live.check(point, confirm, choice, checkContext())
   if (staged) await live.restoreAside(contextFor(), point, bench.source, { dir: join(bench.scratch, 'aside'), choice })
-  return { confirm, ...(await live.swap(point, confirm, undefined, filling(choice))) }
+  return { confirm, ...(await live.swap(point, confirm, undefined, commitContext(choice))) }
 }
 
 const register = async (): Promise<void> => {
@@ -233,33 +238,33 @@ const runs = async (query: string) => {
 }
 
 describe('a restore into a live namespace', () => {
-  it('is refused where the namespace is the one that runs it, whatever its address is called and whatever was confirmed', async () => {
+  it('is refused for the namespace that Holdfast itself runs in, even under another address', async () => {
     const { address } = bench.sample.server
     const own = { address: address.replace('127.0.0.1', 'localhost'), namespace: NAMESPACE }
     const live = liveOf(bench.driver({}, own))
     const before = await bench.sample.contents()
     const refused = { code: 'SOURCE_UNFIT', message: expect.stringContaining('it runs this restore') }
     const confirm = await live.fingerprint()
-    await expect(live.check(point, confirm, { mode: 'replace' }, looking())).rejects.toMatchObject(refused)
-    await expect(live.swap(point, confirm, undefined, filling({ mode: 'replace' }))).rejects.toMatchObject(refused)
+    await expect(live.check(point, confirm, { mode: 'replace' }, checkContext())).rejects.toMatchObject(refused)
+    await expect(live.swap(point, confirm, undefined, commitContext({ mode: 'replace' }))).rejects.toMatchObject(refused)
     expect(await bench.sample.contents()).toBe(before)
   })
 
-  it('is refused without its fingerprint, which is not that of a namespace of the same name elsewhere', async () => {
+  it('is refused with the fingerprint of a namespace of the same name in another cluster', async () => {
     namespace = NAMESPACE
     await register()
     const [here, elsewhere] = [await liveOf(bench.driver()).fingerprint(), await liveOf().fingerprint()]
     expect(here).toMatch(/^[0-9a-f-]{36}\/[0-9a-f-]{36}$/)
     expect(elsewhere).not.toBe(here)
-    await expect(liveOf().check(point, here, {}, looking())).rejects.toMatchObject({
+    await expect(liveOf().check(point, here, {}, checkContext())).rejects.toMatchObject({
       code: 'CONFIRM_MISMATCH',
       details: { fingerprint: elsewhere },
     })
-    await expect(liveOf().swap(point, here, undefined, filling({}))).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
-    expect(await schedulesOf(client, namespace)).toEqual({})
+    await expect(liveOf().swap(point, here, undefined, commitContext({}))).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+    expect(await describeSampleSchedules(client, namespace)).toEqual({})
   })
 
-  it('makes the namespace where there is none, with every schedule paused and a note of how it was; again, it makes nothing', async () => {
+  it('creates a missing namespace with all schedules paused and annotated, and is idempotent', async () => {
     const { confirm, notes } = await restore({}, { staged: true })
     expect(confirm).toMatch(/\/-$/)
     const { namespaceInfo, config } = await client.workflowService.describeNamespace({ namespace })
@@ -269,7 +274,7 @@ describe('a restore into a live namespace', () => {
       data: { team: 'shop', tier: '1' },
     })
     expect(String(config?.workflowExecutionRetentionTtl?.seconds)).toBe('259200')
-    const found = await schedulesOf(client, namespace)
+    const found = await describeSampleSchedules(client, namespace)
     const marked = `restored by Holdfast from orders/${point.id}`
     expect(Object.fromEntries(Object.entries(found).map(([id, { paused, notes: note }]) => [id, `${paused} ${note}`]))).toEqual({
       report: `true ${marked}; running there`,
@@ -282,43 +287,43 @@ describe('a restore into a live namespace', () => {
       '4 runs were open at the time of the backup, and are not restarted. Their histories are in the recovery point. ' +
         `To get them as files: holdfast restore orders ${point.id} --part histories`,
     )
-    await liveOf().swap(point, confirm, undefined, filling({}))
-    expect(await schedulesOf(client, namespace)).toEqual(found)
+    await liveOf().swap(point, confirm, undefined, commitContext({}))
+    expect(await describeSampleSchedules(client, namespace)).toEqual(found)
     expect(await runs('')).toEqual([])
   })
 
-  it('a second time, makes again what was lost since the first', async () => {
+  it('recreates a schedule that was deleted since the previous restore', async () => {
     const choice: DriverRestoreOptions = { parts: ['schedules'], mode: 'upsert' }
     await restore(choice, { staged: true })
     await client.schedule.getHandle('campaign').delete()
-    await liveOf().swap(point, await liveOf().fingerprint(), undefined, filling(choice, 'again'))
+    await liveOf().swap(point, await liveOf().fingerprint(), undefined, commitContext(choice, 'again'))
     expect(await client.schedule.getHandle('campaign').describe()).toMatchObject({ scheduleId: 'campaign' })
   })
 
-  it('leaves a schedule that is there alone unless it may replace it, and refuses by default', async () => {
+  it('refuses an existing schedule by default, keeps it with upsert and overwrites it with replace', async () => {
     await register()
     const action = { type: 'startWorkflow' as const, workflowType: 'order', taskQueue: 'shop' }
     await client.schedule.create({ scheduleId: 'report', spec: { intervals: [{ every: '900d' }] }, action, state: { note: 'mine' } })
-    const mine = (await schedulesOf(client, namespace))['report']
+    const mine = (await describeSampleSchedules(client, namespace))['report']
     await expect(restore()).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
       message: expect.stringContaining('already has these schedules: report'),
     })
-    expect(await schedulesOf(client, namespace)).toEqual({ report: mine })
+    expect(await describeSampleSchedules(client, namespace)).toEqual({ report: mine })
     const { notes } = await restore({ mode: 'upsert' })
-    const upserted = await schedulesOf(client, namespace)
+    const upserted = await describeSampleSchedules(client, namespace)
     expect(Object.keys(upserted).sort()).toEqual(['campaign', 'cleanup', 'report'])
     expect(upserted['report']).toEqual(mine)
     expect(notes).toContainEqual('1 existing schedules were not changed: report')
     await restore({ mode: 'replace' })
-    const replaced = (await schedulesOf(client, namespace))['report']
+    const replaced = (await describeSampleSchedules(client, namespace))['report']
     expect(replaced).toMatchObject({ paused: true, notes: expect.stringContaining('running there') })
-    expect(replaced?.spec).toBe((await schedulesOf(bench.sample.client, NAMESPACE))['report']?.spec)
+    expect(replaced?.spec).toBe((await describeSampleSchedules(bench.sample.client, NAMESPACE))['report']?.spec)
   })
 
-  it('lets schedules run again that ran, and only those, where it is told to', async () => {
+  it('with running-schedules, unpauses only the schedules that were running at backup time', async () => {
     await restore({ parts: ['running-schedules'] }, { staged: true })
-    const found = await schedulesOf(client, namespace)
+    const found = await describeSampleSchedules(client, namespace)
     expect(Object.fromEntries(Object.entries(found).map(([id, { paused }]) => [id, paused]))).toEqual({
       report: false,
       campaign: false,
@@ -326,21 +331,21 @@ describe('a restore into a live namespace', () => {
     })
   })
 
-  it('is refused where a search attribute has another type, before anything is made', async () => {
+  it('is refused before any change if a search attribute has a different type', async () => {
     await register()
     await client.connection.operatorService.addSearchAttributes({ namespace, searchAttributes: { Amount: 2 } })
-    const check = liveOf().check(point, await liveOf().fingerprint(), { mode: 'replace' }, looking())
+    const check = liveOf().check(point, await liveOf().fingerprint(), { mode: 'replace' }, checkContext())
     await expect(check).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'Amount' })
-    expect(await schedulesOf(client, namespace)).toEqual({})
+    expect(await describeSampleSchedules(client, namespace)).toEqual({})
   })
 
-  it('refuses a part that there is not', async () => {
+  it('refuses an unknown part', async () => {
     await expect(restore({ parts: ['timers'] })).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'timers' })
   })
 })
 
-describe('a source', () => {
-  it('that does not answer is a failure that passes, a namespace that is not there is none', async () => {
+describe('a Temporal source', () => {
+  it('fails preflight with a retryable error if unreachable, and a permanent one if the namespace is missing', async () => {
     await expect(bench.driver({ address: '127.0.0.1:1' }).preflight(contextFor())).rejects.toMatchObject({
       code: 'SOURCE_UNREACHABLE',
       retryable: true,
@@ -352,12 +357,12 @@ describe('a source', () => {
     })
   })
 
-  it('without the program for a proof can be backed up, and preflight says what is lacking', async () => {
+  it('only gets a preflight warning if the temporal program for verification is missing', async () => {
     const { findings } = await bench.driver({ programs: { temporal: '/nowhere/temporal' } }).preflight(contextFor())
     expect(findings).toContainEqual(expect.objectContaining({ name: 'scratch server', ok: false, required: false }))
   })
 
-  it('takes its certificate and its key from references, at the last moment, and switches TLS on for a key', async () => {
+  it('resolves its TLS and API key secrets lazily, and enables TLS if it has an API key', async () => {
     const asked: string[] = []
     const secret = async (reference: string) => {
       asked.push(reference)

@@ -1,4 +1,4 @@
-/** Traffic by Route 53, on moto; its PENDING state on a marked stub before moto. */
+/** Tests the Route 53 DNS provider against moto. A stand-in proxy in front of moto simulates the PENDING status. */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -70,7 +70,7 @@ const alias = (DNSName: string, Type: 'A' | 'AAAA' = 'A', HostedZoneId = 'Z35SXD
 
 type Given = Omit<ResourceRecordSet, 'Name'>
 
-/** A record of its own with these sets, made behind Holdfast's back. */
+/** Creates a uniquely named record with these sets, bypassing Holdfast. */
 async function record(...sets: Given[]): Promise<string> {
   const name = `db${++names}.${ZONE}`
   if (sets.length > 0) await put(name, ...sets)
@@ -80,7 +80,7 @@ async function put(name: string, ...sets: Given[]): Promise<void> {
   const Changes = sets.map((set) => ({ Action: 'UPSERT' as const, ResourceRecordSet: { Name: name, ...set } as ResourceRecordSet }))
   await client.send(new ChangeResourceRecordSetsCommand({ HostedZoneId: zone, ChangeBatch: { Changes } }))
 }
-/** What the service has at the name, as it says it. */
+/** Returns the record sets that Route 53 lists for the name. */
 async function served(name: string): Promise<Given[]> {
   const { ResourceRecordSets = [] } = await client.send(new ListResourceRecordSetsCommand({ HostedZoneId: zone }))
   return ResourceRecordSets.filter(({ Name }) => Name === `${name}.`).map(({ Name: _name, ...set }) => set)
@@ -161,7 +161,7 @@ describe.each(cases)('$name', ({ before, config = {}, after }) => {
   })
 })
 
-describe('several sets at one name', () => {
+describe('several record sets with one name', () => {
   const weighted = (SetIdentifier: string, Weight: number, value: string): Given => ({ ...plain('A', [value]), SetIdentifier, Weight })
 
   test('only the one with the configured identifier is moved, and keeps its weight and health check', async () => {
@@ -178,7 +178,7 @@ describe('several sets at one name', () => {
     expect(await served(name)).toEqual(asItWas)
   })
 
-  test('a failover role is kept; a weight of the config is set', async () => {
+  test('keeps the failover role of a set, and applies the configured weight to a new set', async () => {
     const name = await record({ ...plain('A', ['10.0.0.2']), SetIdentifier: 'first', Failover: 'PRIMARY' })
     await (await trafficFor(name, { setIdentifier: 'first' })).move(WEST, { signal })
     expect(await served(name)).toMatchObject([{ SetIdentifier: 'first', Failover: 'PRIMARY', ResourceRecords: [{ Value: '10.0.0.3' }] }])
@@ -187,7 +187,7 @@ describe('several sets at one name', () => {
     expect(await served(fresh)).toMatchObject([{ SetIdentifier: 'new', Weight: 5 }])
   })
 
-  test('without an identifier in the config nothing is guessed', async () => {
+  test('fails with CONFIG_INVALID if setIdentifier is missing or does not match the record', async () => {
     const name = await record(weighted('main', 90, '10.0.0.2'), weighted('canary', 10, '10.0.0.7'))
     const error = await failureOf((await trafficFor(name)).move(WEST, { signal }))
     expect(error).toMatchObject({ code: 'CONFIG_INVALID', object: name })
@@ -202,8 +202,8 @@ describe('several sets at one name', () => {
   })
 })
 
-describe('running twice and meeting others', () => {
-  test('a move that runs again changes nothing, still knows what was before, and still waits for INSYNC', async () => {
+describe('retries and concurrent changes', () => {
+  test('a repeated move changes nothing, reports the original state and still waits for INSYNC', async () => {
     const name = await record(plain('A', ['10.0.0.2'], 77))
     const traffic = await trafficFor(name)
     const previous = JSON.parse(JSON.stringify(await traffic.current({ signal }))) as DnsRecordState
@@ -215,7 +215,7 @@ describe('running twice and meeting others', () => {
     })
   })
 
-  test('a change by somebody else is kept: by a move, by an undo, by a confirmation', async () => {
+  test('move, undo and confirm report a conflict and do not overwrite an external change', async () => {
     const name = await record(plain('A', ['10.0.0.2']))
     const traffic = await trafficFor(name)
     const previous = await traffic.current({ signal })
@@ -253,8 +253,8 @@ async function behindStub(pendingTimes: number | 'denied', use: (endpoint: strin
   }
 }
 
-describe('PENDING', () => {
-  test('is waited out until INSYNC', async () => {
+describe('a Route 53 change in status PENDING', () => {
+  test('is polled until it is INSYNC', async () => {
     const name = await record(plain('A', ['10.0.0.2']))
     await behindStub(2, async (endpoint) => {
       const report = await (await trafficFor(name, { endpoint })).move(WEST, { signal })
@@ -263,7 +263,7 @@ describe('PENDING', () => {
     })
   })
 
-  test('without end is an error that may be tried again, and names the change', async () => {
+  test('times out with a retryable error that suggests get-change', async () => {
     const name = await record(plain('A', ['10.0.0.2']))
     await behindStub(1e9, async (endpoint) => {
       const traffic = await trafficFor(name, { endpoint })
@@ -273,7 +273,7 @@ describe('PENDING', () => {
     })
   })
 
-  test('ends when the run is cancelled', async () => {
+  test('is no longer polled after cancellation', async () => {
     const name = await record(plain('A', ['10.0.0.2']))
     await behindStub(1e9, async (endpoint) => {
       const cancelled = new AbortController()
@@ -288,8 +288,8 @@ describe('PENDING', () => {
   })
 })
 
-describe('what goes wrong is named', () => {
-  test('a zone that is not there, an API that is not there, values that cannot be', async () => {
+describe('Route 53 errors', () => {
+  test('reports an unknown zone, an unreachable API and invalid values, and leaves the record unchanged', async () => {
     const name = await record(plain('A', ['10.0.0.2']))
     expect(await failureOf((await trafficFor(name, { zone: 'Z000000NONE' })).move(WEST, { signal }))).toMatchObject({
       code: 'CONFIG_INVALID',
@@ -316,7 +316,7 @@ describe('what goes wrong is named', () => {
     expect(await served(name)).toMatchObject([{ ResourceRecords: [{ Value: '10.0.0.2' }] }])
   })
 
-  test('credentials that may not do it: the permissions to grant', async () => {
+  test('names the permissions to grant if access is denied', async () => {
     const name = await record(plain('A', ['10.0.0.2']))
     await behindStub('denied', async (endpoint) => {
       const error = await failureOf((await trafficFor(name, { endpoint })).move(WEST, { signal }))

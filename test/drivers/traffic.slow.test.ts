@@ -1,4 +1,4 @@
-/** Traffic by dynamic DNS updates, on a real bind9. */
+/** Tests the dynamic DNS update (RFC 2136) provider against a real bind9. */
 import { readdirSync, readFileSync } from 'node:fs'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { type DnsServer, startDns } from '../../scripts/toolbox/dns.ts'
@@ -46,7 +46,7 @@ const updateServer = () => ({ server: dns.server, zone: ZONE, key: dns.key })
 const state = (record: string, ...sets: DnsRecordState['sets']): DnsRecordState => ({ record, sets })
 const a = (values: string[], ttl = 30) => ({ type: 'A', ttl, values })
 
-/** A record of its own with these sets, put there behind Holdfast's back. */
+/** Creates a uniquely named record with these sets, outside the move under test. */
 async function record(...sets: DnsRecordState['sets']): Promise<string> {
   const name = `db${++names}.${ZONE}`
   await set(name, ...sets)
@@ -65,7 +65,7 @@ async function failureOf(promise: Promise<unknown>): Promise<HoldfastError> {
   return error as HoldfastError
 }
 
-describe('a move', () => {
+describe('moving a DNS record', () => {
   test('is confirmed by the authoritative server and seen by clients', async () => {
     const name = await record(a(['127.0.0.2'], 17))
     const traffic = await trafficFor(name)
@@ -84,7 +84,7 @@ describe('a move', () => {
     expect(await traffic.confirm(WEST, { signal })).toEqual({ confirmedBy: [dns.server], silent: [] })
   })
 
-  test('that runs again changes nothing and still knows what was before', async () => {
+  test('is idempotent and still reports the original state', async () => {
     const name = await record(a(['127.0.0.2'], 45))
     const traffic = await trafficFor(name)
     const previous = await traffic.current({ signal })
@@ -93,7 +93,7 @@ describe('a move', () => {
     expect(again).toMatchObject({ changed: false, previous })
   })
 
-  test('replaces all addresses of the name: many, IPv6, an alias', async () => {
+  test('replaces all existing A, AAAA and CNAME records of the name', async () => {
     const many = await record(a(['127.0.0.2', '127.0.0.9'], 60), { type: 'AAAA', ttl: 60, values: ['fd00::2'] })
     await (await trafficFor(many)).move(WEST, { signal })
     expect(await (await trafficFor(many)).current({ signal })).toEqual(state(many, a(['127.0.0.3'])))
@@ -102,7 +102,7 @@ describe('a move', () => {
     expect(await (await trafficFor(alias)).current({ signal })).toEqual(state(alias, a(['127.0.0.2'])))
   })
 
-  test('to a site with a host name makes an alias, to one with an IPv6 address an AAAA', async () => {
+  test('creates a CNAME for a host name and an AAAA record for an IPv6 address', async () => {
     const name = await record(a(['127.0.0.2']))
     await (await trafficFor(name)).move({ site: 'west', address: 'DB2.example.net' }, { signal })
     expect(await (await trafficFor(name)).current({ signal })).toEqual(
@@ -112,7 +112,7 @@ describe('a move', () => {
     expect(await (await trafficFor(name)).current({ signal })).toEqual(state(name, { type: 'AAAA', ttl: 30, values: ['fd00::3'] }))
   })
 
-  test('to an alias is refused beside records that an alias cannot stand with, and leaves the address', async () => {
+  test('refuses a CNAME if the name has other records, and keeps the address', async () => {
     const name = await record(a(['127.0.0.2']), { type: 'TXT', ttl: 30, values: ['owner'] })
     const error = await failureOf((await trafficFor(name)).move({ site: 'west', address: 'db2.example.net' }, { signal }))
     expect(error).toMatchObject({ code: 'SOURCE_UNFIT', object: name })
@@ -120,8 +120,8 @@ describe('a move', () => {
     expect(await resolveCurrentAddress(name, dns.server)).toBe('127.0.0.2')
   })
 
-  test('to an alias that the server drops silently puts the address back', async () => {
-    // HINFO is what a server that hides its records answers, so it is not taken for one.
+  test('restores the address if the server silently drops the CNAME', async () => {
+    // Servers that hide their records answer with HINFO, so Holdfast does not count it as a conflicting record.
     const name = await record(a(['127.0.0.2'], 44), { type: 'HINFO', ttl: 30, values: ['PC Linux'] })
     const traffic = await trafficFor(name)
     expect(await failureOf(traffic.move({ site: 'west', address: 'db2.example.net' }, { signal }))).toMatchObject({
@@ -139,7 +139,7 @@ describe('undo', () => {
     ['an alias', [{ type: 'CNAME', ttl: 120, values: ['db1.example.net.'] }]],
     ['nothing', []],
   ]
-  test.each(cases)('puts back %s', async (_, sets) => {
+  test.each(cases)('restores a record that held %s', async (_, sets) => {
     const name = await record(...sets)
     const traffic = await trafficFor(name)
     const { previous, now } = await traffic.move(WEST, { signal })
@@ -149,7 +149,7 @@ describe('undo', () => {
     expect(await traffic.undo(kept.previous, { signal, expected: kept.now })).toMatchObject({ changed: false })
   })
 
-  test('of a record that somebody else has changed since is refused', async () => {
+  test('is refused if the record was changed externally since the move', async () => {
     const name = await record(a(['127.0.0.2']))
     const traffic = await trafficFor(name)
     const { previous, now } = await traffic.move(WEST, { signal })
@@ -164,7 +164,7 @@ describe('undo', () => {
 })
 
 describe('compare and set', () => {
-  test('a change by somebody else since the state was read is kept, and named', async () => {
+  test('keeps and reports an external change made after the state was read', async () => {
     const name = await record(a(['127.0.0.2']))
     const traffic = await trafficFor(name)
     const previous = await traffic.current({ signal })
@@ -183,7 +183,7 @@ describe('compare and set', () => {
     ['nothing any more', [a(['127.0.0.2'])], []],
     ['something where nothing was', [], [a(['127.0.0.44'])]],
   ]
-  test.each(stale)('the server itself refuses the update of a straggler that does not know of %s', async (_, knew, meanwhile) => {
+  test.each(stale)('the server rejects the update of a stale attempt if the record now holds %s', async (_, knew, meanwhile) => {
     const name = await record(...meanwhile)
     expect(await compareAndSetRecords(updateServer(), state(name, ...knew), [a(['127.0.0.3'])], signal)).toBe('lost')
     expect(await (await trafficFor(name)).current({ signal })).toEqual(state(name, ...meanwhile))
@@ -191,7 +191,7 @@ describe('compare and set', () => {
 })
 
 describe('several authoritative servers', () => {
-  test('a secondary that follows confirms too', async () => {
+  test('a secondary also confirms the move', async () => {
     const address = '127.0.0.1'
     const port = await freePort(address)
     const primary = await startDns({
@@ -212,7 +212,7 @@ describe('several authoritative servers', () => {
     }
   })
 
-  test('one that goes on giving the old answer is named, and the move may be tried again', async () => {
+  test('a server that keeps returning the old address is named in a retryable error', async () => {
     const name = await record(a(['127.0.0.2']))
     const behind = await startDns({ zone: ZONE, records: [{ name: `${name}.`, type: 'A', ttl: 30, value: '127.0.0.2' }] })
     try {
@@ -225,7 +225,7 @@ describe('several authoritative servers', () => {
     }
   })
 
-  test('one that answers nobody is listed and not waited for', async () => {
+  test('an unreachable server is listed as silent and does not block the move', async () => {
     const name = await record(a(['127.0.0.2']))
     const gone = `127.0.0.1:${await freePort()}`
     const report = await (await trafficFor(name, { servers: [gone] })).move(WEST, { signal })
@@ -233,7 +233,7 @@ describe('several authoritative servers', () => {
   })
 })
 
-describe('what goes wrong is named', () => {
+describe('dynamic DNS errors', () => {
   async function refusal(changes: Partial<Rfc2136Config>): Promise<{ error: HoldfastError; traffic: DnsProvider }> {
     const name = await record(a(['127.0.0.2']))
     const traffic = await trafficFor(name, changes)
@@ -242,7 +242,7 @@ describe('what goes wrong is named', () => {
     return { error, traffic }
   }
 
-  test('a key with another secret, and a key that the server does not know', async () => {
+  test('reports TRAFFIC_DENIED for a wrong secret or an unknown key', async () => {
     process.env.TEST_OTHER_SECRET = Buffer.alloc(32, 7).toString('base64')
     const wrong = await refusal({ key: key({ secret: '${env:TEST_OTHER_SECRET}' }) })
     expect(wrong.error).toMatchObject({ code: 'TRAFFIC_DENIED', retryable: false })
@@ -253,14 +253,14 @@ describe('what goes wrong is named', () => {
     expect(findings.map(({ ok }) => ok)).toEqual([true, false])
   })
 
-  test('a secret that is not base64, without repeating it', async () => {
+  test('rejects a secret that is not base64, without including it in the error', async () => {
     process.env.TEST_BAD_SECRET = 'hunter2!hunter2!'
     const { error } = await refusal({ key: key({ secret: '${env:TEST_BAD_SECRET}' }) })
     expect(error.code).toBe('CONFIG_INVALID')
     expect(JSON.stringify({ ...error, message: error.message })).not.toContain('hunter2')
   })
 
-  test('a zone that the server does not hold', async () => {
+  test('reports a zone that the server does not serve', async () => {
     const traffic = await trafficFor('db.elsewhere.test', { zone: 'elsewhere.test' })
     expect(await failureOf(traffic.move(WEST, { signal }))).toMatchObject({ code: 'TRAFFIC_UNCONFIRMED', object: dns.server })
     expect(
@@ -273,7 +273,7 @@ describe('what goes wrong is named', () => {
     })
   })
 
-  test('a server that is down: an error that may be tried again', async () => {
+  test('reports a retryable error if the server is down', async () => {
     const down = `127.0.0.1:${await freePort()}`
     const traffic = await trafficFor(`db.${ZONE}`, { server: down })
     expect(await failureOf(traffic.move(WEST, { signal }))).toMatchObject({ code: 'TRAFFIC_UNCONFIRMED', retryable: true, object: down })
@@ -285,7 +285,7 @@ describe('what goes wrong is named', () => {
   })
 })
 
-test('a precheck passes where a move would, and changes nothing', async () => {
+test('precheck passes for a valid configuration and does not change the record', async () => {
   const name = await record(a(['127.0.0.2']))
   const traffic = await trafficFor(name)
   const findings = await traffic.precheck({ signal })
@@ -299,7 +299,7 @@ test('a precheck passes where a move would, and changes nothing', async () => {
 test('the secret is in no process list while an update runs, and a cancelled update leaves no process', async () => {
   const name = await record(a(['127.0.0.2']))
   const held = new AbortController()
-  // A server that hangs keeps nsupdate running long enough to look.
+  // Suspend the server, so that nsupdate runs long enough to be inspected.
   process.kill(dns.pid, 'SIGSTOP')
   try {
     const update = failureOf(compareAndSetRecords(updateServer(), state(name, a(['127.0.0.2'])), [a(['127.0.0.3'])], held.signal))

@@ -1,4 +1,4 @@
-/** Valkey, which tells old clients that it is Redis 7.2.4. */
+/** Tests the Redis driver against Valkey, which reports itself to old clients as Redis 7.2.4. */
 import { realpathSync } from 'node:fs'
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -18,17 +18,17 @@ import { ask, contentsOf, fillRedis, redisConfig, redisDriver } from '../support
 const PROGRAMS = (['valkey-8', 'valkey-server'] as const).filter(lookUpProgram)
 
 describe.each(PROGRAMS)('%s', (program) => {
-  // Its check program is the server by another name.
+  // valkey-check-rdb is the server binary under another name.
   const folder = dirname(realpathSync(findProgram(program)))
   const programs = {
     server: join(folder, 'valkey-server'),
     cli: join(folder, 'valkey-cli'),
     checkRdb: join(folder, 'valkey-check-rdb'),
   }
-  // For the newest version only. The restore in place below backs up, restores and verifies with each.
+  // Run the driver contract for the newest version only. The restore in place test below backs up, restores and verifies with each version.
   if (program === PROGRAMS.at(-1)) describeDriver(program, () => openHarness({ start: () => startValkey({}, program), programs }))
 
-  it('has programs that doctor accepts, unlike a check program that only fails', async () => {
+  it('doctor accepts its programs and rejects a checkRdb program that always fails', async () => {
     const failed = async (checkRdb: string) => {
       const findings = createDoctorRecorder('tools')
       const sources = { cache: redisConfig('redis://127.0.0.1', tmpdir(), { programs: { ...programs, checkRdb } }) }
@@ -38,7 +38,7 @@ describe.each(PROGRAMS)('%s', (program) => {
     expect([await failed(programs.checkRdb), await failed('false')]).toEqual([[], ['false']])
   })
 
-  it('is restored in place by programs of its own version, and not by those of Redis; and with all that only it has', async () => {
+  it('is restored in place with Valkey programs but not Redis ones; hash field expiry needs fetch: folder', async () => {
     const server = await startValkey({ args: ['--repl-diskless-sync-delay', '0'] }, program)
     const dir = await mkdtemp(join(tmpdir(), 'hfv-'))
     const repository = await openRepository()
@@ -61,7 +61,7 @@ describe.each(PROGRAMS)('%s', (program) => {
       expect(swapped.warnings).toBeUndefined()
       expect(await contentsOf(server.url)).toBe(before)
       if (program === 'valkey-8') return
-      // Only this version has them, and its client cannot read them.
+      // Only the newer version has hash field expiry, and its client cannot read it in a dump.
       await ask(server.url, 'HEXPIRE', 'big hash', '86400', 'FIELDS', '1', 'field 7')
       await expect(takePoint(driver, repository, nextRequest())).rejects.toMatchObject({ next: expect.stringContaining('fetch: folder') })
       const fromFolder = await redisDriver(redisConfig(server.url, dir, { programs, fetch: 'folder', host: 'here', dataDir: server.dir }))

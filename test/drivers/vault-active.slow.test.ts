@@ -1,4 +1,4 @@
-/** A restore in place goes to the active node, and succeeds only if the server is seen to have applied it. */
+/** Tests that a restore in place targets the active node, and succeeds only after confirming that the server applied the snapshot. */
 import { once } from 'node:events'
 import { mkdtemp, rm } from 'node:fs/promises'
 import { createServer, type Server } from 'node:http'
@@ -11,10 +11,20 @@ import type { InPlaceRestore } from '../../src/drivers/driver.ts'
 import { writeJournal } from '../../src/drivers/vault/scratch.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
-import { ask, backupToken, type Filled, fillVault, openVault, unseal, VAULTS, vaultConfig, vaultDriver } from '../support/vault.ts'
+import {
+  requestVault,
+  backupToken,
+  type InitializedVault,
+  fillVault,
+  openVault,
+  unseal,
+  VAULTS,
+  vaultConfig,
+  vaultDriver,
+} from '../support/vault.ts'
 
 describe.each(VAULTS)('a restore in place of %s', (program) => {
-  let active: Filled
+  let active: InitializedVault
   let repository: Repository
   let manifest: Manifest
   let token: string
@@ -30,8 +40,8 @@ describe.each(VAULTS)('a restore in place of %s', (program) => {
     for (const one of [dir, repository?.dir]) if (one) await rm(one, { recursive: true, force: true })
   })
   // Only a value changes, so the names of mounts and keys cannot tell whether the restore happened.
-  const change = () => ask(active.url, active.rootToken, 'POST', 'secret/data/api', { data: { password: 'changed' } })
-  const password = async () => (await ask(active.url, active.rootToken, 'GET', 'secret/data/api')).body.data?.['data']
+  const change = () => requestVault(active.url, active.rootToken, 'POST', 'secret/data/api', { data: { password: 'changed' } })
+  const password = async () => (await requestVault(active.url, active.rootToken, 'GET', 'secret/data/api')).body.data?.['data']
   beforeEach(change)
 
   /** A node that forwards to the real server, except for `sys/leader` and restore requests, which it records and drops. */
@@ -47,7 +57,7 @@ describe.each(VAULTS)('a restore in place of %s', (program) => {
         return void response.writeHead(204).end()
       }
       const sent = String(request.headers['x-vault-token'])
-      const reply = await ask(active.url, sent, request.method ?? 'GET', path, body.length > 0 ? body : undefined)
+      const reply = await requestVault(active.url, sent, request.method ?? 'GET', path, body.length > 0 ? body : undefined)
       response.writeHead(reply.status).end(JSON.stringify({ ...reply.body, ...(path === 'sys/leader' && leader) }))
     })
     await once(server.listen(0, '127.0.0.1'), 'listening')
@@ -80,16 +90,16 @@ describe.each(VAULTS)('a restore in place of %s', (program) => {
 
   it('fails if the server accepts the snapshot without applying it', async () => {
     const node = await recordingNode()
-    // The limit must not end the upload, only the wait for its effect.
+    // The timeout must be long enough for the upload, so that it expires only while waiting for confirmation.
     const { commit } = await stage(node.url, { timeouts: { snapshot: '15s' } })
     await expect(commit()).rejects.toMatchObject({ code: 'VERIFY_FAILED', message: expect.stringContaining('Cannot confirm') })
     expect(node.restores).toHaveLength(1)
   })
 
-  it('does not take a sealed server for the result of an attempt that sent nothing', async () => {
+  it('does not treat a sealed server as success if the earlier attempt sent no snapshot', async () => {
     const staged = await stage(active.url)
     await writeJournal(staged.dir, { url: active.url })
-    await ask(active.url, active.rootToken, 'PUT', 'sys/seal')
+    await requestVault(active.url, active.rootToken, 'PUT', 'sys/seal')
     onTestFinished(async () => void (await unseal(active.url, active.keys)))
     await expect(staged.commit()).rejects.toMatchObject({ code: 'VERIFY_FAILED', retryable: false })
   })

@@ -1,4 +1,4 @@
-/** What a Vault needs that others do not: whole archives, keys of the source, and plain words where nothing was proved. */
+/** Tests the safeguards specific to Vault: archive integrity, unseal keys, and clear reporting when no restore was verified. */
 import { mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -14,10 +14,10 @@ import { run } from '../../src/process/run.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { pack, sumsOf } from '../support/stand-ins/vault/archive.ts'
 import {
-  ask,
+  requestVault,
   backupToken,
   contentsOfVault,
-  type Filled,
+  type InitializedVault,
   fillVault,
   isSealed,
   openStandIn,
@@ -30,9 +30,9 @@ import {
 
 const PATH = '/v1/sys/storage/raft/snapshot'
 
-describe('a Vault', () => {
-  let source: Filled
-  let other: Filled
+describe('the Vault driver', () => {
+  let source: InitializedVault
+  let other: InitializedVault
   let repository: Repository
   let driver: SourceDriver
   let manifest: Manifest
@@ -49,7 +49,7 @@ describe('a Vault', () => {
     token = await backupToken(source)
     driver = await vaultDriver(vaultConfig(source.url, token, { sealKeys: ['the safe in Bern'] }))
     const taken = await takePoint(driver, repository, nextRequest())
-    // As it comes back from a repository, whose records have their keys in order.
+    // Sort the keys, as in a manifest that is read from a repository.
     manifest = JSON.parse(canonicalize(taken) ?? '') as Manifest
   })
   afterAll(async () => {
@@ -66,7 +66,7 @@ describe('a Vault', () => {
     return { again: () => on.live?.swap(manifest, confirm, oid, filling), swapped: await on.live?.swap(manifest, confirm, oid, filling) }
   }
 
-  it('is recorded with its seal, its cluster and its index, and with no key of either kind', () => {
+  it('records the seal and the snapshot index in the manifest, but no tokens, unseal keys or secret paths', () => {
     expect(manifest.inventory).toMatchObject({
       seal: { type: 'shamir', threshold: 2, shares: 3, keys: 'the safe in Bern' },
       snapshot: { term: expect.any(Number), index: expect.any(Number) },
@@ -76,7 +76,7 @@ describe('a Vault', () => {
     for (const secret of [token, ...source.keys, source.rootToken, 'db/orders']) expect(text).not.toContain(secret)
   })
 
-  it('a download that breaks off is no point', async () => {
+  it('fails with a retryable error if the snapshot download is interrupted', async () => {
     const faulty = await openStandIn()
     await faulty.fail({ path: PATH, method: 'GET', cutAfterBytes: 700 })
     const broken = await vaultDriver(vaultConfig(faulty.url, faulty.rootToken))
@@ -84,7 +84,7 @@ describe('a Vault', () => {
     await faulty.stop()
   })
 
-  it('without a scratch the proof is red and says that no restore was proved', async () => {
+  it('fails verification if no scratch server is configured, although the archive is valid', async () => {
     const place = join(dir, 'offline')
     const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir: place })
     const assertions = await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] })
@@ -95,7 +95,7 @@ describe('a Vault', () => {
     await driver.destroy({ dir: place })
   })
 
-  it('a scratch that is the source itself is refused, and the source stays as it is', async () => {
+  it('refuses a scratch server that is the source itself, and leaves the source unchanged', async () => {
     const before = await contentsOfVault(source)
     const url = source.url.replace('127.0.0.1', 'localhost')
     const same = await vaultDriver(vaultConfig(source.url, token, { scratch: { ...scratchFor(source, source), url } }))
@@ -105,7 +105,7 @@ describe('a Vault', () => {
     expect(await contentsOfVault(source)).toBe(before)
   })
 
-  it('keys that do not fit make a red proof, and the scratch stays sealed', async () => {
+  it('fails verification with wrong unseal keys, and leaves the scratch server sealed', async () => {
     const scratch = await openVault()
     const wrong = await vaultDriver(vaultConfig(source.url, token, { scratch: { ...scratchFor(source, scratch), unsealKeys: other.keys } }))
     const place = join(dir, 'wrong')
@@ -119,9 +119,9 @@ describe('a Vault', () => {
     await scratch.stop()
   })
 
-  it('comes back over itself as it was, stays open, and may be swapped again', async () => {
+  it('restores in place on the same cluster without sealing it, and the commit is idempotent', async () => {
     const before = await contentsOfVault(source)
-    await ask(source.url, source.rootToken, 'DELETE', 'sys/mounts/secret')
+    await requestVault(source.url, source.rootToken, 'DELETE', 'sys/mounts/secret')
     const { swapped, again } = await over(driver)
     expect(swapped?.warnings).toBeUndefined()
     await again()
@@ -129,7 +129,7 @@ describe('a Vault', () => {
     await expect(driver.live?.check(manifest, 'another')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
   })
 
-  it('goes over another cluster only by mode replace, which names the keys before and after, and leaves it sealed', async () => {
+  it('restores to another cluster only with mode replace, names the required keys and leaves it sealed', async () => {
     const elsewhere = await vaultDriver(vaultConfig(other.url, other.rootToken))
     await expect(over(elsewhere)).rejects.toThrow(/ORIGINAL unseal keys.*the safe in Bern/)
     expect(await isSealed(other.url)).toBe(false)
@@ -141,8 +141,8 @@ describe('a Vault', () => {
     expect(await contentsOfVault({ url: other.url, rootToken: source.rootToken })).toBe(await contentsOfVault(source))
   })
 
-  it('a token without rights is told the policy to paste', async () => {
-    const { body } = await ask(source.url, source.rootToken, 'POST', 'auth/token/create', { policies: ['none'] })
+  it('prints the required policy if the token lacks permissions', async () => {
+    const { body } = await requestVault(source.url, source.rootToken, 'POST', 'auth/token/create', { policies: ['none'] })
     const poor = await vaultDriver(vaultConfig(source.url, String((body['auth'] as { client_token: string }).client_token)))
     const { findings } = await poor.preflight(contextFor())
     expect(findings.filter(({ ok, required }) => required && !ok)).toEqual([
@@ -157,7 +157,7 @@ const META = Buffer.from(JSON.stringify({ Index: 7, Term: 2, Configuration: { Se
 const STATE = Buffer.alloc(300_000, 'state')
 const SUMS = Buffer.from(sumsOf({ 'meta.json': META, 'state.bin': STATE }))
 
-describe('a raft snapshot', () => {
+describe('Raft snapshot validation', () => {
   let dir: string
   beforeAll(async () => {
     dir = await mkdtemp(join(tmpdir(), 'holdfast-vault-archive-'))
@@ -170,7 +170,7 @@ describe('a raft snapshot', () => {
   }
   const whole = () => pack({ 'meta.json': META, 'state.bin': STATE, SHA256SUMS: SUMS, 'SHA256SUMS.sealed': Buffer.from('sealed') })
 
-  it('that is whole gives its index, its term and its sums', async () => {
+  it('returns the index, term, servers and state size of a valid snapshot', async () => {
     expect(await validateSnapshotFile(await written(whole()))).toMatchObject({
       index: 7,
       term: 2,
@@ -179,7 +179,7 @@ describe('a raft snapshot', () => {
     })
   })
 
-  it('with a member that has not the checksum written beside it is damaged, whatever gzip says', async () => {
+  it('rejects a member with a wrong SHA-256, even if the gzip stream is valid', async () => {
     const other = Buffer.from(STATE)
     other[1000] = 0
     const bytes = pack({ 'meta.json': META, 'state.bin': other, SHA256SUMS: SUMS })
@@ -189,7 +189,7 @@ describe('a raft snapshot', () => {
     })
   })
 
-  it('without a member, without sums, cut off, or no archive at all is damaged', async () => {
+  it('rejects missing members, missing checksums, truncation and files that are not archives', async () => {
     const bad = [
       pack({ 'meta.json': META, SHA256SUMS: SUMS }),
       pack({ 'meta.json': META, 'state.bin': STATE }),
@@ -201,15 +201,15 @@ describe('a raft snapshot', () => {
     for (const bytes of bad) await expect(validateSnapshotFile(await written(bytes))).rejects.toMatchObject({ code: 'INTEGRITY' })
   })
 
-  it('is opened and checked by hand as the README says', async () => {
+  it('can be done manually with the command in the README', async () => {
     await written(whole())
     const line = README.split('\n').find((one) => one.startsWith('mkdir raft')) ?? ''
     expect((await run({ program: 'sh', args: ['-c', line], cwd: dir })).stdout.toString()).toMatch(/state\.bin: OK/)
   })
 })
 
-describe('the README of vault', () => {
-  it('shows a configuration that holds', () => {
+describe('the Vault README', () => {
+  it('shows a valid configuration', () => {
     const yaml = /```yaml\n(.*?)```/s.exec(README)?.[1] ?? ''
     const { sources } = parse(yaml) as { sources: Record<string, unknown> }
     expect(sourceSchema.parse(sources['secrets'])).toMatchObject({ driver: 'vault', scratch: { unsealKeys: { length: 3 } } })

@@ -1,4 +1,7 @@
-/** The server that restores are verified on has all secrets of the source: it is opened with the configured keys only, and never left open. */
+/**
+ * The scratch server used for verification holds all secrets of the source. It must be unsealed only with the configured keys, and never
+ * left unsealed.
+ */
 import { randomBytes } from 'node:crypto'
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -10,9 +13,9 @@ import type { SourceDriver } from '../../src/drivers/driver.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import {
-  ask,
+  requestVault,
   contentsOfVault,
-  type Filled,
+  type InitializedVault,
   fillVault,
   isSealed,
   openVault,
@@ -24,8 +27,8 @@ import {
 } from '../support/vault.ts'
 
 describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch server of %s', (program) => {
-  let source: Filled
-  let scratch: Filled
+  let source: InitializedVault
+  let scratch: InitializedVault
   let repository: Repository
   let dir: string
   beforeAll(async () => {
@@ -54,11 +57,11 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
     return failures(found)
   }
   const createToken = async (more: object) => {
-    const { body } = await ask(source.url, source.rootToken, 'POST', 'auth/token/create', { policies: ['root'], ...more })
+    const { body } = await requestVault(source.url, source.rootToken, 'POST', 'auth/token/create', { policies: ['root'], ...more })
     return String((body['auth'] as { client_token: string }).client_token)
   }
 
-  it('is opened with the configured keys after each restore, also if it was open already', async () => {
+  it('is unsealed with the configured keys after each restore, even if it was already unsealed', async () => {
     const manifest = await take()
     expect(await verified(await driverWith(), manifest)).toEqual([])
     await unseal(scratch.url, source.keys)
@@ -69,7 +72,7 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
     expect(await isSealed(scratch.url)).toBe(true)
   })
 
-  it('stays sealed if its token ends soon, or is newer than the backup, also while the source is down', async () => {
+  it('stays sealed if restoredToken expires soon or is newer than the backup, even while the source is down', async () => {
     const ending = await createToken({ ttl: '30m' })
     const manifest = await take()
     const newer = await createToken({ ttl: '48h' })
@@ -88,11 +91,11 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
     expect(await verified(await driverWith({}, down), manifest)).toEqual([])
   })
 
-  it('opens backups from before and after the unseal keys were changed, and the older one is restored in place only knowingly', async () => {
+  it('verifies backups from before and after a rekey; restoring the older one in place needs mode replace', async () => {
     const older = await take()
     const before = await contentsOfVault(source)
     const newKeys = await changeKeys(source, program)
-    await ask(source.url, source.rootToken, 'DELETE', 'secret/metadata/api')
+    await requestVault(source.url, source.rootToken, 'DELETE', 'secret/metadata/api')
     const newer = await take()
     const driver = await driverWith({ unsealKeys: [...source.keys, ...newKeys] })
     expect(await verified(driver, older)).toEqual([])
@@ -111,20 +114,20 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
     expect(swapped?.warnings).toBeUndefined()
     expect(swapped?.notes?.[0]).toMatch(/when the server starts again, unseal it with 2 of the 3 ORIGINAL/)
     expect(await contentsOfVault(source)).toBe(before)
-    await ask(source.url, source.rootToken, 'PUT', 'sys/seal')
+    await requestVault(source.url, source.rootToken, 'PUT', 'sys/seal')
     await unseal(source.url, source.keys)
     expect(await contentsOfVault(source)).toBe(before)
   })
 })
 
-/** One key in the place of two of three. */
-async function changeKeys({ url, rootToken, keys }: Filled, program: string): Promise<string[]> {
+/** Rekeys the server from two of three shares to a single key. */
+async function changeKeys({ url, rootToken, keys }: InitializedVault, program: string): Promise<string[]> {
   const at = program === 'bao' ? 'sys/rotate/root' : 'sys/rekey'
-  const { body } = await ask(url, rootToken, 'PUT', `${at}/init`, { secret_shares: 1, secret_threshold: 1 })
+  const { body } = await requestVault(url, rootToken, 'PUT', `${at}/init`, { secret_shares: 1, secret_threshold: 1 })
   const nonce = String(body['nonce'] ?? body.data?.['nonce'])
   let last: Record<string, unknown> = {}
   for (const key of keys) {
-    const reply = await ask(url, rootToken, 'PUT', `${at}/update`, { key, nonce })
+    const reply = await requestVault(url, rootToken, 'PUT', `${at}/update`, { key, nonce })
     last = { ...reply.body, ...reply.body.data }
   }
   return last['keys_base64'] as string[]

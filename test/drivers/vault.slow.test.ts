@@ -1,10 +1,10 @@
-/** Vault and OpenBao as every driver: a server that is backed up, and one that its restores are proved on. */
+/** Runs the driver contract against Vault and OpenBao, with a source server and a scratch server for verification. */
 import { mkdtemp, readdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { describeDriver, type DriverHarness } from '../conformance/driver.ts'
 import {
-  ask,
+  requestVault,
   backupToken,
   contentsOfVault,
   fillVault,
@@ -23,17 +23,17 @@ async function openHarness(program: VaultProgram): Promise<DriverHarness> {
   await fillVault(source)
   const config = vaultConfig(source.url, await backupToken(source), { scratch: scratchFor(source, scratch) })
   const scratchRoot = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
-  // It opens with the keys of the source, and the proof seals it again.
+  // The scratch server is unsealed with the keys of the source. Verification seals it again.
   const onScratch = (method: string, path: string, body?: object) => async () => {
     await unseal(scratch.url, source.keys)
-    await ask(scratch.url, source.rootToken, method, path, body)
+    await requestVault(scratch.url, source.rootToken, method, path, body)
   }
   return {
     driver: await vaultDriver(config),
     scratchRoot,
     state: () => contentsOfVault(source),
     leftovers: async () => [],
-    // Open, the scratch would go on as a second Vault with the secrets of the source.
+    // If left unsealed, the scratch server would be a second Vault that serves the secrets of the source.
     alive: async (dir) => (await readdir(dir).catch(() => [])).length > 0 || !(await isSealed(scratch.url)),
     leaks: async () => ((await isSealed(scratch.url)) ? [] : ['open']),
     assertions: {

@@ -1,4 +1,4 @@
-/** From nothing to a run in two commands: init, and dev, which ends with everything that it started. */
+/** Tests `holdfast init` followed by `holdfast dev`, which must stop everything that it started. */
 import { mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { connect } from 'node:net'
 import { tmpdir } from 'node:os'
@@ -31,7 +31,7 @@ const listens = (at: number) =>
 const dev = () => ['dev', '--config', config, '--ui-port', String(uiPort)]
 
 describe('holdfast dev', { timeout: 400_000 }, () => {
-  it('serves Temporal, its UI and every role; Ctrl-C stops both, and leaves nothing', async () => {
+  it('runs Temporal, its UI and all worker roles, and cleans up on Ctrl-C', async () => {
     await answer(['init', '--no-connection', '--config', config])
     await writeFile(config, (await readFile(config, 'utf8')).replace('127.0.0.1:7233', `127.0.0.1:${port}`))
     const env = { TMPDIR: await mkdtemp(join(dir, 'tmp-')) }
@@ -47,23 +47,23 @@ describe('holdfast dev', { timeout: 400_000 }, () => {
           const { findings } = await answer<{ findings: { name: string; ok: boolean }[] }>(args, 3)
           return findings.filter(({ ok }) => !ok).map(({ name }) => name)
         }
-        // Temporal knows a worker only from its first poll, which may come after dev has said that it is ready.
+        // Temporal lists a worker only after its first poll, which may happen after dev reports that it is ready.
         await expect.poll(failing, { timeout: 60_000, interval: 1_000 }).toEqual(['schedules'])
         expect(await refusal(dev())).toMatchObject({ code: 'BUSY', exitCode: 5, object: `127.0.0.1:${port}` })
-        // The worker takes runs up: this one ends in a refusal of its own.
+        // The worker executes workflows: this error comes from the workflow itself.
         expect(await refusal(['list', 'nobody', '--config', config])).toMatchObject({ code: 'NOT_FOUND' })
         expect(await refusal(['backup', 'nobody', '--config', config])).toMatchObject({ code: 'NOT_FOUND', exitCode: 6 })
       },
     })
     expect(code, stderr).toBe(0)
-    // Its log: one structured line each, the SDK's own too.
+    // Every log line is JSON, including those of the SDK.
     for (const line of stderr.trim().split('\n')) expect(JSON.parse(line)).toMatchObject({ level: expect.stringMatching(/warn|error/) })
     expect(stdout).toMatch(/^\{/)
     expect([await listens(port), await listens(uiPort)]).toEqual([false, false])
     expect(await readdir(env.TMPDIR)).toEqual([])
   })
 
-  it('starts a server on this machine only', async () => {
+  it('refuses to start if the Temporal address is not local', async () => {
     await writeFile(config, (await readFile(config, 'utf8')).replace(`127.0.0.1:${port}`, 'temporal.example.com:7233'))
     expect(await refusal(dev())).toMatchObject({ code: 'CONFIG_INVALID', exitCode: 2, next: expect.stringContaining('holdfast worker') })
   })

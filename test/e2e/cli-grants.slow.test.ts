@@ -1,9 +1,9 @@
-/** What doctor says of grants, tried: a role that may do nothing, the statements it is given, and then nothing is missing. */
+/** Applies the grant statements that doctor prints to an unprivileged role, and checks that no privilege is missing afterwards. */
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from '../../src/cli/doctor/grants.ts'
 import { type Client, formatConnection, parseConnection, withClient } from '../../src/postgres/client.ts'
-import { setTraps, sprungIn } from '../support/traps.ts'
+import { setTraps, readTriggeredTraps } from '../support/traps.ts'
 
 let cluster: Cluster
 beforeAll(async () => {
@@ -41,14 +41,14 @@ describe('the grants that doctor prints', () => {
       (client) => fenceGrants(client, { canary: true }),
       [/alter role "the fence" replication/, /pg_promote/, /pg_read_file/, /pg_monitor/, /create on database shop/],
     ],
-  ])('to %s are all that is missing, and are accepted by the server as they stand', async (role, ask, wanted) => {
+  ])('for the %s role are valid SQL and are sufficient', async (role, ask, wanted) => {
     const missing = await as(role, ask)
     for (const statement of wanted) expect(missing.join('\n')).toMatch(statement)
     for (const statement of missing) await cluster.query(statement, 'shop')
     expect(await as(role, ask)).toEqual([])
   })
 
-  it('to rewind are asked for another role than the session has', async () => {
+  it('for the rewind role are determined from a session of another role', async () => {
     const ask = (role: string) => withClient(cluster.connection('shop'), {}, (client) => replicationGrants(client, role))
     expect(await ask('nobody yet')).toEqual(['create role "nobody yet" login replication;'])
     const missing = await ask('the rewind')
@@ -58,7 +58,7 @@ describe('the grants that doctor prints', () => {
     expect(await ask('the rewind')).toEqual([])
   })
 
-  it('are none for a superuser', async () => {
+  it('are empty for a superuser', async () => {
     const missing = await withClient(cluster.connection('shop'), {}, async (client) => [
       ...(await backup(client)),
       ...(await verifyGrants(client)),
@@ -67,7 +67,7 @@ describe('the grants that doctor prints', () => {
     expect(missing).toEqual([])
   })
 
-  it('are asked for without running what the owner of the database put in the place of functions', async () => {
+  it('are determined without calling functions that the database owner has shadowed', async () => {
     await cluster.query('create database trapped')
     await setTraps(cluster, 'trapped')
     for (const user of ['postgres', 'the dump'])
@@ -77,10 +77,10 @@ describe('the grants that doctor prints', () => {
         await fenceGrants(client, { canary: true })
         await replicationGrants(client, 'the rewind')
       })
-    expect(await sprungIn(cluster.logFile)).toEqual([])
+    expect(await readTriggeredTraps(cluster.logFile)).toEqual([])
   })
 
-  it('see rows that a policy hides, and a canary that belongs to another', async () => {
+  it('cover row-level security and a canary table owned by another role', async () => {
     await cluster.query(
       'alter table orders enable row level security; create schema holdfast; create table holdfast.canary (at timestamptz)',
       'shop',

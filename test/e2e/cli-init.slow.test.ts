@@ -1,4 +1,4 @@
-/** `holdfast init` on real servers: what it finds, what it writes, and what it says where it cannot log in. */
+/** Tests `holdfast init` against real servers: discovery, the generated files, and login errors. */
 import { readFile, rm, stat, writeFile } from 'node:fs/promises'
 import { userInfo } from 'node:os'
 import { join } from 'node:path'
@@ -54,7 +54,7 @@ interface Done {
 }
 
 describe('holdfast init', () => {
-  it('writes a source for each database worth a backup, with the password in a file of its own, and doctor finds them well', async () => {
+  it('writes a working source for each non-empty database, and stores the password in a separate file', async () => {
     const done = await answer<Done>(['init', '--connection', url('backup', PASSWORD), '--config', config])
     expect(done.sources).toEqual([
       { source: 'cafe', database: 'Café' },
@@ -69,14 +69,14 @@ describe('holdfast init', () => {
     expect((await stat(done.passwordFile)).mode & 0o777).toBe(0o600)
     const checked = ['secrets', 'sources', 'servers'].flatMap((area) => ['--only', area])
     const { findings } = await answer<{ findings: DoctorCheck[] }>(['doctor', ...checked, '--config', config], 3)
-    // The role is no superuser, on purpose.
+    // The role is deliberately not a superuser.
     expect(findings.filter(({ ok }) => !ok).map(({ name }) => name)).toEqual(['role passwords', 'role passwords'])
     expect(findings.find(({ area, name }) => area === 'servers' && name === 'versions')?.detail).toMatch(
       /^the server is PostgreSQL 15\.\d+; the programs are 15\.\d+ in \/\S+, found by the server's version$/,
     )
   })
 
-  it('doctor names a database that was created later and has no source, until it is told to ignore it', async () => {
+  it('doctor reports a later database without a source, unless it is in ignoreDatabases', async () => {
     await answer(['init', '--connection', url('backup', PASSWORD), '--config', config])
     const doctor = (code: number) => answer<{ findings: DoctorCheck[] }>(['doctor', '--only', 'servers', '--config', config], code)
     await cluster.query('create database later')
@@ -89,14 +89,14 @@ describe('holdfast init', () => {
     }
   })
 
-  it('takes PGHOST and its like, and backs up "postgres" where something is in it', async () => {
+  it('reads the PG environment variables, and includes the postgres database if it is not empty', async () => {
     await cluster.query('create table notes (id int)')
     const env = { PGHOST: '127.0.0.1', PGPORT: String(cluster.port), PGUSER: 'backup', PGPASSWORD: PASSWORD, PGDATABASE: 'orders' }
     const { sources } = await answer<Done>(['init', '--config', config], 0, env).finally(() => cluster.query('drop table notes'))
     expect(sources.map(({ source }) => source)).toEqual(['cafe', 'orders', 'postgres'])
   })
 
-  it('says which right is missing where the role may read nothing, and takes the database that it is named', async () => {
+  it('names the missing grant if the role can read nothing, but accepts an explicitly named database', async () => {
     const refused = await refusal(['init', '--connection', url('app', 'secret'), '--config', config])
     expect(refused).toMatchObject({ code: 'NOT_FOUND', next: expect.stringContaining('grant pg_read_all_data to "app"') })
     expect(await isWritten()).toBe(false)
@@ -111,7 +111,7 @@ describe('holdfast init', () => {
     expect(done.server.warnings).toEqual([expect.stringContaining('app may not read public.orders')])
   })
 
-  it('writes nothing where the password is wrong or no server answers, and shows no password', async () => {
+  it('writes nothing and prints no password if the login fails or the server is unreachable', async () => {
     const wrong = await refusal(['init', '--connection', url('backup', 'hunter2'), '--config', config])
     expect(wrong).toMatchObject({ code: 'SOURCE_UNREACHABLE', exitCode: 8, message: expect.stringMatching(/refuses the login.*password/) })
     const none = await refusal(['init', '--connection', `postgres://backup@127.0.0.1:${cluster.port}/`, '--config', config], { HOME: root })
@@ -123,7 +123,7 @@ describe('holdfast init', () => {
     expect(await isWritten()).toBe(false)
   })
 
-  it('finds a server by its socket; who has no role there is told the command that makes one, and it works', async () => {
+  it('finds a server by its socket, and prints a working command to create a missing role', async () => {
     const here = { env: {}, socketFolders: [cluster.socketDir] }
     const found = await findServer(here)
     expect(found?.words).toEqual({ host: cluster.socketDir, port: String(cluster.port), user: 'postgres' })

@@ -1,4 +1,4 @@
-/** What the command line says of runs and namespaces, against a Temporal server alone: no worker answers. */
+/** Tests CLI output about runs and namespaces against a Temporal server without workers. */
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -33,10 +33,10 @@ signing: { keyId: a, publicKeys: { a: QQ== } }
 sources: {}
 `
 
-describe('a namespace that Temporal does not have', () => {
+describe('a missing Temporal namespace', () => {
   const made = 'temporal operator namespace create --namespace defalt'
 
-  it.each([['status'], ['apply'], ['backup', 'orders']])('is named by %s, with the command that makes it', async (...words) => {
+  it.each([['status'], ['apply'], ['backup', 'orders']])('is reported by %s, with the command that creates it', async (...words) => {
     expect(await refusal(['--config', fileOf('defalt'), ...words])).toMatchObject({
       code: 'CONFIG_INVALID',
       object: 'temporal.namespace',
@@ -45,13 +45,13 @@ describe('a namespace that Temporal does not have', () => {
     })
   })
 
-  it('ends a worker, which would serve nobody', async () => {
+  it('makes the worker exit with CONFIG_INVALID', async () => {
     const { code, stderr } = await holdfast(['--config', fileOf('defalt'), 'worker', '--roles', 'data'])
     expect([code, stderr]).toEqual([2, expect.stringMatching(/^CONFIG_INVALID: .*"defalt"/)])
     expect(stderr).toContain(made)
   })
 
-  it('is a finding of doctor', async () => {
+  it('is reported by doctor', async () => {
     const { findings } = await answer<{ findings: { ok: boolean; detail: string; next: string }[] }>(
       ['--config', fileOf('defalt'), 'doctor', '--only', 'temporal'],
       3,
@@ -62,11 +62,11 @@ describe('a namespace that Temporal does not have', () => {
   })
 })
 
-/** As the protocol numbers it. */
+/** The value of COMMAND_TYPE_FAIL_WORKFLOW_EXECUTION in the Temporal API. */
 const FAIL_WORKFLOW = 5
 
-describe('a run that ended ill', () => {
-  /** Ends as a worker would end it: without one, so that what is shown comes from Temporal. */
+describe('status of an unsuccessful run', () => {
+  /** Fails a workflow through the raw API. No worker runs, so the CLI output can only come from the Temporal server. */
   async function failed(workflowId: string): Promise<void> {
     const queue = { name: 'nobody' }
     await client.workflow.start('backup', { taskQueue: queue.name, workflowId, args: [{}] })
@@ -94,7 +94,7 @@ describe('a run that ended ill', () => {
     })
   }
 
-  it('says why and what to do next, also where no worker tells its steps', async () => {
+  it('shows the error and the next step, even if no worker is running', async () => {
     await failed('backup/failed')
     const args = ['--config', fileOf('default'), 'status', '--run', 'backup/failed']
     const { failure } = await answer<{ failure: object }>(args)
@@ -103,7 +103,7 @@ describe('a run that ended ill', () => {
     expect(stdout).toMatch(/^backup\/failed: FAILED.*\nSTORE_DENIED: the store refuses\nnext: give the key\n/)
   })
 
-  it('by a person says so, with the reason that was given', async () => {
+  it('shows the termination reason if an operator terminated the run', async () => {
     const run = await client.workflow.start('backup', { taskQueue: 'nobody', workflowId: 'backup/ended', args: [{}] })
     await run.terminate('not needed')
     const { failure } = await answer<{ failure: object }>(['--config', fileOf('default'), 'status', '--run', 'backup/ended'])

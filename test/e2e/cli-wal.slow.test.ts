@@ -1,4 +1,6 @@
-/** `archive_command` and `restore_command` as PostgreSQL runs them: a real server ships its log and a copy reads it back. */
+/**
+ * Tests `archive_command` and `restore_command` as PostgreSQL runs them: a real server archives its WAL, and a restored server fetches it.
+ */
 import { randomBytes } from 'node:crypto'
 import { copyFile, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -18,22 +20,22 @@ import {
   filesBelow,
   giveToPostgres,
   restoreCommand,
-  shipped,
+  switchWalAndAwaitArchive,
   shippingCluster,
-  signalled,
+  runAndSignal,
   writeArchiveConfig,
 } from '../support/wal-shipping.ts'
 import { REPOSITORY_ID_KEY } from '../../src/repository/stores/repository-id.ts'
 
 const MIB = 1024 * 1024
 
-interface Place {
+interface ArchiveFixture {
   root: string
   config: string
   stop(): Promise<void>
 }
 
-async function onFolder(): Promise<Place & { store: string }> {
+async function onFolder(): Promise<ArchiveFixture & { store: string }> {
   const root = await createAccessibleTempDir('holdfast-ship-')
   const store = join(root, 'store')
   await mkdir(store)
@@ -41,9 +43,9 @@ async function onFolder(): Promise<Place & { store: string }> {
   return { root, store, config: await writeArchiveConfig(root, { type: 'folder', path: store }), stop: async () => {} }
 }
 
-async function onS3(): Promise<Place & { server: S3Server }> {
+async function onS3(): Promise<ArchiveFixture & { server: S3Server }> {
   const root = await createAccessibleTempDir('holdfast-ship-')
-  // Its certificate stays when it stops.
+  // With an explicit directory, the certificate still exists after the server stops.
   const server = await startS3({ dir: join(root, 's3') })
   await server.createBucket('backups')
   const secrets = join(root, 'secrets')
@@ -55,7 +57,7 @@ async function onS3(): Promise<Place & { server: S3Server }> {
   return { root, server, config, stop: server.stop }
 }
 
-async function onSsh(): Promise<Place> {
+async function onSsh(): Promise<ArchiveFixture> {
   const root = await createAccessibleTempDir('holdfast-ship-')
   const { pid: _, stop, ...server } = await startSsh({ dir: join(root, 'etc') })
   const path = join(root, 'store')
@@ -68,8 +70,8 @@ async function waitForPromotion(cluster: Cluster): Promise<void> {
   await until(isPromoted, { timeoutMs: 120_000, everyMs: 250, what: 'the promotion' })
 }
 
-describe('a server that ships its log to a folder', () => {
-  let place: Place
+describe('a server that archives its WAL to a folder', () => {
+  let place: ArchiveFixture
   let primary: Cluster
   beforeAll(async () => {
     place = await onFolder()
@@ -81,14 +83,14 @@ describe('a server that ships its log to a folder', () => {
     if (place) await rm(place.root, { recursive: true, force: true, maxRetries: 5 })
   })
 
-  it('is recovered from a base backup, and what was not removed as older, to a time: exactly the rows before it, on a new timeline', async () => {
+  it('is recovered to a point in time on a new timeline, after WAL older than the base backup was pruned', async () => {
     await primary.query('create table orders (id int primary key); insert into orders select generate_series(1, 100)')
     const copy = await baseBackup(primary, join(place.root, 'copy'), { restore_command: restoreCommand(place.config) })
     await primary.query('insert into orders select generate_series(101, 200)')
     const [now] = await primary.query("select to_char(clock_timestamp() at time zone 'utc', 'YYYY-MM-DD HH24:MI:SS.US') as at")
-    await shipped(primary)
+    await switchWalAndAwaitArchive(primary)
     await primary.query('insert into orders select generate_series(201, 300)')
-    const last = await shipped(primary)
+    const last = await switchWalAndAwaitArchive(primary)
     const [, begins = ''] = /\(file ([0-9A-F]{24})\)/.exec(await readFile(join(copy.dataDir, 'backup_label'), 'utf8')) ?? []
     const pruned = await answer(['--config', place.config, 'wal-prune', ARCHIVE, begins], 0, OWN_PROCESS)
     expect(pruned).toMatchObject({ files: 1, last: expect.stringMatching(/^0{7}10{15}1$/) })
@@ -105,7 +107,7 @@ describe('a server that ships its log to a folder', () => {
     }
     const listed = await answer(['--config', place.config, 'wal-list', ARCHIVE], 0, OWN_PROCESS)
     expect(listed).toMatchObject({ segmentBytes: 16 * MIB, gaps: [], unrecorded: 0, timelines: [{ timeline: 1, last }] })
-    // The label of the base backup.
+    // The backup history file of the base backup.
     expect(listed['others']).toBe(1)
   })
 })
@@ -113,7 +115,7 @@ describe('a server that ships its log to a folder', () => {
 it.each([
   ['S3', onS3],
   ['another host over SSH', onSsh],
-])('archive_command and restore_command reach %s as the user of PostgreSQL, and the archive is pruned and listed', async (_, open) => {
+])('archive_command and restore_command reach %s as the PostgreSQL user; prune and list work too', async (_, open) => {
   const place = await open()
   onTestFinished(async () => {
     await place.stop()
@@ -149,7 +151,7 @@ it.each([
   expect((await filesBelow(dir)).sort()).toEqual([old, kept, 'RECOVERYXLOG'])
 })
 
-describe('a recovery that meets trouble', () => {
+describe('a recovery with a corrupt WAL segment', () => {
   let place: Awaited<ReturnType<typeof onFolder>>
   let primary: Cluster
   let copy: Cluster
@@ -160,7 +162,7 @@ describe('a recovery that meets trouble', () => {
     // A hot standby could accept a connection, and so count as started, before it reaches the damaged segment.
     copy = await baseBackup(primary, join(place.root, 'copy'), { restore_command: restoreCommand(place.config), hot_standby: 'off' })
     await primary.query('create table orders (id int primary key); insert into orders select generate_series(1, 100)')
-    last = await shipped(primary)
+    last = await switchWalAndAwaitArchive(primary)
   }, 180_000)
   afterAll(async () => {
     await primary?.destroy()
@@ -168,7 +170,7 @@ describe('a recovery that meets trouble', () => {
     if (place) await rm(place.root, { recursive: true, force: true, maxRetries: 5 })
   })
 
-  it('stops, and does not take the damaged segment for the end of the log', async () => {
+  it('aborts instead of treating the segment as the end of the WAL, and succeeds after a repair', async () => {
     const [data = ''] = (await filesBelow(place.store)).filter((file) => file.includes(`/${last}/`) && file.endsWith('.age'))
     const path = join(place.store, data)
     const whole = await readFile(path)
@@ -188,7 +190,7 @@ describe('a recovery that meets trouble', () => {
   })
 })
 
-describe('the exit codes', () => {
+describe('the WAL commands', () => {
   const NAME = '000000010000000000000003'
   let place: Awaited<ReturnType<typeof onFolder>>
   let file: string
@@ -205,7 +207,7 @@ describe('the exit codes', () => {
   })
   afterAll(() => rm(place.root, { recursive: true, force: true }))
 
-  it('of a push are 0 for the same again, 4 for other content, and never above 125', async () => {
+  it('wal-push exits with 0 for an identical file, 4 for different content, and at most 125 on errors', async () => {
     expect(await answer(on('wal-push', ARCHIVE, file))).toMatchObject({ outcome: 'same' })
     expect(await holdfast(on('wal-push', ARCHIVE, file), OWN_PROCESS)).toEqual({ code: 0, stdout: '', stderr: '' })
     const other = join(place.root, 'other')
@@ -216,14 +218,14 @@ describe('the exit codes', () => {
     expect(await refusal(on('wal-push', 'nope', file))).toMatchObject({ code: 'NOT_FOUND', exitCode: 6 })
   })
 
-  it('of a fetch are 0 for the file, 1 for what was never archived', async () => {
+  it('wal-fetch exits with 0 on success, and with 1 if the file was never archived', async () => {
     expect(await answer(on('wal-fetch', ARCHIVE, NAME, out))).toMatchObject({ name: NAME })
     expect((await readFile(out)).equals(await readFile(file))).toBe(true)
     expect(await fetch('000000010000000000000004')).toMatchObject({ code: 'NOT_FOUND', exitCode: 1 })
     expect(await fetch('00000002.history')).toMatchObject({ code: 'NOT_FOUND', exitCode: 1 })
   })
 
-  it('of a fetch are above 125 for everything else: words, configuration, archive, key, store', async () => {
+  it('wal-fetch exits above 125 for errors in arguments, configuration, archive name, key or store', async () => {
     expect(await refusal(on('wal-fetch', ARCHIVE, NAME), OWN_PROCESS)).toMatchObject({ code: 'INPUT_INVALID', exitCode: 202 })
     expect(await fetch(NAME, '--nonsense')).toMatchObject({ code: 'INPUT_INVALID', exitCode: 202 })
     expect(await fetch('.hidden')).toMatchObject({ code: 'INPUT_INVALID', exitCode: 202 })
@@ -246,7 +248,7 @@ describe('the exit codes', () => {
     expect(await changed({ repositories: gone })).toMatchObject({ code: 'NOT_FOUND', exitCode: 206 })
   })
 
-  it('are there soon: a push loads neither the client of Temporal nor, for a folder, that of S3', async () => {
+  it('wal-push to a folder does not load the Temporal, S3 or PostgreSQL client', async () => {
     const watch = `import { registerHooks } from 'node:module'
       registerHooks({ resolve(name, context, next) { process.stderr.write(name + '\\n'); return next(name, context) } })`
     const preload = `--import=data:text/javascript,${encodeURIComponent(watch)}`
@@ -257,7 +259,7 @@ describe('the exit codes', () => {
     expect(loaded.filter((name) => /^(@temporalio|@aws-sdk|pg$)/.test(name))).toEqual([])
   })
 
-  it('of a fetch are above 125 where Holdfast itself is not whole', async () => {
+  it('wal-fetch exits above 125 if the Holdfast installation is incomplete', async () => {
     const broken = join(place.root, 'broken')
     await mkdir(join(broken, 'workers'), { recursive: true })
     await mkdir(join(broken, 'src', 'cli'), { recursive: true })
@@ -271,7 +273,7 @@ describe('the exit codes', () => {
   })
 })
 
-it('a store that is down fails a push with 8 and a fetch with 208, a bucket that is gone is not the end of the log', async () => {
+it('wal-fetch exits with 206 if the bucket is missing; if the store is down, push exits with 8 and fetch with 208', async () => {
   const place = await onS3()
   try {
     const file = join(place.root, '000000010000000000000003')
@@ -294,13 +296,13 @@ it('a store that is down fails a push with 8 and a fetch with 208, a bucket that
 describe.each([
   ['SIGTERM', 143],
   ['SIGINT', 130],
-] as const)('%s in the middle', (signal, code) => {
+] as const)('%s during a transfer', (signal, code) => {
   const cancelled = { code, stderr: expect.stringContaining('CANCELLED') }
   let place: Awaited<ReturnType<typeof onFolder>>
   let stalling: Record<string, string>
   beforeEach(async () => {
     place = await onFolder()
-    // This age never closes its output, so the command cannot finish before the signal.
+    // This stand-in for age never closes its output, so the command cannot finish before the signal.
     const bin = join(place.root, 'bin')
     await mkdir(bin)
     await writeFile(join(bin, 'age'), `#!/bin/sh\n'${findProgram('age')}' "$@" && exec sleep 600\n`, { mode: 0o755 })
@@ -308,23 +310,23 @@ describe.each([
   })
   afterEach(() => rm(place.root, { recursive: true, force: true }))
 
-  it(`of a push leaves no object, and ends with ${code}`, async () => {
+  it(`makes wal-push exit with ${code} and leave no object`, async () => {
     const file = join(place.root, 'big.log')
     // A file of up to 64 MiB is stored in one request, without parts.
     await writeFile(file, randomBytes(65 * MIB))
     const hasPart = async () => (await filesBelow(place.store)).some((name) => name.includes('part-'))
-    expect(await signalled(['--config', place.config, 'wal-push', ARCHIVE, file], hasPart, signal, stalling)).toMatchObject(cancelled)
+    expect(await runAndSignal(['--config', place.config, 'wal-push', ARCHIVE, file], hasPart, signal, stalling)).toMatchObject(cancelled)
     expect(await filesBelow(place.store)).toEqual([REPOSITORY_ID_KEY])
   })
 
-  it(`of a fetch leaves no file, and ends with ${code}`, async () => {
+  it(`makes wal-fetch exit with ${code} and leave no file`, async () => {
     const [file, to] = [join(place.root, 'small.log'), join(place.root, 'to')]
     await writeFile(file, randomBytes(MIB))
     await answer(['--config', place.config, 'wal-push', ARCHIVE, file])
     await mkdir(to)
     const isWriting = async () => (await filesBelow(to)).length > 0
     const fetch = ['--config', place.config, 'wal-fetch', ARCHIVE, 'small.log', join(to, 'out')]
-    expect(await signalled(fetch, isWriting, signal, stalling)).toMatchObject(cancelled)
+    expect(await runAndSignal(fetch, isWriting, signal, stalling)).toMatchObject(cancelled)
     expect(await filesBelow(to)).toEqual([])
   })
 })

@@ -1,4 +1,4 @@
-/** The command line against a whole stack: a pair, S3, DNS, Temporal and a worker; each verb as a user types it. */
+/** Tests CLI commands against a full stack: a failover group, S3, DNS, Temporal and a worker. */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
@@ -19,11 +19,11 @@ const tmp = process.env['TMPDIR']
 let stack: Stack
 let cleanup: Cleanup
 let out: string
-/** Points in the order they were taken. */
+/** Recovery point IDs, in order of creation. */
 const taken: string[] = []
 
 const on = (...args: string[]) => ['--config', stack.configFile, ...args]
-const said = (...args: string[]) => holdfast(on(...args))
+const runCli = (...args: string[]) => holdfast(on(...args))
 const ask = <T = Record<string, unknown>>(code: number, ...args: string[]) => answer<T>(on(...args), code)
 const refused = (...args: string[]) => refusal(on(...args))
 
@@ -61,7 +61,7 @@ afterAll(async () => {
 }, 180_000)
 
 describe('doctor and apply', { timeout: 300_000 }, () => {
-  it('doctor finds what apply has not made yet, and says what to do about each finding', async () => {
+  it('doctor reports what apply has not created yet, with a next step for each failed check', async () => {
     const findings = await doctor(3)
     expect([...new Set(findings.map(({ area }) => area))]).toEqual([
       'config',
@@ -80,11 +80,11 @@ describe('doctor and apply', { timeout: 300_000 }, () => {
     ])
   })
 
-  it('nothing is started that would stand still: apply comes first', async () => {
+  it('backup fails with NOT_READY before the first apply', async () => {
     expect(await refused('backup', LOGICAL)).toMatchObject({ code: 'NOT_READY', exitCode: 4, next: 'holdfast apply' })
   })
 
-  it('apply --dry-run shows the difference and changes nothing; apply makes it; again there is none', async () => {
+  it('apply --dry-run shows the changes, apply makes them, and a second dry run shows none', async () => {
     const wanted = await ask<{ create: string[]; searchAttributes: string[] }>(0, 'apply', '--dry-run')
     expect(wanted.searchAttributes).toContain('HoldfastSource')
     expect(wanted.create).toContain('holdfast/shop-logical/logical')
@@ -98,8 +98,8 @@ describe('doctor and apply', { timeout: 300_000 }, () => {
     })
   })
 
-  it('doctor is content with Temporal then, with every queue served, and says what the store does not keep', async () => {
-    // SeaweedFS, where the machine has no versitygw, takes uploads whose checksum is wrong.
+  it('after apply, doctor passes the Temporal checks and reports the guarantees of the repository', async () => {
+    // Without versitygw the tests use SeaweedFS, which accepts uploads with a wrong checksum.
     const strict = lookUpProgram('versitygw') !== undefined
     const findings = await doctor(strict ? 0 : 3, '--only', 'temporal', '--only', 'repositories')
     const lacking = findings.filter(({ ok }) => !ok)
@@ -114,7 +114,7 @@ describe('doctor and apply', { timeout: 300_000 }, () => {
     expect(findings.filter(({ area }) => area === 'repositories').map(({ name }) => name)).toContain('nothing is overwritten')
   })
 
-  it('doctor looks at clock, encryption, versions and grants of both sites; what it says is done, and it is content', async () => {
+  it('doctor checks clock, TLS, versions and grants, and passes after its advice is followed', async () => {
     const local = ['servers', 'secrets', 'tools', 'config'].flatMap((area) => ['--only', area])
     const findings = await doctor(3, ...local)
     const names = new Set(findings.filter(({ area }) => area === 'servers').map(({ name }) => name))
@@ -124,7 +124,7 @@ describe('doctor and apply', { timeout: 300_000 }, () => {
     expect([finding?.name, others]).toEqual(['slots', []])
     for (const statement of (finding?.next ?? '').replace('<what the disk can spare>', '1GB').split(';'))
       await stack.pair.primary.query(statement)
-    await until(async () => (await said('doctor', ...local)).code === 0, {
+    await until(async () => (await runCli('doctor', ...local)).code === 0, {
       timeoutMs: 120_000,
       everyMs: 1_000,
       what: 'doctor to be content',
@@ -132,9 +132,9 @@ describe('doctor and apply', { timeout: 300_000 }, () => {
   })
 })
 
-describe('taking and proving', { timeout: 300_000 }, () => {
-  it('backup tells each step once, in plain lines, and then the point', async () => {
-    const { code, stdout, stderr } = await said('backup', LOGICAL, '--tag', 'first', '--description', 'by hand')
+describe('backup and verify', { timeout: 300_000 }, () => {
+  it('backup prints each step once as a plain line, and then the recovery point', async () => {
+    const { code, stdout, stderr } = await runCli('backup', LOGICAL, '--tag', 'first', '--description', 'by hand')
     expect(code, stderr).toBe(0)
     taken.push(/^Recovery point (\d{8}_\d{6}_manual): \S+ \S+ in \S+ s$/.exec(stdout.trim())?.[1] ?? 'none')
     const lines = stderr.trim().split('\n')
@@ -143,8 +143,8 @@ describe('taking and proving', { timeout: 300_000 }, () => {
     expect(stderr).toMatch(/^ {2}done {5}publish/m)
   })
 
-  it('the same workflow starts from the temporal command line, and follow sees it to its end', async () => {
-    // A row that violates its foreign key, for the restore with a refused object.
+  it('a backup can be started with the temporal CLI, and follow waits for its result', async () => {
+    // A row that violates its foreign key, for the later test of a restore with a rejected constraint.
     await stack.pair.primary.query(`create table orphans (id bigint references writes);
       set local session_replication_role = replica; insert into orphans values (-1)`)
     const { address } = stack.temporal
@@ -169,7 +169,7 @@ describe('taking and proving', { timeout: 300_000 }, () => {
     await stack.pair.primary.query('drop table orphans')
   })
 
-  it('list and show have both points, with everything known of them', async () => {
+  it('list shows both recovery points and filters by tag, and show prints the manifest', async () => {
     expect((await ask<{ points: { id: string }[] }>(0, 'list', LOGICAL)).points.map(({ id }) => id)).toEqual(taken)
     expect((await ask<{ points: { id: string }[] }>(0, 'list', LOGICAL, '--tag', 'first')).points.map(({ id }) => id)).toEqual(
       taken.slice(0, 1),
@@ -183,21 +183,21 @@ describe('taking and proving', { timeout: 300_000 }, () => {
     expect([manifest.description, manifest.artifacts.length, proofs.length]).toEqual(['by hand', 2, 0])
   })
 
-  it('status asks for attention while nothing is proved', async () => {
-    expect((await said('status')).code).toBe(3)
+  it('status exits with 3 while no recovery point is verified', async () => {
+    expect((await runCli('status')).code).toBe(3)
   })
 
-  it('verify proves a point, and then it is good', async () => {
+  it('verify marks a recovery point as verified in list and show', async () => {
     expect(await ask(0, 'verify', LOGICAL, taken[0] ?? '')).toMatchObject({ ok: true, depth: 'full', failures: [] })
     expect((await ask<{ points: { id: string }[] }>(0, 'list', LOGICAL, '--verified')).points.map(({ id }) => id)).toEqual(
       taken.slice(0, 1),
     )
-    expect((await said('show', LOGICAL, taken[0] ?? '')).stdout).toMatch(/^verification \(full\) passed/m)
+    expect((await runCli('show', LOGICAL, taken[0] ?? '')).stdout).toMatch(/^verification \(full\) passed/m)
   })
 })
 
-describe('a run under way', { timeout: 300_000 }, () => {
-  it('Ctrl-C leaves it and says how to watch and stop it; a second backup is BUSY; cancel undoes it', async () => {
+describe('a running backup', { timeout: 300_000 }, () => {
+  it('continues after Ctrl-C, makes a second backup fail with BUSY, and leaves no recovery point if cancelled', async () => {
     await withClient(stack.pair.primary.connection(), {}, async (client) => {
       await client.query('begin; lock table writes in access exclusive mode')
       const left = await interrupt(on('backup', LOGICAL), /capture/)
@@ -219,17 +219,17 @@ describe('a run under way', { timeout: 300_000 }, () => {
 })
 
 describe('in a terminal', { timeout: 300_000 }, () => {
-  it('one line is replaced with what the activities report, finished steps stay above it, and the point is last', async () => {
+  it('backup updates one progress line, keeps finished steps above it, and prints the recovery point last', async () => {
     const child = await withClient(stack.pair.primary.connection(), {}, async (client) => {
       await client.query('begin; lock table writes in access exclusive mode')
       const started = inTerminal(on('backup', LOGICAL))
-      // The phase that a driver tells in its heartbeat, behind the step that runs.
+      // The progress line shows the current step, followed by the phase from the driver's heartbeat.
       await until(() => /<replaced>capture: \w+: \w/.test(started.text()), { timeoutMs: 120_000, what: 'a live line with a heartbeat' })
       await client.query('rollback')
       return started
     })
     expect(await child.ended).toBe(0)
-    // Between the last step and the point another line may have been shown, or none.
+    // A progress line may or may not appear between the last step and the recovery point.
     expect(child.text()).toMatch(
       /<replaced> {2}done [\s\S]*done {5}publish[^\n]*\n(?:[^\n]*<replaced>)?Recovery point \d{8}_\d{6}_manual: /,
     )
@@ -239,10 +239,10 @@ describe('in a terminal', { timeout: 300_000 }, () => {
   })
 })
 
-describe('points', { timeout: 300_000 }, () => {
+describe('recovery point commands', { timeout: 300_000 }, () => {
   const [first, second] = [() => taken[0] ?? '', () => taken[1] ?? '']
 
-  it('a held one and the last good one are not deleted, and the refusal says what to do', async () => {
+  it('delete refuses a held recovery point, the last verified one, and a wrong confirmation', async () => {
     await ask(0, 'hold', LOGICAL, second(), '--reason', 'a legal case')
     expect(await refused('delete', LOGICAL, second(), '--confirm', second())).toMatchObject({
       code: 'POINT_PROTECTED',
@@ -257,13 +257,13 @@ describe('points', { timeout: 300_000 }, () => {
     expect(await refused('delete', LOGICAL, second(), '--confirm', first())).toMatchObject({ code: 'CONFIRM_MISMATCH', exitCode: 4 })
   })
 
-  it('prune --dry-run tells what it would do with each, and deletes nothing', async () => {
+  it('prune --dry-run reports the recovery points that it would keep', async () => {
     const [report] = await ask<{ source: string; keep: { id: string }[]; delete: unknown[] }[]>(0, 'prune', LOGICAL, '--dry-run')
     expect(report).toMatchObject({ source: LOGICAL, delete: [] })
     expect(report?.keep.map(({ id }) => id).sort()).toEqual(taken)
   })
 
-  it('a restore with a refused object names it and exits with 3; the instance answers until it is discarded', async () => {
+  it('restore names a rejected constraint and exits with 3; the instance runs until it is discarded', async () => {
     const restored = await ask<{ instance: string; connection: string; warnings: string[] }>(3, 'restore', LOGICAL, second())
     expect(restored.warnings.join()).toContain('orphans_id_fkey')
     const { rows } = await withClient(restored.connection, {}, (client) =>
@@ -279,13 +279,13 @@ describe('points', { timeout: 300_000 }, () => {
     await ask(0, 'discard', LOGICAL, instance)
   })
 
-  it('released, it is deleted', async () => {
+  it('delete succeeds after the hold is released', async () => {
     await ask(0, 'hold', LOGICAL, second(), '--release', '--reason', 'closed')
     await ask(0, 'delete', LOGICAL, second(), '--confirm', second())
     expect((await ask<{ points: { id: string }[] }>(0, 'list', LOGICAL)).points.map(({ id }) => id)).toEqual([first()])
   })
 
-  it('one table comes back under a new name by one command, which leaves no instance', async () => {
+  it('restore --table --into copies one table back under a new name and leaves no instance', async () => {
     const { instance } = await ask<{ instance: string }>(0, 'restore', LOGICAL, first(), '--table', 'writes', '--into', 'writes_before')
     expect(await stack.pair.primary.query('select count(*)::int as rows from writes_before')).toEqual([{ rows: 1000 }])
     await stack.pair.primary.query('drop table writes_before')
@@ -293,12 +293,12 @@ describe('points', { timeout: 300_000 }, () => {
     expect(await refused('restore', LOGICAL, '--table', 'writes', '--in-place')).toMatchObject({ code: 'INPUT_INVALID' })
   })
 
-  it('over the live database it needs the fingerprint', async () => {
+  it('restore --in-place requires the fingerprint', async () => {
     expect(await refused('restore', LOGICAL, '--in-place')).toMatchObject({ code: 'CONFIRM_MISMATCH', exitCode: 4 })
   })
 })
 
-describe('what does not exist', { timeout: 300_000 }, () => {
+describe('an unknown source, recovery point, group or run', { timeout: 300_000 }, () => {
   it.each([
     [['backup', 'nobody'], 'NOT_FOUND', 6],
     [['list', 'nobody'], 'NOT_FOUND', 6],
@@ -310,37 +310,37 @@ describe('what does not exist', { timeout: 300_000 }, () => {
     [['status', '--run', 'no/such/run'], 'NOT_FOUND', 6],
     [['approve', 'no/such/run', '--reason', 'x', '--plan', 'y'], 'NOT_FOUND', 6],
     [['cancel', 'no/such/run'], 'NOT_FOUND', 6],
-  ])('%j ends with %s and %d', async (args, code, exitCode) => {
+  ])('%j fails with %s and exit code %d', async (args, code, exitCode) => {
     const error = await refused(...args)
     expect(error, JSON.stringify(error)).toMatchObject({ code, exitCode })
     expect(error.next).toMatch(/\S/)
   })
 })
 
-describe('a pair', { timeout: 300_000 }, () => {
-  it('whose standby streams has nothing rebuilt', async () => {
-    const { stdout } = await said('rebuild-standby', 'shop')
+describe('rebuild-standby', { timeout: 300_000 }, () => {
+  it('does nothing if the standby is streaming', async () => {
+    const { stdout } = await runCli('rebuild-standby', 'shop')
     expect(stdout).toMatch(/^west streams from east in shop: there was nothing to do$/m)
   })
 })
 
-describe('a physical point', { timeout: 400_000 }, () => {
-  it('is taken, and its window is told readably', async () => {
+describe('a physical source', { timeout: 400_000 }, () => {
+  it('is backed up, and status --window shows its recovery window', async () => {
     const { id } = await ask<{ id: string }>(0, 'backup', PHYSICAL, '--kind', 'full')
     taken.push(id)
-    const { stdout } = await said('status', '--window')
+    const { stdout } = await runCli('status', '--window')
     expect(stdout).toMatch(/^window of shop: 2\S+ \(\S+\) to 2\S+ \(\S+\), timeline 1, from \d{8}-\d{6}F$/m)
   })
 
-  it('that is verified says what would be lost and how long a restore takes, beside the objectives', async () => {
-    const standing = async () => (await said('status')).stdout.match(/^shop: would lose .*/m)?.[0]
+  it('shows potential data loss and restore time next to the objectives once it is verified', async () => {
+    const standing = async () => (await runCli('status')).stdout.match(/^shop: would lose .*/m)?.[0]
     expect(await standing()).toBe('shop: would lose at most unknown (objective: 15 min), a restore takes unknown (objective: 1 h)')
     await ask(0, 'verify', PHYSICAL, taken.at(-1) ?? '')
     // The loss is 0 s if archive_timeout has just ended a segment.
     expect(await standing()).toMatch(/^shop: would lose at most \d.* \(objective: 15 min\), a restore takes [1-9].* \(objective: 1 h\)$/)
   })
 
-  it('gives one dropped table back as it was at a time', async () => {
+  it('restores a dropped table as of a point in time', async () => {
     const { primary } = stack.pair
     await primary.query('create table visits (id int primary key); insert into visits values (1)')
     const [now] = await primary.query('select to_json(clock_timestamp()) as time')
@@ -352,7 +352,7 @@ describe('a physical point', { timeout: 400_000 }, () => {
     expect(await primary.query('select id from visits_before')).toEqual([{ id: 1 }])
   })
 
-  it('before the window there is nothing to recover', async () => {
+  it('refuses a target time before the recovery window', async () => {
     const error = await refused('pitr', PHYSICAL, '--time', '2020-01-01T00:00:00Z')
     expect(error).toMatchObject({
       code: 'TARGET_OUT_OF_RANGE',
@@ -381,7 +381,7 @@ describe('without Temporal', { timeout: 400_000 }, () => {
     }
   })
 
-  it('status still tells of every source, and that Temporal is away; --repo-only asks for nothing else', async () => {
+  it('status still lists every source and reports Temporal as unreachable; --repo-only exits with 0', async () => {
     const status = await ask<{ sources: { source: string; newest: string }[]; reasons: { code: string }[] }>(8, 'status')
     expect(status.reasons.map(({ code }) => code)).toContain('temporalUnreachable')
     expect(status.sources).toMatchObject([
@@ -391,12 +391,12 @@ describe('without Temporal', { timeout: 400_000 }, () => {
     expect(await ask(0, 'status', '--repo-only')).toMatchObject({ sources: status.sources.map(({ source }) => ({ source })), running: [] })
   })
 
-  it('what acts says that Temporal is away, with 8', async () => {
+  it('backup exits with 8, and doctor reports Temporal as unreachable', async () => {
     expect(await refused('backup', LOGICAL)).toMatchObject({ code: 'TEMPORAL_UNREACHABLE', exitCode: 8 })
     expect((await doctor(3, '--only', 'temporal')).filter(({ ok }) => !ok)).toMatchObject([{ name: 'reachable' }])
   })
 
-  it('a dump comes back from the bare bucket, without a configuration', async () => {
+  it('restore --offline restores a dump from the bucket without a configuration file', async () => {
     const done = await answer<{ id: string; next: string[] }>([...offline, '--into', join(out, 'dump'), LOGICAL], 0, env)
     expect(done.id).toBe(taken[0])
     const file = join(out, 'dump', 'database')
@@ -406,7 +406,7 @@ describe('without Temporal', { timeout: 400_000 }, () => {
     expect(await stack.pair.primary.query('select count(*)::int as rows from writes', 'copy')).toEqual([{ rows: 1000 }])
   })
 
-  it('a cluster comes back from the bare bucket, into a folder too long for a socket, and runs by the command that was printed', async () => {
+  it('restore --offline restores a cluster to a path too long for a socket, and the printed command starts it', async () => {
     const into = join(out, 'cluster-'.repeat(15))
     onTestFinished(() => unlinkShortPath(into))
     const done = await answer<{ next: string[] }>([...offline, '--into', into, PHYSICAL], 0, env)

@@ -1,4 +1,4 @@
-/** What the containers of docker-compose.yml run, run here without containers: keys, S3, both sites, the worker's health. */
+/** Runs the scripts of the docker-compose.yml sample without containers: key generation, S3 and both sites. */
 import { mkdir, readFile, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -32,7 +32,7 @@ beforeAll(async () => {
     credentials: { accessKeyId: await secret('s3-access-key'), secretAccessKey: await secret('s3-secret-key') },
   })
   await s3.createBucket('backups')
-  // The server's own authority in place of the one that the container gets from the keys.
+  // Replace the generated CA certificate with that of the test S3 server.
   await run({ program: 'cp', args: [s3.caFile ?? '', join(keys, 'tls', 'ca.pem')] })
 })
 afterAll(async () => {
@@ -75,7 +75,7 @@ const answer = (site: 'east' | 'west', sql: string, wanted: unknown) =>
     everyMs: 1_000,
   })
 
-test('keys are made once, whole, readable by nobody else, and the configuration is valid', async () => {
+test('generates the keys once, readable only by their owner, and a valid configuration without secrets', async () => {
   const config = parseConfig(await readFile(join(keys, 'holdfast.yaml'), 'utf8'), 'holdfast.yaml')
   expect(Object.keys(config.failoverGroups.shop?.sites ?? {})).toEqual(['east', 'west'])
   for (const name of ['signing.pem', 'identity.txt', 'pg-password', 's3-secret-key', 'connection', 'pgbackrest-passphrase', 'tls/ca.key']) {
@@ -96,7 +96,7 @@ test('the certificate names the S3 service', async () => {
   expect(stdout).toContain('DNS:s3')
 })
 
-test('both sites come up: the standby streams, the archive is reached, and a stop and start finds the data again', async () => {
+test('both sites start, the standby streams, WAL is archived, and the data survives a restart', async () => {
   const [east] = [await startSite('east')]
   await answer('east', 'select pg_is_in_recovery()', false)
   const west = await startSite('west')

@@ -1,4 +1,4 @@
-/** The main path on a real PostgreSQL failover group with S3 and DNS: backup by the command line, failover and failback. */
+/** Tests the main path on a real PostgreSQL failover group with S3 and DNS: backup from the CLI, failover and failback. */
 import { afterAll, beforeAll, expect, test, vi } from 'vitest'
 import { awaitUnattendedResult } from '../../scripts/quickstart/session.ts'
 import { createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'

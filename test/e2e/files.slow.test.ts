@@ -1,4 +1,4 @@
-/** Sources of files with a real worker, which exports traces: an emptied folder, omitted files, and the trace of a backup. */
+/** Tests file sources with a real worker that exports traces: an emptied folder, omitted files, and the trace of a backup. */
 import { once } from 'node:events'
 import { readFile, writeFile } from 'node:fs/promises'
 import { createServer } from 'node:http'
@@ -55,7 +55,7 @@ let collector: Awaited<ReturnType<typeof startCollector>>
 let stack: SourceStack
 beforeAll(async () => {
   collector = await startCollector()
-  // Without a prepared bundle the worker bundles its workflows itself, as an installed one does.
+  // Without a prebuilt bundle, the worker bundles its workflows at startup, as in production.
   const env = {
     HOLDFAST_WORKFLOW_BUNDLE: '',
     OTEL_EXPORTER_OTLP_ENDPOINT: collector.url,
@@ -79,7 +79,7 @@ async function configOf(source: string): Promise<string> {
   return file
 }
 
-it('the last backup of an emptied folder is held and reported until a person accepts the change', async () => {
+it('the last backup before a folder was emptied is held and reported until accept-shrink is run', async () => {
   const { id: full } = await stack.run('backup', { source: 'folder', verify: 'full' })
   await stack.samples['folder']?.destroy()
   const { id: empty } = await stack.run('backup', { source: 'folder', verify: 'full', description: 'by hand' })
@@ -100,7 +100,7 @@ it('the last backup of an emptied folder is held and reported until a person acc
   expect(pruned?.[0]?.recoveryPoints.map(({ id }) => id)).toContain(full)
 })
 
-it('backup, show, the confirmation, the page, the API and MCP name a file that was left out', { timeout: 300_000 }, async () => {
+it('backup, show, the restore confirmation, the web UI, the API and MCP all name omitted files', { timeout: 300_000 }, async () => {
   for (const name of ['pitch.key', 'draft.tmp']) await writeFile(join(String(stack.samples['docs']?.config['root']), name), 'slides')
   const named = expect.stringMatching(/pitch\.key.*draft\.tmp/s)
 
@@ -123,7 +123,7 @@ it('backup, show, the confirmation, the page, the API and MCP name a file that w
   expect(JSON.stringify(await agent.callTool({ name: 'backup.list', arguments: {} }))).toEqual(named)
 })
 
-it('a backup is one trace: its run with every step below it, and what it was of', async () => {
+it('a backup exports one trace, with activity spans nested below the workflow span', async () => {
   const workflowId = 'traced'
   await stack.client.workflow.execute('backup', { taskQueue: 'holdfast', workflowId, args: [{ source: 'settings' }] })
   const all = () => collector.received.flatMap(({ sent }) => sent.resourceSpans)

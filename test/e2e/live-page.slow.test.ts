@@ -1,4 +1,4 @@
-/** The script of the pages, in a browser: what somebody sees while the state changes below. */
+/** Tests the automatic refresh of the web UI in a browser while the server state changes. */
 import type { Browser, Page, Route } from 'playwright-core'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { openSamplePage, type SamplePage } from '../../scripts/sample-page.ts'
@@ -21,7 +21,7 @@ afterAll(async () => {
 
 const shown = (text: string) => tab.getByText(`west, ${text}`).waitFor()
 
-/** Opens the page, changes the state, and keeps the answer with that change on its way until somebody lets it arrive. */
+/** Opens the page, changes the state, and delays the refresh response that carries the change. Returns a function that delivers it. */
 async function openAndHold(): Promise<() => Promise<void>> {
   lag = 'first'
   await tab.goto('/groups/shop')
@@ -40,7 +40,7 @@ async function openAndHold(): Promise<() => Promise<void>> {
   }
 }
 
-test('an answer that comes late does not bring an older state back', async () => {
+test('a delayed refresh response does not replace a newer state', async () => {
   const arrive = await openAndHold()
   lag = 'third'
   await shown('third')
@@ -48,7 +48,7 @@ test('an answer that comes late does not bring an older state back', async () =>
   expect(await tab.getByText('west, third').count()).toBe(1)
 })
 
-test('what somebody types stays, also where the page was being read anew; then it goes on', async () => {
+test('a refresh does not discard typed input, and resumes after the field loses focus', async () => {
   const arrive = await openAndHold()
   const reason = tab.getByLabel('Reason').first()
   await reason.fill('east is down')

@@ -1,4 +1,4 @@
-/** From a backup that is missing to somebody who is told: holdfast serve, a real Prometheus and a real Alertmanager. */
+/** Tests the alert path for a stale backup with `holdfast serve`, a real Prometheus and a real Alertmanager. */
 import { once } from 'node:events'
 import { mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { createServer, type Server } from 'node:http'
@@ -25,13 +25,13 @@ interface Alert {
 
 let dir: string
 let receiver: Server
-const told: Alert[] = []
+const receivedAlerts: Alert[] = []
 const running: MonitoringServer[] = []
 beforeAll(async () => {
   dir = await mkdtemp(join(tmpdir(), 'holdfast-monitoring-'))
   receiver = createServer(async (request, reply) => {
     const body = (await request.toArray()).join('')
-    told.push(...(JSON.parse(body) as { alerts: Alert[] }).alerts)
+    receivedAlerts.push(...(JSON.parse(body) as { alerts: Alert[] }).alerts)
     reply.end()
   })
   receiver.listen(0, '127.0.0.1')
@@ -43,7 +43,7 @@ afterAll(async () => {
   await rm(dir, { recursive: true, force: true })
 })
 
-/** One source, whose only recovery point is of last year; there is no Temporal. */
+/** Writes a configuration with one source, whose only recovery point is from January 2025. Temporal is unreachable. */
 async function writeConfig(): Promise<string> {
   await mkdir(join(dir, 'repository'))
   await addPoint(await createFolderStore(join(dir, 'repository')), '20250101_000000_manual')
@@ -59,7 +59,7 @@ async function writeConfig(): Promise<string> {
   return file
 }
 
-it.skipIf(missing)('a backup that is missing reaches a receiver, with the command that mends it', async () => {
+it.skipIf(missing)('a BackupStale alert reaches the receiver, with the command that resolves it', async () => {
   const config = await writeConfig()
   const port = await freePort()
   const { code } = await interrupt(['--config', config, 'serve', '--port', String(port)], /Ctrl-C stops it/, {
@@ -73,12 +73,12 @@ it.skipIf(missing)('a backup that is missing reaches a receiver, with the comman
         alerting: { alertmanagers: [target(alertmanager)] },
       })
       running.push(prometheus)
-      const isTold = () => told.some(({ labels }) => labels['alertname'] === 'BackupStale')
+      const isTold = () => receivedAlerts.some(({ labels }) => labels['alertname'] === 'BackupStale')
       await until(isTold, { timeoutMs: 120_000, what: 'the receiver to be told that a backup is missing' })
     },
   })
   expect(code).toBe(0)
-  expect(told.find(({ labels }) => labels['alertname'] === 'BackupStale')).toMatchObject({
+  expect(receivedAlerts.find(({ labels }) => labels['alertname'] === 'BackupStale')).toMatchObject({
     status: 'firing',
     labels: { source: 'orders' },
     annotations: { summary: expect.stringMatching(/^The newest backup of orders is \d+d.* old/), action: 'holdfast backup orders' },

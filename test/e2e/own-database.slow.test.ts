@@ -1,4 +1,4 @@
-/** README.md, "Back up your own database": its commands as they stand there, on an ordinary database. */
+/** Runs the commands of the README.md section "Back up your own database" against an ordinary database. */
 import { spawn } from 'node:child_process'
 import { readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -20,7 +20,7 @@ beforeAll(async () => {
   cluster = await createCluster({ dbname: 'orders' })
   await fillShop(cluster, 'orders')
   await cluster.query(`create role backup login bypassrls password 'secret' in role pg_read_all_data`)
-  // As docs/sources.md says of databases with large objects.
+  // docs/sources.md requires this setting for databases with large objects.
   await cluster.query('alter role backup set lo_compat_privileges = on')
   const hba = ['local all all trust', 'host all postgres 127.0.0.0/8 trust', 'host all all 127.0.0.0/8 scram-sha-256']
   await writeFile(join(cluster.dataDir, 'pg_hba.conf'), `${hba.join('\n')}\n`)
@@ -47,7 +47,7 @@ it('the four commands of the README lead from a clone to a verified backup of a 
   ])
   const [, init = '', dev = '', backup = ''] = commands
   const config = join(dir, 'holdfast.yaml')
-  // All that the README's reader does not do: other places for the files and the ports, since others use the usual ones.
+  // The only deviations from the README are the file locations and the ports, because the defaults may be in use.
   const env = { ...process.env, HOLDFAST_CONFIG: config }
   const shell = (command: string) => run({ program: 'sh', args: ['-c', command], cwd: ROOT, env }, { timeoutMs: 300_000 })
   await shell(init.replace(CONNECTION, CONNECTION.replace('5432', String(cluster.port))))

@@ -1,4 +1,4 @@
-/** The HTTP API, MCP and the accessibility of the page, with a real PostgreSQL, Temporal server and worker. */
+/** Tests the HTTP API, MCP and the accessibility of the web UI, with a real PostgreSQL, Temporal server and worker. */
 import { readFile } from 'node:fs/promises'
 import { fileURLToPath } from 'node:url'
 import { Client as Agent, StreamableHTTPClientTransport } from '@modelcontextprotocol/client'
@@ -33,7 +33,7 @@ const api = async <T>(
   return { status: answer.status, said: (await answer.json()) as T }
 }
 
-it('every view can be used on a phone, by keyboard and with a screen reader, in light and dark', async () => {
+it('the main pages pass the accessibility checks at phone size, in light and dark mode', async () => {
   const browser = await openBrowser()
   onTestFinished(() => browser.close())
   const op = await signIn(browser, page.url, tokens.op)
@@ -44,11 +44,11 @@ it('every view can be used on a phone, by keyboard and with a screen reader, in 
   }
 })
 
-describe('an agent', () => {
+describe('an MCP client', () => {
   type Called = { structuredContent?: Record<string, unknown>; isError?: boolean; content: { text: string }[] }
   const call = async (agent: Agent, name: string, args: object = {}) => (await agent.callTool({ name, arguments: { ...args } })) as Called
 
-  it('over HTTP lists, backs up, and only asks for what overwrites or deletes', async () => {
+  it('can list and back up over HTTP, but needs human confirmation to overwrite or delete', async () => {
     const agent = new Agent({ name: 'test', version: '1' })
     const headers = { authorization: `Bearer ${tokens.bot}` }
     await agent.connect(new StreamableHTTPClientTransport(new URL(`${page.url}/mcp`), { requestInit: { headers } }))
@@ -80,11 +80,11 @@ describe('an agent', () => {
       content: [{ text: expect.stringContaining('Next: ') }],
     })
     await agent.close()
-    // Its token opens nothing else: it cannot confirm what it asked for.
+    // The agent token is valid only for MCP, so the agent cannot confirm its own requests.
     expect((await api('/api/v1/status', { token: tokens.bot })).status).toBe(403)
   })
 
-  it('on this machine is served by the command that its settings name', async () => {
+  it('can query status and recovery plans over stdio with holdfast mcp', async () => {
     const agent = new Agent({ name: 'test', version: '1' })
     const entry = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
     await agent.connect(new StdioClientTransport({ command: process.execPath, args: [entry, '--config', stack.configFile, 'mcp'] }))
@@ -95,9 +95,9 @@ describe('an agent', () => {
   })
 })
 
-// After the agent, whose backup is the second recovery point.
-describe('by the API', () => {
-  it('a request that is sent twice with one key is one backup, by the name of its token', async () => {
+// Must run after the MCP tests, which create the second recovery point.
+describe('the HTTP API', () => {
+  it('starts one restore for repeated requests with one idempotency key, attributed to the token name', async () => {
     type Started = { run: string; status: string }
     const send = (body: object) => api<Started & { code: string }>('/api/v1/admin/restore', { key: 'monday', body })
     const wanted = { source: 'shop', recoveryPoint: 'latest' }
@@ -106,12 +106,12 @@ describe('by the API', () => {
     expect(await send({ ...wanted, recoveryPoint: 'another' })).toMatchObject({ status: 400, said: { code: 'INPUT_INVALID' } })
     const result = (await stack.client.workflow.getHandle(first.said.run).result()) as WorkflowResult<'restore'>
     expect((await api<{ input: object }>(first.said.status)).said.input).toMatchObject({ requestedBy: 'op' })
-    // After its end, too.
+    // The key also applies after the run has finished.
     expect((await send(wanted)).said.run).toBe(first.said.run)
     await stack.run('discardInstance', { source: 'shop', instance: result.instance })
   })
 
-  it('recovery points come in pages, and each can be looked at', async () => {
+  it('paginates recovery points and returns the details of one', async () => {
     type Listed = { backups: PointSummary[]; total: number; after?: string }
     const list = async (more: string) => (await api<Listed>(`/api/v1/admin/backups?source=shop&${more}`)).said
     const all = await list('')
@@ -126,7 +126,7 @@ describe('by the API', () => {
     expect(await api('/api/v1/admin/backup/status?source=shop')).toMatchObject({ said: { sources: [{ source: 'shop' }] } })
   })
 
-  it('a run is followed to its end', async () => {
+  it('streams the progress and the result of a run as server-sent events', async () => {
     const { said } = await api<{ events: string }>('/api/v1/admin/verify-restore', { body: { source: 'shop' } })
     const answer = await fetch(`${page.url}${said.events}`, { headers: { authorization: `Bearer ${tokens.op}` } })
     const text = await answer.text()

@@ -1,4 +1,4 @@
-/** One pass over the page in a browser, with a real PostgreSQL, Temporal server and worker. */
+/** Tests the main flows of the web UI in a browser, with a real PostgreSQL, Temporal server and worker. */
 import type { Browser, Page } from 'playwright-core'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { run } from '../../src/process/run.ts'
@@ -19,11 +19,11 @@ afterAll(async () => {
   await close?.()
 })
 
-describe('on the page', () => {
+describe('the web UI', () => {
   let op: Page
   const ended = () => op.getByRole('heading', { name: /has succeeded|is done|has failed/ }).waitFor({ timeout: 120_000 })
 
-  it('a source that was never backed up says so first, and one press backs it up and verifies it', async () => {
+  it('flags a source without backups, and backs it up and verifies it with one click', async () => {
     op = await signIn(browser, page.url, tokens.op)
     await op.getByText('It was never backed up.').waitFor()
     await op.getByRole('button', { name: 'Back up now' }).click()
@@ -34,7 +34,7 @@ describe('on the page', () => {
     await op.getByRole('heading', { name: 'The source can be recovered.' }).waitFor()
   })
 
-  it('a restore is a few choices, and ends with an instance that runs and has the rows', async () => {
+  it('restores to a new instance that runs and contains the rows', async () => {
     await op.goto('/sources/shop/restore')
     await op.getByRole('button', { name: 'Restore', exact: true }).click()
     await ended()
@@ -46,7 +46,7 @@ describe('on the page', () => {
     await ended()
   })
 
-  it('a dropped table is restored, and copied back once the page has said what that changes', async () => {
+  it('restores a dropped table, previews the change and copies the table back', async () => {
     await cluster.query('drop table orders', 'shop')
     await op.goto('/sources/shop/restore')
     await op.getByLabel('What', { exact: true }).fill('orders')
@@ -59,7 +59,7 @@ describe('on the page', () => {
     await op.getByRole('heading', { name: /^Removal .* has succeeded/ }).waitFor({ timeout: 120_000 })
   })
 
-  it('a restore in place shows what it would replace, and replaces it once that is confirmed', async () => {
+  it('restores in place after confirmation', async () => {
     await cluster.query('delete from orders', 'shop')
     await op.goto('/sources/shop/restore')
     await op.getByRole('radio', { name: /^In place/ }).check()
@@ -69,7 +69,7 @@ describe('on the page', () => {
     expect(await cluster.query('select count(*)::int as rows from orders', 'shop')).toEqual([{ rows: 1000 }])
   })
 
-  it('somebody who may only look finds commands in place of buttons', async () => {
+  it('shows a viewer CLI commands instead of buttons', async () => {
     const vi = await signIn(browser, page.url, tokens.vi)
     await vi.goto('/sources/shop')
     await vi.getByText('holdfast backup shop', { exact: true }).waitFor()

@@ -1,4 +1,4 @@
-/** docs/pair.md, tried as far as one machine goes: each block is given to the program that it is for. */
+/** Tests docs/pair.md as far as possible on one machine, by passing each code block to the program that it is written for. */
 import { readFileSync } from 'node:fs'
 import { appendFile, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -16,7 +16,7 @@ import { run } from '../../src/process/run.ts'
 
 const PAGE = readFileSync(new URL('../../docs/pair.md', import.meta.url), 'utf8')
 
-/** The fenced block of a language that has the words. */
+/** Returns the first fenced code block in `language` that contains `words`. */
 function block(language: string, words: string): string {
   const found = [...PAGE.matchAll(/^```(\w*)\n(.*?)^```$/gms)].find(([, as, text]) => as === language && text?.includes(words))
   if (!found?.[2]) throw new Error(`docs/pair.md has no ${language} block with "${words}"`)
@@ -40,7 +40,7 @@ afterAll(async () => {
 const as = <T>(role: string, use: (client: Client) => Promise<T>) =>
   withClient(formatConnection(parseConnection(cluster.connection('shop')), { user: role }), {}, use)
 
-test('the roles have what doctor asks of them, and the slot is there', async () => {
+test('the SQL block grants the roles everything that doctor requires, and creates the slot', async () => {
   const physical = { physical: true, barrier: false }
   expect(
     await as('holdfast_backup', async (client) => [...(await backupGrants(client, physical)), ...(await verifyGrants(client))]),
@@ -50,7 +50,7 @@ test('the roles have what doctor asks of them, and the slot is there', async () 
   expect(await cluster.query('select slot_name from pg_replication_slots', 'shop')).toEqual([{ slot_name: 'holdfast_west' }])
 })
 
-test('holdfast.yaml is valid, and its slot, stanza and roles are those of the other steps', () => {
+test('holdfast.yaml is valid, and its slot, stanza and roles match the other steps', () => {
   const config = parseConfig(block('yaml', 'failoverGroups'), 'docs/pair.md')
   const group = config.failoverGroups['shop']
   expect(group?.database).toMatchObject({ user: 'holdfast_pair', replicationUser: 'repl', slot: 'holdfast_west' })
@@ -58,7 +58,7 @@ test('holdfast.yaml is valid, and its slot, stanza and roles are those of the ot
   expect(block('sh', 'pg_basebackup')).toContain(`-S ${group?.database.slot}`)
 })
 
-test('the command runs without the environment of a shell, reads its file, and is what the unit starts', async () => {
+test('the wrapper script runs with an empty environment, reads its environment file, and is used by the unit', async () => {
   const root = fileURLToPath(new URL('../..', import.meta.url)).replace(/\/$/, '')
   const text = block('sh', 'cat >/usr/local/bin/holdfast')
     .replaceAll('/usr/local/bin', dir)
@@ -75,7 +75,7 @@ test('the command runs without the environment of a shell, reads its file, and i
   expect(block('ini', 'ExecStart')).toContain('ExecStart=/usr/local/bin/holdfast worker --roles host:east\n')
 })
 
-test('PostgreSQL starts with the settings, and its archive is found as it should be', async () => {
+test('PostgreSQL starts with the documented settings, and they pass the archive checks', async () => {
   const conf = join(cluster.dataDir, 'postgresql.conf')
   const before = await readFile(conf)
   await appendFile(conf, block('ini', 'archive_command').replace("listen_addresses = '*'", ''))
@@ -87,10 +87,10 @@ test('PostgreSQL starts with the settings, and its archive is found as it should
   expect(ofSettings.map(({ ok }) => ok)).toEqual([true, true, true, true])
 })
 
-test('pgBackRest knows every option of its configuration', async () => {
+test('pgBackRest accepts every option in the documented configuration', async () => {
   const file = join(dir, 'pgbackrest.conf')
   const folder = await createPostgresDir(join(dir, 'log'))
-  // Its store is not asked: what is unknown is told of before.
+  // No S3 server is needed, because pgBackRest warns about unknown options before it connects.
   const local = block('ini', '[shop]')
     .replace(/^(repo1-s3-endpoint)=.*$/m, `$1=127.0.0.1`)
     .replace('[global]', `[global]\nio-timeout=1\nlog-path=${folder}\nlock-path=${folder}`)

@@ -1,4 +1,4 @@
-/** Restores of an event store, and of a database that needs a library which the worker lacks, through the real workflows. */
+/** Tests restores through the real workflows, for an event store and for a database that needs a library which the worker lacks. */
 import { globSync } from 'node:fs'
 import { readFile, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
@@ -39,7 +39,7 @@ beforeAll(async () => {
     shop: openShop,
     events: async (dir) => {
       const opened = await openEvents(dir)
-      // Says whether the log has as many events as the file names.
+      // Succeeds if the number of events in the event log equals the number in the file `expected`.
       const baseline = {
         run: ['sh', '-c', 'psql -XAtc "select count(*) from event_core.event_log" "$DATABASE_URL" | cmp - expected'],
         in: dir,
@@ -58,7 +58,7 @@ describe('an event store', { timeout: 300_000 }, () => {
     await sample.change()
   })
 
-  it('is recovered to an event beside the live one, which goes on', async () => {
+  it('is recovered to a sequence number in a new instance, without changing the live store', async () => {
     const copy = await stack.run('pointInTimeRecovery', {
       source: 'events',
       target: { sequence: 250 },
@@ -75,18 +75,18 @@ describe('an event store', { timeout: 300_000 }, () => {
     await stack.run('discardInstance', { source: 'events', instance: copy.instance })
   })
 
-  it('gets one lens back, and keeps its log', async () => {
+  it('has one lens restored in place, and keeps its event log', async () => {
     await askSql(connection(), 'delete from lens_sem.embedding')
     const lens = { ...LIVE, recoveryPoint: id, parts: ['lens_sem'], mode: 'empty' as const, safetyBackup: false }
     const confirm = await fingerprint()
     const restored = await stack.run('restore', { ...lens, confirm })
     expect(restored.notes).toEqual(['lens_sem is as it was in the backup; sem continues from 400'])
     expect([await count('lens_sem.embedding'), await count('event_core.event_log')]).toEqual([400, 420])
-    // The log has moved on, and the question is about another number: that is told, and the lens stays.
+    // The event log has grown, so the baseline check fails. That causes a warning, but no rollback of the lens.
     expect(restored.warnings).toEqual([expect.stringContaining('baseline failed')])
   })
 
-  it('is brought to an event in place, behind a safety backup, and asked whether it is well', async () => {
+  it('is restored in place to a sequence number after a safety backup, and passes the baseline check', async () => {
     const store = { ...LIVE, recoveryPoint: id, toSequence: 400 }
     const restored = await stack.run('restore', { ...store, confirm: await fingerprint() })
     expect(restored.safetyBackup).toMatch(/_pre_restore$/)
@@ -105,7 +105,7 @@ describe('a database that needs a missing library', { timeout: 300_000 }, () => 
   it.each([
     ['restore shop', 3],
     ['verify shop --keep', 7],
-  ])('%s names what is missing, where the rest is, and how to remove it', async (command, exitCode) => {
+  ])('%s names the missing function, and shows how to connect to and discard the instance', async (command, exitCode) => {
     const { code, stdout, stderr } = await cli(...command.split(' '))
     const said = stdout + stderr
     const instance = /holdfast discard shop (\S+)/.exec(said)?.[1] ?? ''
@@ -115,9 +115,9 @@ describe('a database that needs a missing library', { timeout: 300_000 }, () => 
     expect((await withClient(connection, {}, (client) => client.query('table public.orders'))).rows).toEqual([{ n: 7 }])
   })
 
-  it('a dump that a restore found damaged is passed over by the next restore', async () => {
+  it('a dump that a restore found corrupt is skipped by the next restore', async () => {
     const files = () => globSync(join(dirname(stack.configFile), 'hot/**/database*.age'))
-    // The verification of the first backup has failed.
+    // The first backup has failed verification, so take another one to fall back to.
     expect(await cli('backup', 'shop')).toMatchObject({ code: 0 })
     const before = files()
     expect(await cli('backup', 'shop')).toMatchObject({ code: 0 })

@@ -5,7 +5,7 @@ import { afterEach, beforeEach, expect, test } from 'vitest'
 import type { QuickstartReport } from '../../scripts/quickstart/report.ts'
 
 const MAIN = join(import.meta.dirname, '../../scripts/quickstart/main.ts')
-// On a disk, as anybody's: its clients write as fast as it answers, which in memory takes all that the machine has.
+// Use a real disk. The quickstart's clients write as fast as the database accepts, which on tmpfs would exhaust the machine.
 const DISK = '/var/tmp'
 let folder: string
 beforeEach(async () => {
@@ -23,7 +23,7 @@ interface Ended {
   output: string
 }
 
-/** Runs the quickstart; interrupts it once it has said the words given. */
+/** Runs the quickstart, and sends SIGINT once its output contains `interruptAt`. */
 function quickstart(args: string[], interruptAt?: string): Promise<Ended> {
   return new Promise((resolve, reject) => {
     const child = spawn(process.execPath, [MAIN, ...args], { stdio: ['ignore', 'pipe', 'pipe'], env: { ...process.env, TMPDIR: folder } })
@@ -42,7 +42,7 @@ function quickstart(args: string[], interruptAt?: string): Promise<Ended> {
   })
 }
 
-test('the quickstart proves two backups, recovers from a mistake, loses what it reports in a crash, and nothing on the way back', {
+test('the quickstart verifies two backups, runs a PITR, reports the failover loss, and fails back without loss', {
   timeout: 1_800_000,
 }, async () => {
   const file = join(folder, 'report.json')
@@ -52,7 +52,7 @@ test('the quickstart proves two backups, recovers from a mistake, loses what it 
   const report = JSON.parse(await readFile(file, 'utf8')) as Required<QuickstartReport>
   await rm(file)
   expect(report.steps.every((step) => step.ok)).toBe(true)
-  // The last step looks for the run's own folder, processes and shared memory.
+  // The last step checks for leftover directories, processes and shared memory.
   expect(report.steps.at(-1)).toMatchObject({ name: 'clean', detail: 'nothing is left' })
   expect(report.proofs.map((proof) => [proof.depth, proof.ok])).toEqual([
     ['full', true],
@@ -68,7 +68,7 @@ test('the quickstart proves two backups, recovers from a mistake, loses what it 
 })
 
 test.each(['starting a primary', 'backup of shop'])(
-  'an interrupt at "%s" stops everything that was started and leaves nothing',
+  'an interrupt at %s stops the quickstart and leaves nothing behind',
   {
     timeout: 300_000,
   },

@@ -1,4 +1,4 @@
-/** The command line against a worker as in a container: root without CAP_SYS_PTRACE, and repositories that reject writes. */
+/** Tests the CLI against a worker with container restrictions: root without CAP_SYS_PTRACE, and repositories that reject writes. */
 import { spawnSync } from 'node:child_process'
 import { mkdtemp, readdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'

@@ -1,4 +1,4 @@
-/** A store of one's own by the command line: every operation that such a store's users know is one line, and so is the import of older backups. */
+/** Tests the CLI commands for a RocksDB source, including migrations and the import of older backups. */
 import { cp, mkdir, readdir, readFile, stat, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
@@ -11,7 +11,7 @@ import type { Manifest } from '../../src/core/records.ts'
 import { run } from '../../src/process/run.ts'
 import { answer, holdfast, refusal } from '../support/cli.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
-import { endOf } from '../support/workflows/source.ts'
+import { awaitFailureDetails } from '../support/workflows/source.ts'
 
 const LDB = findProgram('ldb')
 let stack: SourceStack
@@ -30,10 +30,10 @@ const withMigrations: OpenSample = async (dir) => {
   const checks = ['sh', '-c', `test "$("$0" --db="$1" get schema)" = "$2"`, LDB, path, '{schemaVersion}']
   const migrations = {
     good: { run: ldb('put', 'schema', '{schemaVersion}'), check: checks },
-    // It succeeds, and leaves a store that cannot be opened.
+    // This migration exits with 0, but leaves a store that cannot be opened.
     broken: { run: ['sh', '-c', 'rm "$0"/MANIFEST-*', path], check: checks },
   }
-  // As by a power cut, in the middle of it.
+  // Kills the worker in the middle of the migration, like a power loss.
   const killing = { run: ['sh', '-c', '"$0" --db="$1" put half done; kill -9 $PPID; sleep 60', LDB, path] }
   return { ...sample, config: { ...sample.config, migrations: { ...migrations, killing } } }
 }
@@ -49,7 +49,7 @@ beforeAll(async () => {
 }, 300_000)
 afterAll(() => stack?.close())
 
-describe('adopt', { timeout: 300_000 }, () => {
+describe('holdfast import', { timeout: 300_000 }, () => {
   const backups = () => join(dirname(legacyPath), 'backups')
   beforeAll(async () => {
     for (const day of ['17', '18']) {
@@ -62,7 +62,7 @@ describe('adopt', { timeout: 300_000 }, () => {
     await mkdir(join(backups(), 'half'))
   })
 
-  it('makes points whose ids are of the time when they were taken, signed like all others', async () => {
+  it('creates recovery points whose IDs and timestamps reflect the original backup time', async () => {
     const done = await cli<ImportResult>('import', 'legacy', backups())
     expect(done.adopted.map(({ id }) => id)).toEqual(['20251017_020000_adopted', '20251018_020000_adopted'])
     expect(done).toMatchObject({ already: 0, leftCount: 1, left: [{ from: join(backups(), 'half'), broken: false }] })
@@ -77,21 +77,21 @@ describe('adopt', { timeout: 300_000 }, () => {
     expect(manifest.warnings.join()).toMatch(/no checksum/)
   })
 
-  it('a second time adopts nothing', async () => {
+  it('imports nothing when it is repeated', async () => {
     expect(await cli('import', 'legacy', backups())).toMatchObject({ adopted: [], already: 2 })
     const { points } = await cli<{ points: unknown[] }>('list', 'legacy', '--tag', 'adopted')
     expect(points).toHaveLength(2)
   })
 
-  it('is proved like any other point, and a backup of today is newer', async () => {
+  it('creates recovery points that can be verified, and that are pruned after a newer backup', async () => {
     expect(await cli('verify', 'legacy', '20251018_020000_adopted')).toMatchObject({ ok: true, depth: 'full' })
     await cli('backup', 'legacy', '--kind', 'manual')
     const { points } = await cli<{ points: { id: string }[] }>('list', 'legacy')
-    // keepLast: 1 keeps the newest proved one; of those adopted nothing is left that a rule asks for.
+    // With keepLast: 1, only the newest verified recovery point is kept, so the imported ones are pruned.
     expect(points.map(({ id }) => id)).toEqual([expect.stringMatching(/_manual$/)])
   })
 
-  it('says in words what it did, what it left alone and what comes next', async () => {
+  it('with --dry-run, prints the backups that it would import and skip', async () => {
     const { stdout } = await holdfast(['--config', stack.configFile, 'import', 'legacy', backups(), '--dry-run'])
     expect(stdout).toMatch(/^legacy: 2 would be imported, 0 imported before, 1 skipped\n {2}adopted of 2025-10-17T02:00:00.000Z/)
     expect(stdout).toMatch(/skipped \S+half {2}it has no metadata.json/)
@@ -99,11 +99,11 @@ describe('adopt', { timeout: 300_000 }, () => {
 })
 
 // Last, because one of its tests kills the worker.
-describe('a store of one’s own', { timeout: 300_000 }, () => {
+describe('a RocksDB source', { timeout: 300_000 }, () => {
   let first: string
   let incremental: string
 
-  it('is backed up by hand with words of one’s own, and proved at once', async () => {
+  it('is backed up manually with a description, tags and a schema version, and verified immediately', async () => {
     const words = ['-d', 'Pre-deployment backup', '-t', 'deployment', '-t', 'production', '--schema-version', '2']
     const done = await cli<BackupResult>('backup', 'store', ...words)
     expect(done).toMatchObject({ kind: 'manual', proof: { ok: true, depth: 'full' } })
@@ -115,14 +115,14 @@ describe('a store of one’s own', { timeout: 300_000 }, () => {
     expect(await store().leftovers()).toEqual([])
   })
 
-  it('is backed up as by its schedule, and before a migration of somebody else', async () => {
+  it('is backed up with the kinds scheduled and pre_migration', async () => {
     expect(await cli<BackupResult>('backup', 'store', '--kind', 'scheduled')).toMatchObject({ kind: 'scheduled' })
     const before = ['--kind', 'pre_migration', '--schema-version', '2', '-d', 'Pre-migration to v3']
     const { id } = await cli<BackupResult>('backup', 'store', ...before)
     expect(await manifestOf(id)).toMatchObject({ kind: 'pre_migration', schemaVersion: '2' })
   })
 
-  it('is backed up incrementally: files that are stored are taken over, and keep their point from being deleted', async () => {
+  it('is backed up incrementally, which reuses stored files and protects the parent from deletion', async () => {
     await put('k2', 'v2')
     const { id, storedBytes } = await cli<BackupResult>('backup', 'store', '--kind', 'incremental')
     incremental = id
@@ -134,7 +134,7 @@ describe('a store of one’s own', { timeout: 300_000 }, () => {
     expect(await refusal([...config, 'delete', 'store', parent, '--confirm', parent])).toMatchObject({ code: 'POINT_PROTECTED' })
   })
 
-  it('is told of in numbers, and listed by kind and by what is proved', async () => {
+  it('is summarized by stats, and listed by kind and verification status', async () => {
     expect(await cli('stats', 'store')).toMatchObject({
       total_backups: 4,
       by_type: { manual: 1, scheduled: 1, pre_migration: 1, incremental: 1 },
@@ -146,7 +146,7 @@ describe('a store of one’s own', { timeout: 300_000 }, () => {
     expect(listed).toMatchObject({ total: 1, points: [{ id: first, good: true }] })
   })
 
-  it('says what changed between two points, from the repository alone', async () => {
+  it('shows the changes between two recovery points with diff', async () => {
     const found = await cli<{ files: { added: unknown[]; same: number }; facts: { thing: string }[] }>('diff', 'store', first, incremental)
     expect(found.files.added.length).toBeGreaterThan(0)
     expect(found.files.same).toBeGreaterThan(0)
@@ -156,7 +156,7 @@ describe('a store of one’s own', { timeout: 300_000 }, () => {
     )
   })
 
-  it('is restored to a path of one’s own, which stays when the instance is discarded', async () => {
+  it('is restored with --into to a path that is kept when the instance is discarded', async () => {
     const into = join(dirname(path), 'restored')
     const { instance } = await cli<{ instance: string }>('restore', 'store', first, '--into', into)
     await cli('discard', 'store', instance)
@@ -166,7 +166,7 @@ describe('a store of one’s own', { timeout: 300_000 }, () => {
     expect(await get('k2')).toBe('v2')
   })
 
-  it('is migrated, with a proved point before it', async () => {
+  it('is migrated after a verified pre-migration backup', async () => {
     const done = await cli<{ recoveryPoint: string }>('migrate', 'store', '--to', '3', '--run', 'good', '--from', '2')
     expect(done).toMatchObject({ outcome: 'success', schemaVersion: '3', run: 'good', proof: { ok: true } })
     expect(await manifestOf(done.recoveryPoint)).toMatchObject({
@@ -177,7 +177,7 @@ describe('a store of one’s own', { timeout: 300_000 }, () => {
     expect(await get('schema')).toBe('3')
   })
 
-  it('whose migration is broken is what it was before, and the answer says so', async () => {
+  it('is rolled back if a migration corrupts it, and the error says so', async () => {
     const before = await storeContents(path)
     const said = await refusal(['--config', stack.configFile, 'migrate', 'store', '--to', '4', '--run', 'broken'])
     expect(said).toMatchObject({ code: 'MIGRATION_FAILED', object: 'broken' })
@@ -186,7 +186,7 @@ describe('a store of one’s own', { timeout: 300_000 }, () => {
     expect((await readdir(dirname(path))).filter((entry) => entry.includes('_pre_restore_')).length).toBeGreaterThan(0)
   })
 
-  it('whose worker dies in the middle of a migration is what it was before, once there is a worker again', async () => {
+  it('is rolled back by the next worker if the worker dies during a migration', async () => {
     const before = await storeContents(path)
     const input = { source: 'store', schemaVersion: 4, run: 'killing' }
     const run = await stack.client.workflow.start('migrate', { taskQueue: 'holdfast', workflowId: 'migrate-killed', args: [input] })
@@ -194,7 +194,7 @@ describe('a store of one’s own', { timeout: 300_000 }, () => {
     expect(await storeContents(path)).not.toBe(before)
     const worker = await startWorkerProcess(dirname(stack.configFile), stack.configFile, { roles: 'control,data,host:here' })
     try {
-      expect(await endOf(run.result())).toMatchObject({
+      expect(await awaitFailureDetails(run.result())).toMatchObject({
         code: 'MIGRATION_FAILED',
         message: expect.stringMatching(/store was restored from \d{8}_\d{6}_pre_migration/),
       })
@@ -205,12 +205,12 @@ describe('a store of one’s own', { timeout: 300_000 }, () => {
     }
   })
 
-  it('names its migrations where none of them was named', async () => {
+  it('suggests a configured migration if migrate is called without --run', async () => {
     const said = await refusal(['--config', stack.configFile, 'migrate', 'store', '--to', '4'])
     expect(said).toMatchObject({ code: 'INPUT_INVALID', next: 'choose one: --run good' })
   })
 
-  it('comes back from the repository alone', async () => {
+  it('is restored offline from the repository alone', async () => {
     const into = join(dirname(path), 'offline')
     const key = /^ {4}test: (\S+)$/m.exec(await readFile(stack.configFile, 'utf8'))?.[1] ?? ''
     const keys = join(dirname(stack.configFile), 'keys')

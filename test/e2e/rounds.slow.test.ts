@@ -6,10 +6,10 @@ import { run } from '../../src/process/run.ts'
 
 const MAIN = join(import.meta.dirname, '../../scripts/rounds/main.ts')
 
-test('a pair under load, with backups running, goes over and comes home twice, planned and after a crash', {
+test('a failover group under load and backups completes a planned and a crash failover, each with a failback', {
   timeout: 1_800_000,
 }, async () => {
-  // On a disk, like the quickstart.
+  // Use a real disk, as in the quickstart test.
   const folder = await mkdtemp(join('/var/tmp', 'hfr-'))
   await chmod(folder, 0o1777)
   const file = join(folder, 'rounds.json')

@@ -1,4 +1,4 @@
-/** Every kind of source through the real workflows: backed up, proved, lost, brought back, and its contents compared. */
+/** Runs every kind of source through the real workflows: back up, verify, destroy, restore, and compare the contents. */
 import { readdir } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { DefaultLogger, Runtime } from '@temporalio/worker'
@@ -24,8 +24,8 @@ beforeAll(async () => {
 }, 600_000)
 afterAll(() => stack?.close())
 
-describe.concurrent('at the same time as all others', { timeout: 600_000 }, () => {
-  it.each(STORIES)('a source of the kind $kind is back after its loss as it was at its verified backup', async ({ name }) => {
+describe.concurrent('with all sources running concurrently', { timeout: 600_000 }, () => {
+  it.each(STORIES)('a source of kind $kind is restored to its verified backup after a total loss', async ({ name }) => {
     const sample = stack.samples[name]
     if (!sample) throw new Error(`no sample ${name}`)
     const { driver } = sample
@@ -34,6 +34,6 @@ describe.concurrent('at the same time as all others', { timeout: 600_000 }, () =
   })
 })
 
-it('none of them leaves anything in the scratch folder', async () => {
+it('no source leaves files in the scratch directory', async () => {
   expect(await readdir(join(dirname(stack.configFile), 'scratch'))).toEqual([])
 })

@@ -1,4 +1,4 @@
-/** Everything deleted, everything back: with the repository, the keys and the configuration alone, on new addresses. */
+/** Tests recovery from a total loss, on new addresses, with only the repository, the keys and the configuration. */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
@@ -29,7 +29,7 @@ const openers = async (prepare: (open: OpenSample) => OpenSample) =>
       }),
     ),
   )
-/** What somebody provides after a loss: the system, and nothing in it. */
+/** Wraps a sample so that it starts empty, like a system that an operator provisions after a loss. */
 const empty =
   (open: OpenSample): OpenSample =>
   async (dir) => {
@@ -57,7 +57,7 @@ describe('a set of sources', { timeout: 600_000 }, () => {
     await rm(home, { recursive: true, force: true })
   })
 
-  it('is taken together, each member behind one barrier, and listed with its points', async () => {
+  it('is backed up together with a barrier per member, and listed with its recovery points', async () => {
     before = await contents()
     const done = await answer<{ id: string; members: { source: string; id: string }[] }>([
       '--config',
@@ -75,7 +75,7 @@ describe('a set of sources', { timeout: 600_000 }, () => {
     }
   })
 
-  it('is back on new addresses once everything is gone but the repository, the keys and the configuration', async () => {
+  it('is recovered on new addresses from only the repository, the keys and the configuration', async () => {
     await stack.samples['shop']?.change()
     const shop = await stack.samples['shop']?.contents()
     expect(shop).toContain('after the set')
@@ -101,7 +101,7 @@ describe('a set of sources', { timeout: 600_000 }, () => {
       recoverySet: taken,
       members: [{ source: 'shop' }, { source: 'redis' }, { source: 'files' }, { source: 'rocksdb' }],
     })
-    // Its archive has what came after the set.
+    // PostgreSQL also recovers the writes made after the set, because they are in its WAL archive.
     expect(await contents()).toEqual({ ...before, shop })
   })
 })

@@ -1,9 +1,9 @@
-/** A run of `notify` that has something to tell. */
+/** The replay scenario for a `notify` run that has messages to send. */
 import type { NotifyState } from '../../src/contract/notify.ts'
-import { refused } from '../support/workflows/source.ts'
+import { nonRetryableFailure } from '../support/workflows/source.ts'
 import type { Scenario } from './scenarios.ts'
 
-/** One channel takes its messages, another does not answer. */
+/** One channel accepts its message, and the other refuses it. */
 export function notification(): Scenario {
   const at = '2026-01-15T12:00:00.000Z'
   const thread = { id: 'source/orders', key: 'abc', severity: 'P1', title: 'orders: the last backup failed', openedAt: at }
@@ -20,7 +20,7 @@ export function notification(): Scenario {
     fakes: {
       lookForIncidents: async () => ({ watch, messages, pings: [{ source: 'orders', signal: 'fail', state: 'x ended' }], heartbeat: true }),
       sendMessage: async ({ channel }) => {
-        if (channel === 'mail') throw refused('MESSAGE_REFUSED', 'the mail server refuses the sender')
+        if (channel === 'mail') throw nonRetryableFailure('MESSAGE_REFUSED', 'the mail server refuses the sender')
         return {}
       },
       ping: async () => undefined,

@@ -1,7 +1,8 @@
 /**
- * Plays every scenario against a real server and keeps its history as `temporal workflow show -o json` prints it:
- * node test/replay/record.ts [name …]. A history of a released version is kept as it is for as long as such runs may
- * live; until then a change of a workflow is followed by recording anew.
+ * Runs the scenarios against a real Temporal server, and saves each history in the format of `temporal workflow show -o json`.
+ * Usage: node test/replay/record.ts [name …]
+ * Keep the histories of a released version unchanged for as long as its runs may still be open. Before a release, record again after
+ * changing a workflow.
  */
 import { mkdir, writeFile } from 'node:fs/promises'
 import { hostname } from 'node:os'
@@ -16,13 +17,13 @@ import { type Scenario, scenarios } from './scenarios.ts'
 const ROOT = join(import.meta.dirname, '..', '..')
 export const HISTORIES = join(import.meta.dirname, 'histories')
 
-/** The history of the scenario's run, once it has ended. */
+/** Runs the scenario to its end and returns its history as JSON. */
 export async function record(stage: Stage, scenario: Scenario): Promise<string> {
   const { client } = stage
   return stage.play(scenario.fakes, async () => {
     const started = await client.workflow.start(scenario.type, { taskQueue: 'holdfast', workflowId: scenario.name, args: [scenario.input] })
     await scenario.meanwhile?.(started, client)
-    // How it ends is part of the history, whichever way.
+    // A failed or cancelled run is also recorded. Its final status is checked below.
     const why = await started.result().then(() => '', rootMessage)
     const workflowId = scenario.record ?? started.workflowId
     const handle = client.workflow.getHandle(workflowId)
@@ -52,7 +53,7 @@ async function show(stage: Stage, workflowId: string): Promise<string> {
   return `{"events":[\n${events.map((event) => JSON.stringify(event)).join(',\n')}\n]}\n`
 }
 
-/** Where it was recorded is nobody's business: no host, no process, no path. */
+/** Removes the host name, process IDs and paths of the recording machine. */
 function withoutMachine(history: string): string {
   return history
     .replaceAll(new RegExp(`\\d+@${hostname()}`, 'g'), '1@worker')

@@ -25,13 +25,13 @@ beforeAll(async () => {
   today = { code: await workflowCode() }
 })
 
-test('there is a recorded run of every workflow', () => {
-  // What a type that nobody wrote runs into ends in its first task.
+test('every workflow type has a recorded history', () => {
+  // The default export handles unknown workflow types, and ends in its first workflow task.
   const types = Object.keys(workflows).filter((type) => type !== 'default')
   expect([...new Set(NAMES.map((name) => typeOf(read(name))))].sort()).toEqual(types.sort())
 })
 
-describe('a recorded run goes on with the workflows of today; after a wanted change: node test/replay/record.ts', () => {
+describe('recorded histories replay on the current workflows (to record again: node test/replay/record.ts)', () => {
   const results = new Map<string, ReplayResult>()
   beforeAll(async () => {
     // One worker replays all histories, because creating a worker costs more than a replay.
@@ -45,7 +45,7 @@ describe('a recorded run goes on with the workflows of today; after a wanted cha
   })
 })
 
-test('a workflow that was changed under its runs is found out', async () => {
+test('replay detects a nondeterministic workflow change', async () => {
   const workflowsPath = fileURLToPath(new URL('changed/index.ts', import.meta.url))
   const changed = await bundleWorkflowCode({ workflowsPath, logger: new DefaultLogger('ERROR') })
   const replayed = Worker.runReplayHistory({ workflowBundle: changed }, read('backup'), 'backup')
@@ -53,7 +53,7 @@ test('a workflow that was changed under its runs is found out', async () => {
 })
 
 describe('a backup of 200 tables', () => {
-  test('has a history of at most 150 events, proof and retention included', () => {
+  test('has a history of at most 150 events and the expected activities', () => {
     expect(read('backup').events?.length).toBeLessThanOrEqual(150)
     expect(activitiesOf(read('backup')).map(({ type }) => type)).toEqual([
       'acquireLock',
@@ -67,14 +67,14 @@ describe('a backup of 200 tables', () => {
     ])
   })
 
-  test('carries references, not data: the store was asked for 200 objects, none of which is named in the history', () => {
+  test('returns only the number of objects in activity results, not their names', () => {
     expect(resultsOf('backup')).toContainEqual(expect.objectContaining({ objects: 200 }))
     const text = JSON.stringify(resultsOf('backup'))
     expect(text).not.toContain('table_0')
   })
 })
 
-test('a recorded history says nothing of the machine that it was recorded on', () => {
+test('recorded histories contain no identity of the recording machine', () => {
   for (const name of NAMES) {
     const identities = [...readFileSync(join(HISTORIES, `${name}.json`), 'utf8').matchAll(/"identity":"([^"]*)"/g)].map((match) => match[1])
     expect(identities, name).not.toEqual([])
@@ -85,7 +85,7 @@ test('a recorded history says nothing of the machine that it was recorded on', (
   }
 })
 
-/** What the steps of a recorded run answered. */
+/** Returns the decoded activity results of a recorded history. */
 function resultsOf(name: string): unknown[] {
   type Completed = { activityTaskCompletedEventAttributes?: { result?: { payloads?: { data?: string }[] } } }
   return (read(name).events as Completed[]).flatMap((event) =>

@@ -1,4 +1,4 @@
-/** Runs that take each workflow type through what it does, with activities that play their part: what a replay is held to. */
+/** Scenarios that run each workflow type with fake activities. Their recorded histories are the input of the replay tests. */
 import type { Client, WorkflowHandle } from '@temporalio/client'
 import { createBackupActivities } from '../../activities/backup/backup.ts'
 import type { Services } from '../../activities/runtime/services.ts'
@@ -8,22 +8,22 @@ import type { SourceDriver } from '../../src/drivers/driver.ts'
 import { until } from '../../src/process/wait.ts'
 import { createMemoryStore } from '../../src/repository/stores/memory.ts'
 import { catalogOn, putArtifact } from '../support/catalog.ts'
-import { FACTS, pairFakes, PLAN } from '../support/workflows/pair.ts'
+import { FACTS, failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
 import { notification } from './notification.ts'
-import { createGate, FINGERPRINT, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
+import { createGate, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import type { Fakes } from '../support/workflows/stage.ts'
 
 export interface Scenario {
-  /** Name of the file: the workflow type, and after a dash what is special about it. */
+  /** Name of the history file: the workflow type, optionally followed by a dash and the variant. */
   name: string
   type: string
   input: object
   fakes: Fakes
-  /** What an operator, or another run, does to it; the recorder waits for its end. */
+  /** Actions of an operator or another workflow during the run. The recorder waits for them to finish. */
   meanwhile?(run: WorkflowHandle, client: Client): Promise<void>
-  /** Another run than the one that was started: a lock. */
+  /** Workflow ID to record instead of the started run, such as that of a lock. */
   record?: string
-  /** How the recorded run ends; COMPLETED where nothing is said. */
+  /** Expected final status of the recorded run. Defaults to COMPLETED. */
   ends?: 'FAILED' | 'CANCELLED'
 }
 
@@ -37,15 +37,15 @@ const FAILBACK = { group: 'shop', reason: 'east is back', requestedBy: 'ana' }
 const old = [{ id: '20250101_120000_manual', reason: 'older than 30d' }]
 const prunes: Fakes = { planRetention: async ({ source }) => ({ source, keep: [], delete: old, locked: [], held: [] }) }
 const fail = async () => {
-  throw refused('SPACE_SHORT', 'the disk is full')
+  throw nonRetryableFailure('SPACE_SHORT', 'the disk is full')
 }
 const failing = (times: number, answer: unknown) => async () => {
-  if (times-- > 0) throw refused('TRAFFIC_UNCONFIRMED', 'the name server is down')
+  if (times-- > 0) throw nonRetryableFailure('TRAFFIC_UNCONFIRMED', 'the name server is down')
   return answer
 }
 const homeFakes = (own: Fakes = {}): Fakes => ({
   ...sourceFakes(),
-  ...pairFakes(
+  ...failoverGroupFakes(
     { from: 'west', to: 'east', fromHost: 'db2', toHost: 'db1' },
     {
       exportLostWrites: async () => ({
@@ -71,7 +71,7 @@ const approval = async (run: WorkflowHandle) => {
   await run.executeUpdate(approve, { args: [{ ...by, planHash: 'abc123' }] })
 }
 
-/** The real steps of a backup on a store in memory, of a database with many tables whose driver stores one artifact for each. */
+/** Returns the real backup activities on an in-memory store, with a fake driver that stores one artifact per table. */
 function manyTables(): Fakes {
   const store = createMemoryStore()
   const catalog = catalogOn(store)
@@ -218,7 +218,7 @@ function migrations(): Scenario[] {
   ]
 }
 
-/** Two backups become points; one was adopted before, and a file is none. */
+/** Imports two backups. A third is already imported, and one file is not a backup. */
 function adoption(): Scenario {
   const found = (day: string) => ({
     origin: day.repeat(32),
@@ -243,7 +243,7 @@ function adoption(): Scenario {
   }
 }
 
-/** Made by themselves, after a backup, and taken where the point is not whole. */
+/** Scenarios for replicas: standalone replication, replication after a backup, and fallback from a corrupt recovery point. */
 function copies(): Scenario[] {
   const copied: Fakes = { resolveSource: async () => ({ driver: 'postgres-logical', copies: ['dr'] }) }
   const whole = (place: object) => 'repository' in place
@@ -285,7 +285,7 @@ function copies(): Scenario[] {
       fakes: sourceFakes({
         ...damaged,
         recoverToPoint: async (asked) => {
-          if (!whole(asked)) throw refused('INTEGRITY', 'damaged')
+          if (!whole(asked)) throw nonRetryableFailure('INTEGRITY', 'damaged')
           return recovered(asked)
         },
       }),
@@ -368,7 +368,7 @@ function points(): Scenario[] {
       input: {},
       fakes: sourceFakes({
         checkKeys: async () => {
-          throw refused('KEY_WRONG', 'the age identity does not open it')
+          throw nonRetryableFailure('KEY_WRONG', 'the age identity does not open it')
         },
       }),
     },
@@ -379,13 +379,13 @@ function points(): Scenario[] {
 
 function failovers(): Scenario[] {
   return [
-    { name: 'evaluateReadiness', type: 'evaluateReadiness', input: { group: 'shop' }, fakes: pairFakes() },
-    { name: 'failover', type: 'failover', input: FAILOVER, fakes: pairFakes(), meanwhile: approval },
+    { name: 'evaluateReadiness', type: 'evaluateReadiness', input: { group: 'shop' }, fakes: failoverGroupFakes() },
+    { name: 'failover', type: 'failover', input: FAILOVER, fakes: failoverGroupFakes(), meanwhile: approval },
     {
       name: 'failover-planned',
       type: 'failover',
       input: { ...FAILOVER, mode: 'planned' },
-      fakes: pairFakes({ fromRunning: true }),
+      fakes: failoverGroupFakes({ fromRunning: true }),
       meanwhile: async (run) => {
         await viewed(run, 'the approval', (view) => view.plan !== undefined)
         await run.executeUpdate(pause, { args: [by] })
@@ -398,7 +398,7 @@ function failovers(): Scenario[] {
       name: 'failover-attested',
       type: 'failover',
       input: FAILOVER,
-      fakes: pairFakes(
+      fakes: failoverGroupFakes(
         { ...noApproval, fromReachable: false },
         { updateDns: failing(2, { changed: true, confirmedBy: ['ns'], oldAnswersUntil: '', previous: [] }), firstGoodWrite: fail },
       ),
@@ -418,7 +418,7 @@ function failovers(): Scenario[] {
       ends: 'FAILED',
       type: 'failover',
       input: { ...FAILOVER, mode: 'planned' },
-      fakes: pairFakes(noApproval, { awaitReplay: fail }),
+      fakes: failoverGroupFakes(noApproval, { awaitReplay: fail }),
       meanwhile: async (run) => {
         await parkedAt(run, 'awaitReplay')
         await run.executeUpdate(abort, { args: [by] })
@@ -431,7 +431,7 @@ function failovers(): Scenario[] {
       input: FAILBACK,
       fakes: homeFakes({
         rewindOldPrimary: async () => {
-          throw refused('REWIND_FAILED', 'no WAL back to the fork')
+          throw nonRetryableFailure('REWIND_FAILED', 'no WAL back to the fork')
         },
       }),
       meanwhile: approval,
@@ -466,14 +466,14 @@ function rebuilds(): Scenario[] {
   ]
 }
 
-/** A lock that is asked, refuses, is taken by a failover, and ends. */
+/** A lock that is acquired by a backup, refused to a second backup, taken over by a failover, and then ends. */
 function lock(): Scenario {
   const held = createGate()
   return {
     name: 'resourceLock',
     type: 'backup',
     input: { source: 'shop' },
-    fakes: { ...sourceFakes({ dump: held.wait(async () => ({})) }), ...pairFakes(noApproval) },
+    fakes: { ...sourceFakes({ dump: held.wait(async () => ({})) }), ...failoverGroupFakes(noApproval) },
     meanwhile: async (_, client) => {
       await held.reached()
       const start = (type: string, input: object) =>

@@ -1,4 +1,6 @@
-/** What a team's own pages promise of Neumann's backups holds for the stand-in: archive, replay to a moment, total loss, damage. */
+/**
+ * Tests that the Neumann stand-in has the documented backup behaviour: WAL archiving, point-in-time recovery, total loss and corruption.
+ */
 import { appendFile, cp, mkdir, mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -9,10 +11,10 @@ import { type Neumann, type NeumannNode, type NeumannOptions, startNeumann } fro
 let folder: string
 let archive: string
 const clusters: Neumann[] = []
-/** With the default of one second, a pause of a busy machine makes the leader step down. */
-const PATIENT = { heartbeat_ms: 500, election_ms: 6_000 }
+/** With the default election timeout of one second, a stall on a busy machine makes the leader step down. */
+const SLOW_RAFT_TIMING = { heartbeat_ms: 500, election_ms: 6_000 }
 const start = async (options: NeumannOptions = {}) => {
-  const cluster = await startNeumann({ pollMs: 500, ...options, raft: { ...PATIENT, ...options.raft } })
+  const cluster = await startNeumann({ pollMs: 500, ...options, raft: { ...SLOW_RAFT_TIMING, ...options.raft } })
   clusters.push(cluster)
   return cluster
 }
@@ -31,14 +33,14 @@ const first = ({ nodes }: Neumann): NeumannNode => {
   if (!node) throw new Error('a cluster without nodes')
   return node
 }
-const becomes = (cluster: Neumann, name: string, holds: (value: number) => boolean, node = first(cluster)) =>
+const waitForMetric = (cluster: Neumann, name: string, holds: (value: number) => boolean, node = first(cluster)) =>
   until(async () => holds(await cluster.metric(name, node)), { timeoutMs: 60_000, everyMs: 200, what: name })
 const archivedThrough = (cluster: Neumann, index: number, node?: NeumannNode) =>
-  becomes(cluster, 'neumann_wal_archived_index', (archived) => archived >= index, node)
+  waitForMetric(cluster, 'neumann_wal_archived_index', (archived) => archived >= index, node)
 const snapshot = async (cluster: Neumann) => {
   const leader = await cluster.leader()
   const { name } = (await (await fetch(`${leader.url}/admin/snapshot`, { method: 'POST' })).json()) as { name: string }
-  await becomes(cluster, 'neumann_snapshot_in_progress', (value) => value === 0, leader)
+  await waitForMetric(cluster, 'neumann_snapshot_in_progress', (value) => value === 0, leader)
   return join(leader.dir, 'raft', 'snapshots', name)
 }
 const clear = (node: NeumannNode) => rm(join(node.dir, 'raft'), { recursive: true })
@@ -47,15 +49,15 @@ const putBack = async (node: NeumannNode, file: string) => {
   await mkdir(snapshots, { recursive: true })
   await cp(file, join(snapshots, file.split('/').at(-1) ?? ''))
 }
-/** Small segments, each archived at once. */
+/** WAL settings for small segments that are archived immediately. */
 const archiving = () => ({ segment_bytes: 300, archive_timeout: 1, archive_command: `cp %p ${archive}/%f` })
 
-describe('the archive', () => {
-  it('gets every closed segment, in spite of a command that fails at first', async () => {
+describe('WAL archiving', () => {
+  it('archives every closed segment, even if the archive command fails at first', async () => {
     const command = `test -e ${folder}/open && cp %p ${archive}/%f`
     const cluster = await start({ nodes: 1, wal: { ...archiving(), archive_command: command } })
     for (let count = 0; count < 10; count++) await cluster.put(`k${count}`, 'x')
-    await becomes(cluster, 'neumann_wal_archive_failures_total', (failures) => failures >= 2)
+    await waitForMetric(cluster, 'neumann_wal_archive_failures_total', (failures) => failures >= 2)
     expect(await readdir(archive)).toEqual([])
     await writeFile(join(folder, 'open'), '')
     await archivedThrough(cluster, 11)
@@ -64,7 +66,7 @@ describe('the archive', () => {
     for (const [place, span] of spans.entries()) expect(span?.[0]).toBe((spans[place - 1]?.[1] ?? 0) + 1)
   })
 
-  it('goes on under the next leader', async () => {
+  it('continues under the next leader', async () => {
     const cluster = await start({ wal: archiving() })
     await cluster.put('a', '1')
     await (await cluster.leader()).kill()
@@ -77,8 +79,8 @@ describe('the archive', () => {
   })
 })
 
-describe('recovery to a moment', () => {
-  it('replays what is not later than it, on every node, and nothing else', async () => {
+describe('point-in-time recovery', () => {
+  it('replays exactly the entries up to the target time, and replicates them to every node', async () => {
     const cluster = await start({ wal: archiving() })
     await cluster.put('a', 'in the snapshot')
     const taken = await snapshot(cluster)
@@ -95,7 +97,7 @@ describe('recovery to a moment', () => {
     await node.start()
     await node.stop()
     const replay = ['--data-dir', node.dir, 'wal-replay', '--wal-dir', archive, '--until', time]
-    // Twice: whoever was killed in the middle does it again.
+    // Run twice, because the replay must be safe to retry after a kill.
     for (let times = 0; times < 2; times++) {
       const { stdout } = await cluster.admin(replay, node)
       expect(JSON.parse(stdout)).toMatchObject({ time, total_entries: 3, stopped_before: { index } })
@@ -114,7 +116,7 @@ describe('recovery to a moment', () => {
     await cluster.put('d', 'life goes on')
   })
 
-  it('is refused across a gap, from a damaged segment, and to a time before the snapshot', async () => {
+  it('fails on a corrupt segment, a gap in the archive, or a target time before the snapshot', async () => {
     const cluster = await start({ nodes: 1, wal: archiving() })
     const { time: early } = await cluster.put('k', 'first')
     for (let count = 0; count < 12; count++) await cluster.put('k', `value ${count}`)
@@ -139,7 +141,7 @@ describe('recovery to a moment', () => {
 })
 
 describe('total loss', () => {
-  it('is recovered on new addresses: a snapshot on one node, init-cluster there, the others follow', async () => {
+  it('is recovered on new addresses by restoring a snapshot on one node and running init-cluster', async () => {
     const old = await start()
     for (let count = 0; count < 5; count++) await old.put(`k${count}`, 'x')
     const kept = join(folder, 'kept')
@@ -154,7 +156,7 @@ describe('total loss', () => {
     expect((await cluster.admin(['cluster-status'], first(cluster), 1)).stdout).toContain('leader none')
     await cluster.admin(['init-cluster', '--bootstrap'])
     await cluster.leader()
-    await becomes(cluster, 'neumann_total_entries', (entries) => entries === 5, cluster.nodes[2])
+    await waitForMetric(cluster, 'neumann_total_entries', (entries) => entries === 5, cluster.nodes[2])
     const status = await until(() => cluster.admin(['cluster-status']).catch(() => undefined), {
       timeoutMs: 60_000,
       everyMs: 200,
@@ -167,7 +169,7 @@ describe('total loss', () => {
 })
 
 describe('a node of another cluster', () => {
-  it('is not taken in, and does not hinder the others', async () => {
+  it('cannot join, and does not block the other nodes', async () => {
     const cluster = await start({ start: false })
     const [one, two, three] = cluster.nodes
     for (const node of [two, one]) {
@@ -177,16 +179,16 @@ describe('a node of another cluster', () => {
     }
     await three?.start()
     await two?.start()
-    await becomes(cluster, 'neumann_raft_is_leader', (leads) => leads === 1, one)
+    await waitForMetric(cluster, 'neumann_raft_is_leader', (leads) => leads === 1, one)
     await cluster.put('a', '1')
-    await becomes(cluster, 'neumann_total_entries', (entries) => entries === 1, three)
+    await waitForMetric(cluster, 'neumann_total_entries', (entries) => entries === 1, three)
     expect(await cluster.metric('neumann_total_entries', two as NeumannNode)).toBe(0)
     expect((await cluster.admin(['cluster-status'], one, 1)).stdout).toMatch(/^node 2 \S+ unreachable$/m)
   })
 })
 
-describe('damage', () => {
-  it('of the last line of the log is what a kill leaves: the node starts without that line', async () => {
+describe('corruption', () => {
+  it('of the last WAL line, as left by a kill, is ignored at startup', async () => {
     const cluster = await start({ nodes: 1 })
     await cluster.put('a', '1')
     await first(cluster).kill()
@@ -198,7 +200,7 @@ describe('damage', () => {
     expect((await cluster.admin(['verify-checksums'])).stdout).not.toContain('FAILED')
   })
 
-  it('of a snapshot is found by verify-checksums, and a node does not start with it', async () => {
+  it('of a snapshot is reported by verify-checksums and prevents startup', async () => {
     const cluster = await start({ nodes: 1 })
     await cluster.put('a', 'kept well')
     const file = await snapshot(cluster)
@@ -210,8 +212,8 @@ describe('damage', () => {
   })
 })
 
-describe('ordered faults', () => {
-  it('a snapshot that fails leaves none, and shows in /metrics', async () => {
+describe('injected faults', () => {
+  it('a failed snapshot leaves no file and is reported in /metrics', async () => {
     const cluster = await start({ nodes: 1 })
     await cluster.put('a', '1')
     await first(cluster).fail({ snapshot: 'fails', snapshotMs: 300 })
@@ -221,7 +223,7 @@ describe('ordered faults', () => {
     await expect(readFile(file)).rejects.toThrow('ENOENT')
   })
 
-  it('a full disk refuses entries and snapshots until there is room', async () => {
+  it('a full disk makes writes and snapshots fail until the fault is cleared', async () => {
     const cluster = await start({ nodes: 1 })
     await cluster.put('a', '1')
     await first(cluster).fail({ disk: 'full' })

@@ -1,4 +1,4 @@
-/** The stand-in for Neumann behaves as a replicated store does: nothing that was acknowledged is lost, and one node leads. */
+/** Tests that the Neumann stand-in behaves like a replicated store: acknowledged writes are never lost, and one node is the leader. */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterEach, describe, expect, it } from 'vitest'
@@ -6,10 +6,10 @@ import { until } from '../../src/process/wait.ts'
 import { type Neumann, type NeumannOptions, startNeumann } from '../support/stand-ins/neumann/start.ts'
 
 let cluster: Neumann
-/** With the default of one second, a pause of a busy machine makes the leader step down. */
-const PATIENT = { heartbeat_ms: 500, election_ms: 6_000 }
+/** With the default election timeout of one second, a stall on a busy machine makes the leader step down. */
+const SLOW_RAFT_TIMING = { heartbeat_ms: 500, election_ms: 6_000 }
 const start = async (options: NeumannOptions = {}) => {
-  cluster = await startNeumann({ pollMs: 500, ...options, raft: { ...PATIENT, ...options.raft } })
+  cluster = await startNeumann({ pollMs: 500, ...options, raft: { ...SLOW_RAFT_TIMING, ...options.raft } })
   return cluster
 }
 afterEach(() => cluster.stop())
@@ -20,7 +20,7 @@ const on = (place: number) => {
   if (!node) throw new Error(`no node ${place}`)
   return node
 }
-const everywhere = (key: string, value: string) =>
+const waitOnAllNodes = (key: string, value: string) =>
   until(async () => (await Promise.all(cluster.nodes.map((node) => cluster.get(key, node)))).every((found) => found === value), {
     timeoutMs: 60_000,
     everyMs: 200,
@@ -38,13 +38,13 @@ const snapshot = async () => {
 }
 
 describe('replication', () => {
-  it('brings every acknowledged entry to every node, deletes too; followers redirect a snapshot to the leader', async () => {
+  it('applies acknowledged writes and deletes, and followers redirect snapshot requests to the leader', async () => {
     await start()
     await cluster.put('orders/1', 'new')
     await cluster.put('orders/2', 'new')
     await cluster.put('orders/1', 'paid')
     await cluster.put('orders/2', null)
-    await everywhere('orders/1', 'paid')
+    await waitOnAllNodes('orders/1', 'paid')
     expect((await cluster.admin(['stats'])).stdout).toMatch(/^total_entries 4$/m)
     expect((await cluster.admin(['query', 'SELECT COUNT(*) FROM orders'], await cluster.leader())).stdout).toBe('1\n')
     const leader = await cluster.leader()
@@ -69,10 +69,10 @@ describe('replication', () => {
     await Promise.all([on(1).start(), on(2).start()])
     await cluster.leader()
     await cluster.put('c', '3')
-    await everywhere('a', '1')
+    await waitOnAllNodes('a', '1')
   })
 
-  it('gives every entry a later time than the one before', async () => {
+  it('assigns strictly increasing timestamps to entries', async () => {
     await start({ nodes: 1 })
     const entries = await Promise.all(Array.from({ length: 20 }, (_, count) => cluster.put('a', String(count))))
     const times = entries.sort((a, b) => a.index - b.index).map(({ time }) => time)
@@ -80,12 +80,12 @@ describe('replication', () => {
   })
 })
 
-describe('the leader', () => {
-  it('is followed by the lowest of the others, with a higher term, once it is killed; what it had acknowledged is there, and paused writes stay paused', async () => {
+describe('a killed leader', () => {
+  it('is replaced by the node with the lowest ID, and acknowledged writes and a write pause are preserved', async () => {
     await start()
     const { id } = await cluster.leader()
     const { term } = await cluster.put('a', '1')
-    await everywhere('a', '1')
+    await waitOnAllNodes('a', '1')
     expect((await cluster.admin(['pause-writes'])).stdout).toMatch(/^writes paused at index \d+$/m)
     await expect(cluster.put('b', '2')).rejects.toThrow('HTTP 503: writes are paused')
     // The longest log wins an election, so both followers need the entry of the pause.
@@ -100,12 +100,12 @@ describe('the leader', () => {
     expect((await cluster.put('b', '2')).term).toBeGreaterThan(term)
     expect(await cluster.get('a', next)).toBe('1')
     await on(id - 1).start()
-    await everywhere('b', '2')
+    await waitOnAllNodes('b', '2')
   })
 })
 
 describe('snapshots', () => {
-  it('are taken while the node serves, and /metrics tells when one is whole', async () => {
+  it('do not block writes, and /metrics reports their completion', async () => {
     await start({ nodes: 1, raft: { snapshot_ms: 10_000 } })
     const { index } = await cluster.put('a', '1')
     const leader = await cluster.leader()
@@ -121,7 +121,7 @@ describe('snapshots', () => {
     expect(await cluster.metric('neumann_snapshot_last_index', leader)).toBe(index)
   })
 
-  it('are taken by themselves once there are enough entries', async () => {
+  it('are taken automatically after snapshot_entries entries', async () => {
     await start({ nodes: 1, raft: { snapshot_entries: 5 } })
     for (let count = 0; count < 8; count++) await cluster.put(`k${count}`, 'x')
     await until(async () => (await cluster.metric('neumann_snapshot_last_index', on(0))) >= 5, {
@@ -131,7 +131,7 @@ describe('snapshots', () => {
     })
   })
 
-  it('and the log after them give a restarted node everything back', async () => {
+  it('restore all data after a restart, together with the later WAL', async () => {
     await start()
     await cluster.put('a', '1')
     await snapshot()
@@ -139,11 +139,11 @@ describe('snapshots', () => {
     for (const node of cluster.nodes) await node.kill()
     await Promise.all(cluster.nodes.map((node) => node.start()))
     await cluster.leader()
-    await everywhere('a', '1')
-    await everywhere('b', '2')
+    await waitOnAllNodes('a', '1')
+    await waitOnAllNodes('b', '2')
   })
 
-  it('are sent to a node that joins with nothing, and the entries after them', async () => {
+  it('are sent to a node that rejoins without data, followed by the later entries', async () => {
     await start()
     const third = on((await cluster.leader()).id === 3 ? 1 : 2)
     await cluster.put('a', '1')
@@ -152,7 +152,7 @@ describe('snapshots', () => {
     await snapshot()
     await cluster.put('b', '2')
     await third.start()
-    await everywhere('a', '1')
-    await everywhere('b', '2')
+    await waitOnAllNodes('a', '1')
+    await waitOnAllNodes('b', '2')
   })
 })

@@ -1,4 +1,4 @@
-/** The stand-in for Qdrant as a process: what it keeps, whom it lets in, and the faults that only it can be ordered to have. */
+/** Tests the Qdrant stand-in as a process: persistence, authentication and fault injection. */
 import { createHash } from 'node:crypto'
 import { createReadStream } from 'node:fs'
 import { appendFile, mkdir, mkdtemp, readdir, readFile, rm, stat, truncate, writeFile } from 'node:fs/promises'
@@ -32,12 +32,12 @@ const write = (ids: number[]) =>
   client.upsert('docs', { wait: true, points: ids.map((id) => ({ id, vector: { a: [id, 0.1], b: [1, 2] }, payload: { n: id } })) })
 const snapshotUrl = (name = '') => `${server.url}/collections/docs/snapshots/${name}`
 
-it('has collections, points, indexes, aliases and snapshots again after a kill', async () => {
+it('keeps collections, points, indexes, aliases and snapshots after a kill', async () => {
   await client.updateCollectionAliases({ actions: [{ create_alias: { collection_name: 'docs', alias_name: 'live' } }] })
   const made = await client.createSnapshot('docs')
   await client.delete('docs', { wait: true, points: [2] })
   const before = await client.scroll('docs', { with_vector: true })
-  // Killed in the middle of a write, and again after the next.
+  // Simulate a kill during a write twice, with a successful write after each restart.
   for (const ids of [[], [4]]) {
     process.kill(server.pid, 'SIGKILL')
     await server.stop()
@@ -63,7 +63,7 @@ it('keeps 64-bit integers in ids and payloads', async () => {
   expect(await reply.text()).toContain(`{"id":${big},"payload":{"big":${2n ** 60n + 1n}}}`)
 })
 
-it('gives the names of vectors in an order that varies, as the real one does', async () => {
+it('returns vector names in varying order, like the real server', async () => {
   const raw = async () => {
     const reply = await fetch(`${server.url}/collections/docs/points`, { method: 'POST', body: '{"ids":[1],"with_vector":true}' })
     return Object.keys(((await reply.json()) as { result: { vector: object }[] }).result[0]?.vector ?? {}).join()
@@ -71,13 +71,13 @@ it('gives the names of vectors in an order that varies, as the real one does', a
   expect(new Set([await raw(), await raw()])).toEqual(new Set(['a,b', 'b,a']))
 })
 
-it('counts a point that was written again twice in payload_schema, not in the exact count', async () => {
+it('counts a rewritten point twice in payload_schema, but once in the exact count', async () => {
   await write([3])
   expect((await client.getCollection('docs')).payload_schema['n']?.points).toBe(4)
   expect(await client.count('docs', { exact: true })).toEqual({ count: 3 })
 })
 
-it('asks for its key, except whether it is ready', async () => {
+it('requires the API key, except for /readyz', async () => {
   await server.stop()
   await start({ apiKey: 'a key' })
   expect((await fetch(`${server.url}/readyz`)).status).toBe(200)
@@ -87,13 +87,13 @@ it('asks for its key, except whether it is ready', async () => {
   expect((await fetch(`${server.url}/collections`, { headers: { 'api-key': 'a key' } })).status).toBe(200)
 })
 
-it('takes an upload of many times its memory, and leaves no rest of one that was cut off', async () => {
+it('streams a large upload to disk, and removes the temporary file of an interrupted upload', async () => {
   const size = 400 * 1024 * 1024
   const file = join(dir, 'large')
   await writeFile(file, '')
   await truncate(file, size)
   const reply = await sendFile(file, size)
-  // 400 MiB of zeros are no collection; what counts is that they went to disk and not to memory.
+  // 400 MiB of zeros are not a valid snapshot. The test only checks that they were not buffered in memory.
   expect(reply).toContain('failed to unpack')
   const peak = Number(/VmHWM:\s+(\d+)/.exec(await readFile(`/proc/${server.pid}/status`, 'utf8'))?.[1]) / 1024
   expect(peak).toBeLessThan(300)
@@ -102,7 +102,7 @@ it('takes an upload of many times its memory, and leaves no rest of one that was
   await until(cleared, { timeoutMs: 30_000, what: 'the rest of the upload to be removed' })
 })
 
-/** A form by hand, of which only the first bytes are sent where they are fewer than the file has. */
+/** Uploads the file as a multipart form. Aborts the request after `bytes` if that is less than the file size. */
 async function sendFile(file: string, bytes: number): Promise<string> {
   const head = '--X\r\ncontent-disposition: form-data; name="snapshot"; filename="large.snapshot"\r\n\r\n'
   const whole = (await stat(file)).size
@@ -119,7 +119,7 @@ async function sendFile(file: string, bytes: number): Promise<string> {
   })
 }
 
-it('has the faults that it is ordered to have, each once', async () => {
+it('applies each injected fault once', async () => {
   const made = await client.createSnapshot('docs')
   await server.fail({ path: '/collections/docs/snapshots/*', cutAfterBytes: 100 })
   await expect(fetch(snapshotUrl(made?.name)).then((reply) => reply.arrayBuffer())).rejects.toThrow('terminated')

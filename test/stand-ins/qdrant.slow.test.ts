@@ -1,6 +1,6 @@
 /**
- * The stand-in for Qdrant gives the replies that were recorded of the real server. Where QDRANT_URL names a real one,
- * it is asked the same; what only the stand-in's own faults can show is in qdrant-faults.test.ts.
+ * Tests that the Qdrant stand-in returns the responses that were recorded from the real server. If QDRANT_URL is set, the same tests also
+ * run against that server. Fault injection is tested in qdrant-process.slow.test.ts.
  */
 import { createHash } from 'node:crypto'
 import { QdrantClient } from '@qdrant/js-client-rest'
@@ -71,13 +71,13 @@ describe.each(servers)('$server', ({ url: given }) => {
     return { made, bytes: Buffer.from(await (await download(name, made?.name ?? '')).arrayBuffer()) }
   }
 
-  it('says its version, and that it is ready', async () => {
+  it('reports its version and readiness, and lists its collections', async () => {
     expect(await client.versionInfo()).toMatchObject({ version: expect.stringMatching(/^1\./) })
     expect((await fetch(`${url}/readyz`)).status).toBe(200)
     expect((await client.getCollections()).collections).toContainEqual({ name })
   })
 
-  it('gives back the configuration that a collection was made with, and its payload indexes', async () => {
+  it('returns the configuration and the payload indexes of a collection', async () => {
     const info = await client.getCollection(name)
     expect(info.status).toBe('green')
     expect(info.config.params).toMatchObject({
@@ -91,7 +91,7 @@ describe.each(servers)('$server', ({ url: given }) => {
     expect(info.payload_schema['city']).toMatchObject({ data_type: 'keyword' })
   })
 
-  it('refuses a second collection of a name with 409, and an unknown one with 404', async () => {
+  it('returns 409 for a duplicate collection and 404 for an unknown one', async () => {
     await expect(client.createCollection(name, { vectors: { size: 4, distance: 'Dot' } })).rejects.toMatchObject({ status: 409 })
     const reply = await fetch(`${url}/collections/${name}-none`, { headers })
     expect(reply.status).toBe(404)
@@ -109,7 +109,7 @@ describe.each(servers)('$server', ({ url: given }) => {
     expect(seen).toEqual([...Array.from({ length: 24 }, (_, index) => index), '6f1e7d5c-0000-4000-8000-000000000001'])
   })
 
-  it('stores Cosine vectors at length 1 and gives back the other kinds as they came', async () => {
+  it('normalizes Cosine vectors and returns other kinds unchanged', async () => {
     const [point] = await client.retrieve(name, { ids: [0], with_vector: true })
     const { text, parts, words } = Object(point?.vector) as { text: number[]; parts: number[][]; words: { indices: number[] } }
     expect(Math.hypot(...text)).toBeCloseTo(1, 6)
@@ -120,18 +120,18 @@ describe.each(servers)('$server', ({ url: given }) => {
     expect([...words.indices].sort()).toEqual([3, 7])
   })
 
-  it('does not change a vector that was read and is written again', async () => {
+  it('does not change a vector that is read and written back', async () => {
     const before = await everything(name)
     await client.upsert(name, { points: before as never, wait: true })
     expect(await everything(name)).toEqual(before)
     expect(await client.count(name, { exact: true })).toEqual({ count: 25 })
   })
 
-  it('counts and deletes by what a filter says', async () => {
+  it('counts the points that match a filter', async () => {
     expect(await client.count(name, { exact: true, filter: { must: [{ key: 'city', match: { value: 'Rom' } }] } })).toEqual({ count: 13 })
   })
 
-  it('changes aliases in one go, and gives them by collection', async () => {
+  it('creates and renames aliases, and lists them by collection', async () => {
     await client.updateCollectionAliases({ actions: [{ create_alias: { collection_name: name, alias_name: `${name}-a` } }] })
     await client.updateCollectionAliases({
       actions: [{ rename_alias: { old_alias_name: `${name}-a`, new_alias_name: `${name}-b` } }],
@@ -140,7 +140,7 @@ describe.each(servers)('$server', ({ url: given }) => {
     expect(await client.count(`${name}-b`, { exact: true })).toEqual({ count: 25 })
   })
 
-  it('makes a snapshot whose size and SHA-256 are those of the download, which tells no length', async () => {
+  it('creates a snapshot whose size and SHA-256 match the download, which has no content-length', async () => {
     const made = await client.createSnapshot(name)
     const reply = await download(name, made?.name ?? '')
     const bytes = Buffer.from(await reply.arrayBuffer())
@@ -157,11 +157,11 @@ describe.each(servers)('$server', ({ url: given }) => {
     expect(await everything(other)).toEqual(await everything(name))
     expect((await client.getCollection(other)).payload_schema['city']).toMatchObject({ data_type: 'keyword' })
     expect((await client.getCollectionAliases(other)).aliases).toEqual([])
-    // Read in Qdrant's source: whoever uploads has to delete it.
+    // According to Qdrant's source, the uploaded file remains as a snapshot until the client deletes it.
     expect((await client.listSnapshots(other)).map((snapshot) => snapshot.name)).toEqual(['uploaded.snapshot'])
   })
 
-  it('replaces what an existing collection holds with the snapshot', async () => {
+  it('replaces the contents of an existing collection with an uploaded snapshot', async () => {
     const { bytes } = await snapshotBytes()
     await upload(other, bytes)
     await client.upsert(other, { wait: true, points: [{ id: 999, vector: {}, payload: {} }] })
@@ -175,7 +175,7 @@ describe.each(servers)('$server', ({ url: given }) => {
     const nowhere = `${name}-nowhere`
     const wrong = await upload(nowhere, bytes, `&checksum=${'0'.repeat(64)}`)
     expect(wrong.status).toBe(400)
-    // The real one names the two the wrong way round.
+    // The real server also swaps the expected and the actual value.
     expect(wrong.body.status).toEqual({ error: `Checksum mismatch: expected ${sha256(bytes)}, actual ${'0'.repeat(64)}` })
     const cut = await upload(nowhere, bytes.subarray(0, bytes.length >> 1))
     expect(cut.status).toBe(500)
@@ -183,12 +183,12 @@ describe.each(servers)('$server', ({ url: given }) => {
     expect((await client.getCollections()).collections.map((collection) => collection.name)).not.toContain(nowhere)
   })
 
-  it('recovers from no file outside of its snapshots and from no other server', async () => {
+  it('refuses to recover from a file outside its snapshot directory or from another server', async () => {
     for (const location of ['file:///etc/hostname', 'http://127.0.0.1:1/some.snapshot'])
       await expect(client.recoverSnapshot(name, { location })).rejects.toMatchObject({ status: 403 })
   })
 
-  it('says where a collection lives', async () => {
+  it('reports the shard placement of a collection', async () => {
     expect(await client.collectionClusterInfo(name)).toMatchObject({
       peer_id: expect.any(Number),
       shard_count: 1,

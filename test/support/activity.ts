@@ -1,11 +1,14 @@
-/** Runs an activity outside of a worker: with a context that heartbeats into nothing and is never cancelled, for a Temporal that waits for it. */
+/**
+ * Runs an activity outside a worker, with a fake context whose client reports this attempt as the current one. By default, heartbeats are
+ * discarded and the activity is never cancelled.
+ */
 import { asyncLocalStorage, type Context } from '@temporalio/activity'
 
 export interface Heartbeats {
-  /** Of the try before. */
+  /** Heartbeat details of the previous attempt. */
   heartbeatDetails?: unknown
   heartbeat?(details: unknown): void
-  /** Of its cancellation. */
+  /** The cancellation signal of the activity. */
   signal?: AbortSignal
 }
 

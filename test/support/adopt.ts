@@ -1,4 +1,4 @@
-/** Backups that were taken without Holdfast, adopted by a driver alone: found, taken, and the manifest around each. */
+/** Imports backups taken without Holdfast by calling a driver directly, and builds a manifest for each. */
 import type { Manifest } from '../../src/core/records.ts'
 import type { ImportScanResult, SourceDriver } from '../../src/drivers/driver.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
@@ -14,7 +14,7 @@ export async function findIn(driver: SourceDriver, from: string[], known = NOTHI
 
 let points = 0
 
-export async function adoptFrom(
+export async function importWithDriver(
   driver: SourceDriver,
   { store, identity }: Pick<Repository, 'store'> & { identity: { recipient: string } },
   from: string[],

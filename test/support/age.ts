@@ -1,4 +1,4 @@
-/** age identities for tests, made by age itself. */
+/** Generates age identities for tests with age-keygen. */
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../src/process/run.ts'
@@ -8,7 +8,7 @@ export interface Identity {
   recipient: string
 }
 
-/** A new identity in a file of the folder. */
+/** Generates an identity and writes it to the file `name` in `dir`. */
 export async function makeIdentity(dir: string, name = 'identity.txt', args: readonly string[] = []): Promise<Identity> {
   const file = join(dir, name)
   await writeFile(file, (await run({ program: 'age-keygen', args })).stdout, { mode: 0o600 })

@@ -1,4 +1,4 @@
-/** An archive with keys of its own, and files to put into it. */
+/** A WAL archive fixture with its own keys, and helpers that create files to archive. */
 import { randomBytes } from 'node:crypto'
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -13,14 +13,14 @@ export const MIB = 1024 * 1024
 export interface ArchiveUnderTest {
   dir: string
   identity: Identity
-  /** The archive, in this store; `name` is `shop` where nothing else is said. */
+  /** Opens the archive in `store`. `name` defaults to `shop`. */
   on(store: Store, name?: string): WritableWalArchive & { identityFile: string }
-  /** A file of that name: one of its own folder, with these bytes or such of a segment. */
+  /** Writes a file in a new directory and returns its path. `body` defaults to the contents of a fake segment. */
   file(name: string, body?: Buffer | string): Promise<string>
   destroy(): Promise<void>
 }
 
-/** Quick to pack, and not two alike. */
+/** Returns unique segment contents that compress quickly: 4 KiB of random bytes followed by zeros. */
 export const segmentBytes = (size = MIB): Buffer => Buffer.concat([randomBytes(4096), Buffer.alloc(size - 4096)])
 
 export async function createArchive(): Promise<ArchiveUnderTest> {

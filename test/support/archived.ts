@@ -1,4 +1,6 @@
-/** A bucket of the stand-in for what no S3 server on this machine has: storage classes that have to be thawed. */
+/**
+ * A stand-in (moto) for S3 with archival storage classes, whose objects must be retrieved before reading. No local S3 server supports them.
+ */
 import { CreateBucketCommand, PutBucketVersioningCommand, S3Client } from '@aws-sdk/client-s3'
 import { type MotoServer, startMoto } from '../../scripts/toolbox/moto.ts'
 import { createRetryingStore } from '../../src/repository/stores/retrying.ts'
@@ -13,9 +15,9 @@ export interface ArchivingS3 {
   client: S3Client
   createBucket(name: string, options?: { versions?: boolean; locks?: boolean }): Promise<void>
   open(bucket: string, more?: Partial<S3Options>): Store
-  /** From now on what is asked for can be read after so many looks. */
+  /** Makes later retrievals complete after this number of status checks. */
   thawAfter(looks: number): Promise<void>
-  /** What was asked for cannot be read before it is released. */
+  /** Reports all retrievals as pending until `release` is called. */
   hold(): void
   release(): void
   stop(): Promise<void>
@@ -26,7 +28,7 @@ export async function startArchivingS3(): Promise<ArchivingS3> {
   const { endpoint } = moto
   const client = new S3Client({ endpoint, region: 'us-east-1', forcePathStyle: true, credentials: ACCESS })
   let held = false
-  // The stand-in calls an object readable until its thaw has begun.
+  // moto reports an object as readable until its retrieval has started.
   const holding = (store: Store): Store => ({
     ...store,
     async head(key) {

@@ -1,4 +1,4 @@
-/** A real cluster that ships its log with `holdfast wal-push`, and the driver that backs it up with PostgreSQL's own programs. */
+/** A real cluster that archives its WAL with `holdfast wal-push`, and a postgres-basebackup driver for it. */
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { type Cluster, type ClusterOptions, createCluster, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
@@ -17,13 +17,13 @@ import { ARCHIVE, archiveCommand, giveToPostgres, writeArchiveConfig } from './w
 
 export interface BasebackupSource {
   root: string
-  /** Where the log is archived. */
+  /** Directory of the WAL archive. */
   store: string
   cluster: Cluster
   driver: SourceDriver
   repository: Repository
   artifacts: ArtifactSource
-  /** Without a base it is a full backup, whatever the kind. */
+  /** Takes a backup. Without `base`, it is a full backup regardless of `kind`. */
   take(kind: PointKind, base?: Manifest): Promise<Manifest>
   scratch(): string
   destroy(): Promise<void>
@@ -36,7 +36,7 @@ export interface BasebackupOptions extends Pick<ClusterOptions, 'version' | 'set
 
 /** WAL segments have 1 MB unless `initdb` is given. Each archived segment starts a Node process, so write little. */
 export async function createBasebackupSource({ keepTemplates, settings, ...options }: BasebackupOptions = {}): Promise<BasebackupSource> {
-  // As long as the folder of a container's volume: no socket of a restored instance fits below it.
+  // The path is as long as that of a container volume, so a socket path below it exceeds the length limit.
   const root = await createAccessibleTempDir('holdfast-basebackup-test-of-long-paths-')
   const store = join(root, 'store')
   await mkdir(store)

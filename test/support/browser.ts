@@ -1,4 +1,4 @@
-/** A real browser for the pages, with somebody signed in. */
+/** Browser helpers for tests of the web UI. */
 import { readFile } from 'node:fs/promises'
 import { createRequire } from 'node:module'
 import { type Browser, chromium, type Page } from 'playwright-core'
@@ -7,7 +7,7 @@ import { findProgram } from '../../scripts/toolbox/find.ts'
 
 export const openBrowser = (): Promise<Browser> => chromium.launch({ executablePath: findProgram('chromium') })
 
-/** A tab of somebody's own, who signs in as people do. */
+/** Opens a page in a new browser context and signs in through the form. */
 export async function signIn(browser: Browser, url: string, token: string): Promise<Page> {
   const context = await browser.newContext({ baseURL: url })
   const page = await context.newPage()
@@ -22,10 +22,10 @@ const AXE = createRequire(import.meta.url).resolve('axe-core')
 
 const VIOLATIONS = `axe.run({ resultTypes: ['violations'] }).then(({ violations }) => violations.map(({ id, nodes }) => id + ': ' + nodes.map(({ html }) => html).join(' ')))`
 
-/** What stands in the way of somebody with a screen reader, in light and in dark, on a phone. */
+/** Asserts that the page has no axe-core violations and no horizontal scrolling at phone size, in light and dark mode. */
 export async function expectAccessible(page: Page): Promise<void> {
   await page.setViewportSize({ width: 390, height: 844 })
-  // The page's own policy lets no script in that is not its own; this one comes by the debugger.
+  // The Content Security Policy blocks foreign scripts, so inject axe-core through the debugger protocol.
   await page.evaluate(`${await readFile(AXE, 'utf8')};0`)
   for (const colorScheme of ['light', 'dark'] as const) {
     await page.emulateMedia({ colorScheme })

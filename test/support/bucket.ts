@@ -1,4 +1,4 @@
-/** A bucket on a real S3 server, filled like the sample, with fewer photos. */
+/** A bucket fixture on a real S3 server, with the contents of the sample but fewer photos. */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -23,10 +23,10 @@ export interface Shop {
   client: S3Client
   driver(more?: object): SourceDriver
   contents(bucket?: string, below?: string): Promise<string>
-  /** Of one object. */
+  /** Returns the contents of one object. */
   text(key: string, bucket?: string): Promise<string>
   createBucket(name: string): Promise<void>
-  /** With every version; resolves to how many there were. */
+  /** Deletes the bucket and all object versions. Returns the number of versions and delete markers. */
   removeBucket(name: string): Promise<number>
   leftovers(): Promise<string[]>
   scratchRoot: string
@@ -46,7 +46,7 @@ export function driverOn(access: BucketAccess, more: object): SourceDriver {
     packSize: '1MB',
     ...more,
   })
-  // Another reference to the same value is, to a driver, another key.
+  // References with the prefix `other ` resolve to the same values, but the driver treats them as different credentials.
   const secret = async (reference: string) => keys[reference.replace('other ', '') as keyof typeof keys]
   return createBucketDriver({ config, wiring: { source: 'orders', secret } })
 }
@@ -71,7 +71,7 @@ export async function openShop(photos = 12): Promise<Shop> {
   const { access, createBucket, stop } = await realServer()
   await createBucket(SHOP_BUCKET)
   const client = createShopClient(access)
-  // Larger than a pack, and than the 1 MiB up to which the driver reads an object into memory.
+  // The large object exceeds both the pack size and the 1 MiB limit up to which the driver buffers an object in memory.
   await fillBucket(client, { photos, largeBytes: 1_100_000 })
   const scratchRoot = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
   return {
@@ -100,7 +100,7 @@ async function removeBucket(client: S3Client, Bucket: string): Promise<number> {
   return all.length
 }
 
-/** A shop, and a repository for points of it. */
+/** Opens the sample bucket and a repository for its recovery points. */
 export async function openBench(photos?: number) {
   const shop = await openShop(photos)
   const repository = await openRepository()
@@ -111,7 +111,7 @@ export async function openBench(photos?: number) {
     repository,
     source,
     place,
-    /** As the workflow does it. */
+    /** Restores in place with the same steps as the workflow: check, stage, commit. */
     async restoreLive({ live }: SourceDriver, manifest: Manifest, choice: DriverRestoreOptions = {}) {
       if (!live) throw new Error('no live restore')
       const confirm = await live.fingerprint(choice)

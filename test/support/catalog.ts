@@ -1,4 +1,4 @@
-/** A catalogue with keys of its own, and points to put into it. */
+/** Catalog fixtures: test signing keys, and builders for manifests and verification records. */
 import { createCatalog, type Catalog } from '../../src/repository/catalog/catalog.ts'
 import { blake3Hex, createSigner, createVerifier, generateSigningKey } from '../../src/repository/catalog/signing.ts'
 import { dataPrefix } from '../../src/repository/catalog/layout.ts'
@@ -11,14 +11,14 @@ const STRANGER = { keyId: 'test-key', ...generateSigningKey() }
 
 export const verifier = createVerifier({ [SIGNING.keyId]: SIGNING.publicKey })
 export const signer = createSigner(SIGNING)
-/** Somebody with another key under the same name. */
+/** An untrusted signer that has the same key ID but a different key. */
 export const stranger = createSigner(STRANGER)
 
 export function catalogOn(store: Store, by = signer): Catalog {
   return createCatalog({ store, signer: by, verifier })
 }
 
-/** Puts an artifact and describes it, as the pipeline does. */
+/** Stores an artifact and returns its manifest entry, as the backup pipeline does. */
 export async function putArtifact(
   store: Store,
   source: string,
@@ -71,7 +71,7 @@ export function manifestOf(source: string, id: string, artifacts: Artifact[], mo
   }
 }
 
-/** A point with one artifact. */
+/** Publishes a recovery point with one artifact. */
 export async function addPoint(store: Store, id: string, more: Partial<Manifest> = {}, catalog = catalogOn(store)): Promise<Manifest> {
   const source = more.source ?? 'orders'
   const manifest = manifestOf(source, id, [await putArtifact(store, source, id)], more)
@@ -79,7 +79,11 @@ export async function addPoint(store: Store, id: string, more: Partial<Manifest>
   return manifest
 }
 
-export function proofOf(manifest: Manifest, digest: string, more: Partial<VerificationRecord> = {}): VerificationRecord {
+export function buildTestVerificationRecord(
+  manifest: Manifest,
+  digest: string,
+  more: Partial<VerificationRecord> = {},
+): VerificationRecord {
   const at = '2026-01-02T03:04:05.678Z'
   return {
     format: 'holdfast/v1',

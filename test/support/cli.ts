@@ -12,32 +12,32 @@ import { catchStreams } from '../unit/cli/support.ts'
 const ENTRY = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
 const ANY_EXIT = Array.from({ length: 256 }, (_, code) => code)
 
-/** Services. Only the executable sets them up as in production. */
+/** Long-running commands. Only the executable sets them up as in production. */
 const STANDALONE_COMMANDS = ['worker', 'dev']
 
 /** An environment that changes nothing, for a command that must run in its own process. */
 export const OWN_PROCESS = { HOLDFAST_LOG_LEVEL: 'warn' }
 
-export interface Said {
+export interface CliResult {
   code: number
   stdout: string
   stderr: string
 }
 
 /** Runs a command to its end. It gets its own process if it has its own environment or is one of {@link STANDALONE_COMMANDS}. */
-export async function holdfast(args: string[], env: Record<string, string> = {}): Promise<Said> {
+export async function holdfast(args: string[], env: Record<string, string> = {}): Promise<CliResult> {
   const needsProcess = Object.keys(env).length > 0 || STANDALONE_COMMANDS.includes(findCommandName(args) ?? '')
   return needsProcess ? runAsChild(args, env) : runInProcess(args)
 }
 
-async function runInProcess(args: string[]): Promise<Said> {
+async function runInProcess(args: string[]): Promise<CliResult> {
   const streams = catchStreams()
   const unsupported = () => Promise.reject(new Error('this command needs its own process'))
   const code = await createProgram({ openServices, serve: unsupported, dev: unsupported }, streams).run(args)
   return { code, stdout: streams.stdout, stderr: streams.stderr }
 }
 
-async function runAsChild(args: string[], env: Record<string, string>): Promise<Said> {
+async function runAsChild(args: string[], env: Record<string, string>): Promise<CliResult> {
   const { exitCode, stdout, stderr } = await run(
     { program: process.execPath, args: [ENTRY, ...args], env: { HOLDFAST_LOG_LEVEL: 'warn', ...env } },
     { accept: ANY_EXIT, timeoutMs: 600_000 },
@@ -45,14 +45,14 @@ async function runAsChild(args: string[], env: Record<string, string>): Promise<
   return { code: exitCode, stdout, stderr }
 }
 
-/** Its answer with --json; the exit code must be this one, and stderr silent. */
+/** Runs a command with --json and returns the parsed output. Asserts the exit code and an empty stderr. */
 export async function answer<T = Record<string, unknown>>(args: string[], code = 0, env: Record<string, string> = {}): Promise<T> {
   const said = await holdfast(['--json', ...args], env)
   expect(said, args.join(' ')).toMatchObject({ code, stderr: '' })
   return JSON.parse(said.stdout) as T
 }
 
-/** Its error with --json; stdout must be empty. */
+/** Runs a failing command with --json and returns the parsed error. Asserts an empty stdout. */
 export async function refusal(
   args: string[],
   env: Record<string, string> = {},
@@ -67,12 +67,12 @@ export async function refusal(
 export interface Interrupt {
   signal?: NodeJS.Signals
   env?: Record<string, string>
-  /** Done between the word and the signal; given what stdout said until then. */
+  /** Runs after the output matches and before the signal is sent. Receives the stdout so far. */
   meanwhile?(stdout: string): Promise<void>
 }
 
-/** Starts it, sends it a signal once it has said the word, and gives all that it said until its end. */
-export async function interrupt(args: string[], word: RegExp, { signal = 'SIGINT', env, meanwhile }: Interrupt = {}): Promise<Said> {
+/** Starts a command, sends it a signal once its output matches `word`, and returns its exit code and full output. */
+export async function interrupt(args: string[], word: RegExp, { signal = 'SIGINT', env, meanwhile }: Interrupt = {}): Promise<CliResult> {
   const child = spawn(process.execPath, [ENTRY, ...args], {
     stdio: ['ignore', 'pipe', 'pipe'],
     env: { ...process.env, HOLDFAST_LOG_LEVEL: 'warn', ...env },
@@ -101,7 +101,7 @@ export async function interrupt(args: string[], word: RegExp, { signal = 'SIGINT
   }
 }
 
-/** On a terminal of its own, as `script` makes one; where a line is replaced, its text says `<replaced>`. */
+/** Runs a command in a pseudo-terminal created by `script`. In `text()`, `<replaced>` marks where a line was overwritten. */
 export function inTerminal(args: string[]): { text(): string; ended: Promise<number> } {
   const words = [process.execPath, ENTRY, ...args].map((word) => `'${word}'`).join(' ')
   const child = spawn('script', ['-qefc', words, '/dev/null'], {

@@ -1,4 +1,4 @@
-/** Two databases for tests of copy-back: `copy` is the database as it was, `live` the same after a mistake. */
+/** Two databases for copy-back tests: `copy` holds the original state, and `live` holds the state after a mistake. */
 import { randomUUID } from 'node:crypto'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach } from 'vitest'
@@ -36,7 +36,7 @@ const orderOf = (tables: string[], more: Partial<CopyTablesOptions> = {}): CopyT
 })
 
 export const copyBack = (tables: string | string[], more?: Partial<CopyTablesOptions>) => copyTablesBack(orderOf([tables].flat(), more))
-export const look = (...names: string[]) => previewTables(orderOf(names), names)
-/** What a person reads before they copy it back. */
+export const previewNamedTables = (...names: string[]) => previewTables(orderOf(names), names)
+/** Returns the preview of changes that a user sees before copying the table back. */
 export const preview = async (name: string, more?: Partial<CopyTablesOptions>) =>
   (await previewTables(orderOf([name], more), [name])).tables[0]?.changes.join('\n')

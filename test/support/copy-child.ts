@@ -1,4 +1,7 @@
-/** A worker that copies a point between two folders, in a process of its own that a test kills: stands still at one object, and says so. */
+/**
+ * A child process that replicates a recovery point between two folders. It hangs at a given step and prints `stands`, so that a test can
+ * kill it there.
+ */
 import { replicatePoint } from '../../src/repository/catalog/replicate.ts'
 import { createVerifier } from '../../src/repository/catalog/signing.ts'
 import { createFolderStore } from '../../src/repository/stores/folder.ts'
@@ -9,7 +12,7 @@ const { from, to, source, id, publicKeys, standsAt } = JSON.parse(process.argv[2
   source: string
   id: string
   publicKeys: Record<string, string>
-  /** `upload` or `manifest`. */
+  /** The step at which to hang: `upload` or `manifest`. */
   standsAt: string
 }
 const stand = () => {

@@ -1,4 +1,4 @@
-/** What tests of event stores share. */
+/** Shared helpers for event store tests. */
 import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import { withClient } from './session.ts'
 import { eventsSource, type EventsSourceConfig } from '../../src/drivers/postgres-events/config.ts'

@@ -1,4 +1,4 @@
-/** A pair to fail over and back: sides by role, a standby that is held back, workers killed in the middle of a rewind. */
+/** Helpers for failover and failback tests: set up two sites, make the standby lag, and kill a worker during a rewind. */
 import { spawn } from 'node:child_process'
 import { appendFile, chmod, mkdir, readdir, readFile, rm, symlink, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -20,7 +20,7 @@ export interface Side {
 
 export const sideOf = (pair: Pair, place: PairSite): Side => ({ place, site: siteOf(pair, place) })
 
-/** A pair with an empty table, whose crash only the test ends: no supervisor starts anything in between. */
+/** Creates two sites with an empty table. The supervisor does not restart a crashed server during the test. */
 export async function openSides(): Promise<{ pair: Pair; east: Side; west: Side }> {
   const pair = await createPair({ dbname: 'shop', restartSeconds: 3600, settings: QUIET })
   await dropTemplate0(pair.primary)
@@ -29,7 +29,7 @@ export async function openSides(): Promise<{ pair: Pair; east: Side; west: Side 
   return { pair, east, west: sideOf(pair, pair.standby) }
 }
 
-/** Addresses outside of the data directory, as on Debian: a new copy has only what its primary has inside. */
+/** Moves each site's addresses outside its data directory, as on Debian. A rebuilt data directory has only the primary's settings. */
 export async function ownSettings({ primary, standby }: Pair): Promise<void> {
   await appendFile(join(primary.config.dataDir, 'postgresql.conf'), "include_if_exists = '../site.conf'\n")
   for (const { dir, name, config } of [primary, standby]) {
@@ -38,7 +38,7 @@ export async function ownSettings({ primary, standby }: Pair): Promise<void> {
   }
 }
 
-/** The standby receives nothing from now on; what it has it replays. */
+/** Stops the standby from receiving WAL. It still replays the WAL that it has received. */
 export async function holdBack({ place }: Side): Promise<void> {
   await place.query("alter system set primary_conninfo = 'host=127.0.0.9 port=1'")
   await place.query('select pg_reload_conf()')
@@ -48,7 +48,7 @@ export async function holdBack({ place }: Side): Promise<void> {
   })
 }
 
-/** Waits until all that the primary has is replayed on the standby. */
+/** Waits until the standby has replayed all WAL that the primary has flushed. */
 export async function catchUp(primary: Side, standby: Side): Promise<void> {
   const end = (await primary.place.query('select pg_current_wal_flush_lsn()::text as lsn'))[0]?.['lsn']
   const there = async () =>
@@ -60,13 +60,13 @@ export async function crash({ site }: Side): Promise<void> {
   process.kill((await readPidFile(site))?.pid as number, 'SIGKILL')
 }
 
-/** Fences the one and promotes the other, whatever the one still has. */
+/** Fences `from` and promotes `to`, even if `from` has unreplicated WAL. */
 export async function failOver(from: Side, to: Side, epoch: number): Promise<void> {
   await fenceSite(from.site, { epoch, mode: 'unplanned', timeoutMs: 60_000 })
   await promoteStandby(to.site, { epoch, recordNoReturn: async () => {} })
 }
 
-/** A folder of the real programs with one replaced by a script. */
+/** Creates a directory of the real PostgreSQL programs in which `program` is replaced by a script. */
 export async function binDirWith(folder: string, program: string, script: string): Promise<string> {
   await rm(folder, { recursive: true, force: true })
   await mkdir(folder, { recursive: true })
@@ -76,7 +76,7 @@ export async function binDirWith(folder: string, program: string, script: string
   return folder
 }
 
-/** A script that does something, says that it has come so far, and waits to be killed. */
+/** Writes a script that runs `first`, writes its pid to the file `reached`, and sleeps until it is killed. */
 export async function hangingScript(path: string, first = ''): Promise<{ path: string; reached: string }> {
   const reached = `${path}.reached`
   await rm(reached, { force: true })
@@ -93,7 +93,7 @@ async function script_(path: string, text: string): Promise<void> {
 
 const CHILD = fileURLToPath(new URL('./rewind-child.ts', import.meta.url))
 
-/** Rewinds in a process of its own and kills that with SIGKILL once it has come to the script. Gives the script's pid. */
+/** Runs a rewind in a child process and kills it with SIGKILL when it reaches the hanging script. Returns the script's pid. */
 export async function killedAt(request: RewindRequest, reached: string, path = process.env['PATH']): Promise<number> {
   const env = { ...process.env, PATH: path, HOLDFAST_REWIND: JSON.stringify(request) }
   const child = spawn(process.execPath, [CHILD], { env, stdio: ['ignore', 'ignore', 'pipe'] })
@@ -116,7 +116,7 @@ export async function killedAt(request: RewindRequest, reached: string, path = p
   }
 }
 
-/** The rows of a CSV text, the header first. */
+/** Parses CSV text into rows, including the header row. */
 export function parseCsv(text: string): string[][] {
   const rows: string[][] = [[]]
   for (const [, quoted, plain, end] of text.matchAll(/(?:"((?:[^"]|"")*)"|([^",\n]*))(,|\n)/g)) {

@@ -1,4 +1,4 @@
-/** A FalkorDB with graphs of every kind of value, and what is in them. */
+/** Helpers that fill a FalkorDB server with graphs and read their contents. */
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { falkorDBModule } from '../../scripts/toolbox/falkordb-install.ts'
 import { digestLines } from '../../src/drivers/redis/manifest.ts'
@@ -21,7 +21,7 @@ const VALUES = [
   "day: date('2024-02-29'), moment: localdatetime('2024-02-29T10:11:12'), hour: localtime('23:59:58'), span: duration('P2Y1M3DT4H')",
 ].join(', ')
 
-/** People who know each other, isolated and unlabelled nodes, a loop, parallel edges, indexes of all kinds and a constraint. */
+/** Creates graphs with every value type, isolated and unlabelled nodes, loops, parallel edges, every index type and a constraint. */
 export async function fillGraphs(url: string): Promise<void> {
   await withRedis(url, async (client) => {
     const query = (graph: string, cypher: string) => client.call('GRAPH.QUERY', graph, cypher)
@@ -65,7 +65,10 @@ const QUERIES = [
   'CALL db.constraints() YIELD type, label, properties, status RETURN type, label, properties, status',
 ]
 
-/** Every graph, or one of them, read another way than the driver does; or what such a text says of one. */
+/**
+ * Returns digests of all graphs, or of the graph `only`, computed independently of the driver. If `text` is an earlier result for all
+ * graphs, returns the digest of `only` from it.
+ */
 export async function graphContents(url: string, only?: string, text?: string): Promise<string> {
   if (only !== undefined && text !== undefined) return (JSON.parse(text) as Record<string, string>)[only] ?? ''
   return withRedis(url, async (client) => {

@@ -1,4 +1,4 @@
-/** A store that fails on demand: before the effect, after it (the reply is lost), or in the middle of a download. */
+/** A store wrapper that injects faults: before an operation, after it (a lost reply), or during a download. */
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../../src/core/errors.ts'
 import type { Store, MultipartUpload } from '../../src/repository/stores/store.ts'
@@ -7,9 +7,9 @@ export type Operation = 'list' | 'head' | 'get' | 'put' | 'startUpload' | 'part'
 export type Fault = 'busy' | 'lost reply' | 'cut' | 'denied'
 
 export interface FaultyStore extends Store {
-  /** The next calls of the operation fail so, then all is well again. */
+  /** Makes the next `times` calls of the operation fail with `fault`. */
   failNext(operation: Operation, fault: Fault, times?: number): void
-  /** Calls so far. */
+  /** The number of calls per operation. */
   readonly calls: Record<Operation, number>
 }
 

@@ -1,15 +1,15 @@
-/** Clients of a site that try to commit before, during and after a fence, and remember what was acknowledged and when. */
+/** Clients that try to commit before, during and after a fence, and record which commits were acknowledged and when. */
 import { connect as connectTcp, type Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import pg from 'pg'
 
-export interface Place {
+export interface WriterEndpoint {
   host: string
   port: number
   database: string
 }
 
-/** An acknowledged row, with the moment of the answer. */
+/** An acknowledged row and the time of the acknowledgement, from `performance.now()`. */
 export interface Acknowledged {
   id: string
   at: number
@@ -18,14 +18,14 @@ export interface Acknowledged {
 export interface Writer {
   name: string
   acknowledged: Acknowledged[]
-  /** Tried, and nobody said what became of it. */
+  /** Ids of writes that were attempted but not acknowledged. */
   unknown: string[]
-  /** Tries once more; resolves when it knows, true where it was acknowledged. */
+  /** Attempts one more write. Resolves to true if it was acknowledged. */
   tryAgain(): Promise<boolean>
   close(): Promise<void>
 }
 
-async function open(place: Place): Promise<pg.Client> {
+async function open(place: WriterEndpoint): Promise<pg.Client> {
   const client = new pg.Client({ ...place, user: 'postgres', connectionTimeoutMillis: 60_000 })
   client.on('error', () => {})
   await client.connect()
@@ -38,8 +38,8 @@ const asked = (promise: Promise<unknown>) =>
     () => false,
   )
 
-/** A session that commits row after row, with a pause of 5 ms. */
-export async function hammer(place: Place, name: string): Promise<Writer> {
+/** A session that commits a row every 5 ms. */
+export async function hammer(place: WriterEndpoint, name: string): Promise<Writer> {
   const client = await open(place)
   const acknowledged: Acknowledged[] = []
   const unknown: string[] = []
@@ -66,8 +66,8 @@ export async function hammer(place: Place, name: string): Promise<Writer> {
   }
 }
 
-/** A transaction with a row in it, begun before the fence, committed after it. */
-export async function openTransaction(place: Place, id: string): Promise<Writer> {
+/** A transaction that inserts a row before the fence and tries to commit in `tryAgain`. */
+export async function openTransaction(place: WriterEndpoint, id: string): Promise<Writer> {
   const client = await open(place)
   await client.query('begin')
   await client.query('insert into writes values ($1)', [id])
@@ -78,8 +78,8 @@ export async function openTransaction(place: Place, id: string): Promise<Writer>
   )
 }
 
-/** A prepared transaction; whoever can connect may commit it. */
-export async function prepared(place: Place, id: string): Promise<Writer> {
+/** A prepared transaction, which any session can commit. */
+export async function prepared(place: WriterEndpoint, id: string): Promise<Writer> {
   const client = await open(place)
   await client.query('begin')
   await client.query('insert into writes values ($1)', [id])
@@ -94,11 +94,11 @@ export async function prepared(place: Place, id: string): Promise<Writer> {
   return once(id, commit, () => client.end())
 }
 
-/** A procedure that commits in a loop by itself; nobody answers it until it ends. */
-export async function procedure(place: Place, id: string): Promise<Writer> {
+/** A procedure that commits in a loop on the server. The client gets no reply until it ends. */
+export async function procedure(place: WriterEndpoint, id: string): Promise<Writer> {
   const client = await open(place)
   const ended = asked(client.query(`call commit_for_ever('${id}')`)).then(() => false)
-  // One that nobody ends within a while goes on committing.
+  // If the procedure is not terminated within 10 s, it counts as still committing.
   return once(
     id,
     () => Promise.race([ended, delay(10_000, true, { ref: false })]),
@@ -106,8 +106,8 @@ export async function procedure(place: Place, id: string): Promise<Writer> {
   )
 }
 
-/** A connection that has not said who it is: it logs in, under whatever rules were in force when it was opened, only when asked to try. */
-export async function silentSocket(place: Place, id: string): Promise<Writer> {
+/** A connection that logs in only in `tryAgain`. The authentication rules from the time it was opened still apply. */
+export async function silentSocket(place: WriterEndpoint, id: string): Promise<Writer> {
   const socket = connectTcp(place)
   socket.on('error', () => {})
   await new Promise<void>((resolve, reject) => socket.once('connect', resolve).once('error', reject))
@@ -139,7 +139,7 @@ function once(id: string, act: () => Promise<boolean>, end: () => Promise<unknow
   }
 }
 
-/** The wire protocol by hand: start-up, wait for ReadyForQuery, one insert, wait for CommandComplete. */
+/** Speaks the wire protocol directly: sends the startup message, waits for ReadyForQuery, inserts, and waits for CommandComplete. */
 function logInAndInsert(socket: Socket, database: string, id: string): Promise<boolean> {
   if (socket.destroyed) return Promise.resolve(false)
   return new Promise((resolve) => {

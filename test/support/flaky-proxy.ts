@@ -1,16 +1,23 @@
-/** A proxy in front of a plain http server that answers, hangs up or goes silent as it is told. */
+/** A proxy that injects faults in front of a plain HTTP server. */
 import { createServer, type IncomingHttpHeaders, type IncomingMessage, request, type ServerResponse } from 'node:http'
 import type { AddressInfo } from 'node:net'
 
-/** `busy`: 503 instead of passing on. `lost reply`: passes on, then hangs up. `cut`: hangs up in the middle of the answer. `silent`: stops there and says nothing more. `no effect`: 204 without passing on. */
+/**
+ * The faults that the proxy can inject.
+ * - `busy`: responds with 503 without forwarding.
+ * - `no effect`: responds with 204 without forwarding.
+ * - `lost reply`: forwards the request, then closes the connection.
+ * - `cut`: closes the connection in the middle of the response.
+ * - `silent`: stalls in the middle of the response.
+ */
 export type ProxyFault = 'busy' | 'no effect' | 'lost reply' | 'cut' | 'silent'
 
 export interface FlakyProxy {
   endpoint: string
-  /** The next requests that match fail so. */
+  /** Makes the next `times` matching requests fail with `fault`. */
   failNext(matches: (method: string, url: string) => boolean, fault: ProxyFault, times?: number): void
   readonly requests: string[]
-  /** Of these requests. */
+  /** The headers of each entry in `requests`. */
   readonly headers: IncomingHttpHeaders[]
   stop(): Promise<void>
 }

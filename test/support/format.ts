@@ -1,4 +1,4 @@
-/** The commands of FORMAT.md, as they stand there. */
+/** Extracts shell commands verbatim from FORMAT.md. */
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 

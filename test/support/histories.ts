@@ -1,14 +1,14 @@
-/** Histories of recovery points, and rules for them, in every combination: for tests of what holds whatever these are. */
+/** Generators of recovery point histories and retention rules for property-based tests. */
 import fc from 'fast-check'
 import { POINT_KINDS, formatPointId } from '../../src/core/ids.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import type { KeepRules, RetentionRules } from '../../src/core/retention.ts'
-import { failed, NOW, point, proved } from './retention.ts'
+import { failed, NOW, point, verified } from './retention.ts'
 
 export const SOURCES = ['orders', 'users'] as const
 type Proof = NonNullable<PointSummary['proof']>
 
-/** Histories with chains, holds, failures and safety copies, in any order. */
+/** Generates unordered histories with backup chains, holds, failed verifications and safety backups. */
 export const histories = fc
   .array(
     fc.record({
@@ -30,7 +30,7 @@ export const histories = fc
         id: `${formatPointId(new Date(NOW.getTime() - draft.minutes * 60_000), draft.kind)}_${index + 2}`,
         held: draft.held && draft.rare === 0,
         ...(draft.verdict === 'good'
-          ? proved
+          ? verified
           : draft.verdict === 'failed'
             ? failed
             : draft.verdict === 'listed'
@@ -67,7 +67,7 @@ export const anyRules: fc.Arbitrary<RetentionRules> = fc
   .tuple(keepRules, fc.dictionary(fc.constantFrom(...kinds), keepRules, { maxKeys: 4 }), days(60))
   .map(([general, own, pitrWindow]) => ({ ...general, keepLast: 1 + (general.keepLast ?? 0), kinds: own, pitrWindow }))
 
-/** The first rules and more: no number of them is less, and none is missing. */
+/** Adds `more` to the first rules. The result has every original rule, and no count is lower. */
 export function withMore({ kinds: own = {}, pitrWindow, ...general }: RetentionRules, more: RetentionRules): RetentionRules {
   const added = Object.entries(own).map(([kind, rules]) => [kind, sum(rules, more.kinds?.[kind as keyof typeof own] ?? more)])
   return { ...sum(general, more), kinds: Object.fromEntries(added), pitrWindow: pitrWindow ?? more.pitrWindow }

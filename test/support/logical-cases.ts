@@ -1,4 +1,4 @@
-/** A database with every kind of object, a repository, and what tests of logical backups do with them. One for each test file. */
+/** Shared fixtures for logical backup tests: a cluster, a repository and helpers. Each test file opens its own. */
 import { chmod, mkdir, mkdtemp, readdir, rm, symlink, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -15,7 +15,7 @@ import { FEW_ORDERS, fillShop } from './shop.ts'
 
 export let cluster: Cluster
 export let repository: Repository
-/** Restored copies go below it. */
+/** The parent directory of restored instances. */
 export let root: string
 
 /** Starts a cluster, by default without user databases. */
@@ -63,7 +63,10 @@ export async function stored(id: string): Promise<string[]> {
   return keys
 }
 
-/** Programs of which pg_dump does something first: what others do between the snapshot and its locks. */
+/**
+ * Returns a `binDir` whose pg_dump runs the shell command `first` beforehand, to simulate activity between the snapshot and pg_dump's
+ * locks.
+ */
 export async function programsWith(first: string): Promise<string> {
   const binDir = join(root, 'bin')
   await mkdir(binDir)

@@ -1,4 +1,4 @@
-/** A cluster that archives through pgBackRest to S3, as a member of a set; and what somebody provides for it after a loss: an empty place. */
+/** A sample cluster that archives to S3 through pgBackRest, or the empty location that an operator provides after a total loss. */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { OpenSample, SampleSource } from '../../scripts/sources/sample.ts'
@@ -11,7 +11,7 @@ import { callService, pgService } from './pg-service.ts'
 const STANZA = 'shop'
 const ADDRESS = '127.0.0.1'
 
-/** `keys` holds what is kept outside: the configuration of pgBackRest, with its keys of the store. */
+/** `keys` is a directory that survives the loss. It contains the pgBackRest configuration with the S3 credentials. */
 export const lostCluster =
   (s3: S3Server, keys: string, { provided }: { provided: boolean }): OpenSample =>
   async (dir) => {
@@ -23,7 +23,7 @@ export const lostCluster =
       pg: { path: dataDir, port, socketDir },
       repo: { type: 's3', bucket: 'wal', endpoint, accessKeyId, secretAccessKey, ...(caFile && { caFile }) },
     })
-    // Its own configuration comes back as it was: the new port and folder are given to the start.
+    // The restore brings back the old server configuration, so pass the new port and socket directory at startup.
     const service = pgService(dataDir, `-c port=${port} -c unix_socket_directories=${socketDir}`)
     if (provided) await createPostgresDir(socketDir, 0o755)
     else await fill(dir, port, configFile)
@@ -31,7 +31,7 @@ export const lostCluster =
     return sampleOf({ dir, port, configFile, service })
   }
 
-/** With rows, and down again. */
+/** Creates the cluster, inserts rows and stops it. */
 async function fill(dir: string, port: number, configFile: string): Promise<void> {
   await mkdir(dir, { recursive: true })
   const settings = { archive_mode: 'on', archive_command: archiveCommand(configFile, STANZA), archive_timeout: '3600' }

@@ -1,4 +1,4 @@
-/** A client that writes in every way there is, and knows what it was told. */
+/** A client that makes many kinds of writes on the old primary and records which were acknowledged. */
 import { createHash } from 'node:crypto'
 import type pg from 'pg'
 import type { Side } from './failback.ts'
@@ -6,7 +6,7 @@ import type { Side } from './failback.ts'
 const BIG = Array.from({ length: 4000 }, (_, index) => createHash('sha256').update(String(index)).digest('hex')).join('')
 const ODD = 'with , and "quotes"\nand a second line'
 
-/** Writes in every way there is, each acknowledged; gives what of it must be found on the old side only. */
+/** Makes acknowledged writes after the timelines diverge. Returns the values, by id, that must exist only on the old primary. */
 export async function writeBehindTheFork(side: Side, begunBefore: pg.Client): Promise<Map<number, string>> {
   const query = (sql: string, db?: string) => side.place.query(sql, db)
   const written = new Map<number, string>()
@@ -29,7 +29,7 @@ export async function writeBehindTheFork(side: Side, begunBefore: pg.Client): Pr
   await begunBefore.query('commit')
   await query('insert into notes values (1), (2), (3)', 'side')
   await query("select lo_from_bytea(0, 'a large object')", 'side')
-  // Rewritten and frozen rows are still those of their transactions.
+  // Rewriting or freezing rows must not hide which transaction wrote them.
   await query('vacuum full notes', 'side')
   await query('vacuum freeze items')
   for (const [id, value] of [

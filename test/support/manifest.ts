@@ -1,4 +1,4 @@
-/** A manifest around what a driver captured, as the publish step makes it. */
+/** Builds a manifest from a driver's backup output, as the publish step does. */
 import type { Manifest } from '../../src/core/records.ts'
 import type { BackupOutput, BackupRequest } from '../../src/drivers/driver.ts'
 

@@ -1,4 +1,4 @@
-/** Stores the given MiB of noise through the sink, in a store that keeps nothing, and prints the most resident MiB seen. */
+/** Sends the given number of MiB of random data through the sink to a store that discards it. Prints the peak RSS in MiB. */
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createMemoryStore } from '../../src/repository/stores/memory.ts'
 
@@ -8,7 +8,7 @@ const store = {
   ...memory,
   async startUpload(key: string) {
     const upload = await memory.startUpload(key)
-    // A network that answers only when nobody sends more: whatever may be in flight at once, is.
+    // Acknowledge parts only after the sender goes idle, so that the maximum number of parts is in flight.
     const waiting: (() => void)[] = []
     let quiet: NodeJS.Timeout | undefined
     const part = () =>

@@ -1,4 +1,4 @@
-/** Captures a stream through the sink, in a store that keeps nothing, and prints the most resident MiB seen. */
+/** Backs up a stream through the sink to a store that discards data. Prints the peak RSS in MiB. */
 import { natsSource } from '../../src/drivers/nats/config.ts'
 import { createDriver } from '../../src/drivers/nats/driver.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'

@@ -1,7 +1,7 @@
-/** One request to a NATS server, by its text protocol, for tests of what starts it. */
+/** A minimal client for the NATS text protocol, for tests of the scripts that start the server. */
 import { connect } from 'node:net'
 
-/** The reply's text. Rejects where the server refuses the client. */
+/** Sends one request and returns the reply's text. Rejects if the server refuses the client. */
 export function natsRequest(port: number, subject: string, body: string, token?: string): Promise<string> {
   return new Promise((resolve, reject) => {
     const socket = connect({ port, host: '127.0.0.1' })

@@ -1,4 +1,4 @@
-/** NATS servers and their streams, as the tests of the driver need them. */
+/** NATS server and stream helpers for the driver's tests. */
 import { createWriteStream } from 'node:fs'
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -24,7 +24,7 @@ export interface Nats {
   place: NatsEndpoint
   config(more?: Record<string, unknown>): NatsSourceConfig
   driver(more?: Record<string, unknown>): Promise<SourceDriver>
-  /** The raw API, as the driver asks it. */
+  /** Runs `work` with the raw JetStream API that the driver uses. */
   ask<T>(work: (js: JetStream) => Promise<T>): Promise<T>
   close(): Promise<void>
 }
@@ -57,7 +57,7 @@ export async function openNats(options: NatsOptions = {}): Promise<Nats> {
   }
 }
 
-/** The stream of a scratch server as it is, to be put back: what is deleted from a stream cannot be added to it again. */
+/** Snapshots a scratch server's stream and returns a function that restores it. Deleted messages cannot be re-added in any other way. */
 export async function keepStream(dir: string, name: string): Promise<() => Promise<void>> {
   const folder = await mkdtemp(join(tmpdir(), 'holdfast-kept-'))
   const file = join(folder, 'snapshot')

@@ -1,4 +1,7 @@
-/** The raft cluster `pages` with its points in one folder, its log in another and copies elsewhere: all that its real driver needs but the cluster. */
+/**
+ * Configuration and services for the raft cluster source `pages`, with separate repositories for recovery points, WAL and replicas. Uses
+ * the real driver without a running cluster.
+ */
 import { join } from 'node:path'
 import type { Services } from '../../activities/runtime/services.ts'
 import { configSchema } from '../../src/config/schema.ts'
@@ -7,7 +10,7 @@ import { createFolderStore } from '../../src/repository/stores/folder.ts'
 import { openWalArchive } from '../../workers/services.ts'
 import { catalogOn, SIGNING } from './catalog.ts'
 
-/** Folders, which a test makes: of its points, of its log, and two for copies. */
+/** Folder repositories that the test must create: for recovery points, for WAL, and two for replicas. */
 export const REPOSITORIES = ['hot', 'logs', 'dr', 'far'] as const
 
 /** As in holdfast.yaml. */

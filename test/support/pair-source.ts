@@ -1,4 +1,4 @@
-/** A pair whose physical and logical sources are served by a real worker in every role: what an outage leaves to work with. */
+/** A failover group with physical and logical sources and a real worker per role. Tests stop workers to simulate outages. */
 import { chmod, mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Client } from '@temporalio/client'
@@ -27,14 +27,14 @@ export interface PairSource {
   pair: Pair
   config: Config
   services: ReturnType<typeof openServices>
-  /** Of the data worker; each host has a folder of its own inside. */
+  /** The data worker's scratch directory. Each host has its own subdirectory. */
   scratchDir: string
-  /** pgBackRest's configuration on the primary of the beginning. */
+  /** The pgBackRest configuration of the initial primary. */
   configFile: string
   client: Client
-  /** Backups of the sources slow1 to slow5, on the host of the primary, end once this file is there. */
+  /** Backups of the sources slow1 to slow5, on the primary's host, block until this file exists. */
   slowUntil: string
-  /** Runs a workflow to its end. */
+  /** Runs a workflow and returns its result. */
   run<T = unknown>(type: string, input: object): Promise<T>
   /** Runs `act` while workers serve exactly these roles. The workers keep running for the next call. */
   served<T>(roles: string, act: () => Promise<T>): Promise<T>
@@ -47,7 +47,7 @@ const STANZA = 'shop'
 export async function createPairSource(): Promise<PairSource> {
   const cleanup = createCleanup()
   try {
-    // Short: the path of a socket has 107 bytes.
+    // A short name, because socket paths are limited to 107 bytes.
     const dir = await createAccessibleTempDir('hfp-')
     const backrest = (site: string) => join(dir, site, 'backrest', 'pgbackrest.conf')
     const program = `${findProgram('pgbackrest')} --config=$PWD/../backrest/pgbackrest.conf --stanza=${STANZA}`
@@ -111,7 +111,7 @@ export async function createPairSource(): Promise<PairSource> {
   }
 }
 
-/** What one host has in its scratch folder no other can see. */
+/** Gives each host its own scratch directory, to simulate separate disks. */
 function onOwnDisk(config: Config, role: string): Config {
   const host = role.split(':')[1]
   if (host === undefined) return config

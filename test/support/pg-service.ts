@@ -1,4 +1,4 @@
-/** What a supervisor's commands do, for a server of the toolbox: stop and start by pg_ctl, either of them twice without harm. */
+/** Idempotent stop and start commands for a test server, using pg_ctl instead of a supervisor. */
 import { OS_USER, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import { run } from '../../src/process/run.ts'
 
@@ -7,7 +7,7 @@ export interface PgService {
   start: string[]
 }
 
-/** `options` are given to the server itself, like a new port. */
+/** `options` are passed to the server, for example to set a new port. */
 export function pgService(dataDir: string, options = '', binDir = POSTGRES_BIN): PgService {
   const as = OS_USER === undefined ? '' : `runuser -u ${OS_USER} -- `
   const ctl = `cd / && ${as}${binDir}/pg_ctl -D "$0"`

@@ -1,4 +1,4 @@
-/** A real cluster that archives through pgBackRest, with a driver on it; and points of it as manifests. */
+/** Fixtures for physical backup tests: a real cluster that archives through pgBackRest, and a driver for it. */
 import { readdirSync, readFileSync } from 'node:fs'
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -27,16 +27,16 @@ export interface PhysicalSource {
   store: MemoryStore
   artifacts: ArtifactSource
   identity: Identity
-  /** Takes a point: the id is the test's own, so that tries of one point can be told from points. */
+  /** Takes a recovery point. The test chooses the id, so it can repeat an id to simulate a retry. */
   take(id: string, kind: PointKind, options?: { attempt?: number; driver?: PhysicalDriver } & Partial<DriverContext>): Promise<Manifest>
-  /** A folder for a copy; destroyed with the source at the latest. */
+  /** Returns a directory for a restored instance. `destroy` removes it if the test does not. */
   scratch(): string
   destroy(): Promise<void>
 }
 
 export const STANZA = 'orders'
 
-/** Tests end nothing early and look at no progress. */
+/** A driver context that ignores progress and, by default, is never aborted. */
 export function quiet(signal = new AbortController().signal): DriverContext {
   return { signal, onProgress: () => {} }
 }
@@ -51,7 +51,7 @@ export async function createPhysicalSource(
     initdb?: string[]
     /** Keeps template0 and template1. They are two thirds of the files that each backup and restore copies. */
     keepTemplates?: boolean
-    /** The source says where its data directory is, and how its server is stopped and started. */
+    /** Configures the data directory and the service commands, which a restore in place needs. */
     live?: boolean
   } = {},
 ): Promise<PhysicalSource> {
@@ -66,8 +66,8 @@ export async function createPhysicalSource(
     stanza: STANZA,
     pg,
     repo,
-    // A file that cannot be restored is no better after a pause of 15 s.
-    // A backup waits for as long as a test pauses the archiver.
+    // `job-retry`: retrying after 15 s does not help with a file that cannot be restored.
+    // `archive-timeout`: a backup must wait for as long as a test pauses the archiver.
     settings: { 'job-retry': '0', 'archive-timeout': '240' },
     ...(options.cipherPass ? { cipherPass: options.cipherPass } : {}),
   })
@@ -180,8 +180,8 @@ function manifestOf(id: string, kind: PointKind, createdAt: string, captured: Ca
   }
 }
 
-/** Restores, looks, destroys. */
-export async function inCopy<T>(
+/** Restores to a new instance, passes it to the callback, and destroys it. */
+export async function withRestoredInstance<T>(
   source: PhysicalSource,
   manifest: Manifest,
   options: { to?: ReplayStopTarget; promote?: boolean; driver?: PhysicalDriver },
@@ -199,7 +199,7 @@ export async function inCopy<T>(
   }
 }
 
-/** Pids of pgBackRest commands of this source, by their arguments. */
+/** Returns the pids of the pgBackRest processes that run `command` with this configuration file. */
 export async function backrestPids(configFile: string, command: string): Promise<number[]> {
   const found: number[] = []
   // Synchronous: on a busy machine, an asynchronous scan took longer than the backup that it was looking for.
@@ -222,7 +222,7 @@ function commandLineOf(pid: string): string {
 
 /** Pauses the archiver, so that no backup can finish. Returns the function that resumes it; the end of the test does so too. */
 export async function pauseArchiver(source: PhysicalSource): Promise<() => void> {
-  // No segment of an earlier test may still wait.
+  // First archive any segment left by an earlier test.
   await source.driver.switchWal()
   const [archiver] = await source.cluster.query(`select pid from pg_stat_activity where backend_type = 'archiver'`)
   const pid = Number(archiver?.pid)

@@ -1,7 +1,7 @@
-/** What runs on this machine. */
+/** Lists the processes on this machine. */
 import { readdir, readFile } from 'node:fs/promises'
 
-/** The command lines of all processes of the machine that the user may see. */
+/** Returns the command lines of all processes visible to the user. */
 export async function commandLines(): Promise<string[]> {
   const lines = await Promise.all(
     (await readdir('/proc')).filter((entry) => /^\d+$/.test(entry)).map((pid) => readFile(`/proc/${pid}/cmdline`, 'utf8').catch(() => '')),

@@ -1,4 +1,7 @@
-/** Sends so many MiB of noise as a snapshot, takes them back, and prints the most resident MiB seen. The server finds no collection in them. */
+/**
+ * Uploads the given number of MiB of filler as a snapshot, downloads it again, and prints the peak RSS in MiB. The server rejects the
+ * snapshot as invalid but keeps the file.
+ */
 import { createHash } from 'node:crypto'
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../../src/core/errors.ts'

@@ -1,4 +1,4 @@
-/** Has snapshots made for a point, as a worker does that is about to be killed. */
+/** Creates the snapshots for a recovery point, in a process that the test kills to simulate a worker crash. */
 import { qdrantConfig, qdrantDriver } from './qdrant.ts'
 
 const [url, id] = process.argv.slice(2) as [string, string]

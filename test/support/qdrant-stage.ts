@@ -1,4 +1,4 @@
-/** A filled stand-in for Qdrant, a repository, and a driver for the two: what tests of the driver begin with. */
+/** Fixtures for the Qdrant driver's tests: a stand-in for Qdrant with data, a repository and a driver. */
 import { mkdtemp, readdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -18,17 +18,17 @@ export interface Stage {
   repository: Repository
   scratchRoot: string
   driver: SourceDriver
-  /** From here on a driver with this in its configuration. */
+  /** Replaces `driver` with a driver that has these additional settings. */
   configure(more: Record<string, unknown>, at?: string | string[]): Promise<SourceDriver>
   point(): Promise<Manifest>
-  /** A point of the data that every test starts with, taken once. Call it before changing the data or the configuration. */
+  /** A recovery point of the initial data, taken once. Call it before changing the data or the configuration. */
   initialPoint(): Promise<Manifest>
   artifacts(): ReturnType<typeof createArtifactSource>
-  /** Restored, compared in full, and removed. */
+  /** Restores a recovery point, verifies it in full, and destroys the instance. */
   proof(manifest: Manifest): Promise<VerificationCheck[]>
-  /** A live restore up to its swap, which may be called again. */
+  /** Stages a restore in place. The returned `swap` commits it and may be called repeatedly. */
   aside(manifest: Manifest, choice?: DriverRestoreOptions): Promise<{ swap(): Promise<InPlaceCommitResult>; remove(): Promise<void> }>
-  /** Files in the folder of snapshots, also of collections that are no more. */
+  /** Lists the files in the snapshot directory, including those of deleted collections. */
   snapshotFiles(): Promise<string[]>
   /** Makes the next such request wait on the server until it is released. */
   hold(method: string, path: string): Promise<{ arrived(): Promise<void>; release(): Promise<void> }>
@@ -42,8 +42,8 @@ interface Cache {
 let runs = 0
 
 /**
- * Starts one stand-in for the enclosing suite. The returned function empties it and fills it again: `docs` with everything, and
- * `images` with little.
+ * Starts one stand-in for the enclosing suite. The returned function resets it to two collections: `docs` with every feature, and a simple
+ * `images`.
  */
 export function useStage(options: { apiKey?: string } = {}): () => Promise<Stage> {
   let server: QdrantStandIn

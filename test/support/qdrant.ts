@@ -1,4 +1,4 @@
-/** Qdrant servers, filled, and what is asked of them in tests. They are stand-ins, but where QDRANT_URL names a real one. */
+/** Helpers that fill and inspect Qdrant servers. The servers are stand-ins unless QDRANT_URL names a real server. */
 import { QdrantClient } from '@qdrant/js-client-rest'
 import { type QdrantSourceConfig, qdrantSource } from '../../src/drivers/qdrant/config.ts'
 import { createDriver } from '../../src/drivers/qdrant/driver.ts'
@@ -18,7 +18,7 @@ export const qdrantDriver = (config: QdrantSourceConfig): Promise<SourceDriver> 
 
 export const uuid = (n: number): string => `6f1e7d5c-0000-4000-8000-${String(n).padStart(12, '0')}`
 
-/** A collection with every kind of vector, ids of both kinds and of 64 bits, and two payload indexes. */
+/** Creates a collection with every vector type, integer ids (including 64-bit) and UUIDs, and two payload indexes. */
 export async function fillRich(client: QdrantClient, name: string, points = 60): Promise<void> {
   await client.createCollection(name, {
     vectors: {
@@ -47,14 +47,14 @@ export async function fillRich(client: QdrantClient, name: string, points = 60):
   await client.upsert(name, { points: [big], wait: true })
 }
 
-/** One with a single vector of each point. */
+/** Creates a collection with one unnamed vector per point. */
 export async function fillPlain(client: QdrantClient, name: string, points = 20): Promise<void> {
   await client.createCollection(name, { vectors: { size: 4, distance: 'Euclid' } })
   const all = Array.from({ length: points }, (_, n) => ({ id: n, vector: [n, 1, 2, n / 7], payload: { n } }))
   await client.upsert(name, { points: all, wait: true })
 }
 
-/** Every collection with its settings, points and aliases; not what Holdfast makes for itself. */
+/** Returns the collections' settings, points and aliases as text. By default, skips Holdfast's own collections. */
 export async function contentsOf(client: QdrantClient, wanted?: readonly string[]): Promise<string> {
   const names =
     wanted ?? (await client.getCollections()).collections.map(({ name }) => name).filter((name) => !name.startsWith('holdfast_'))
@@ -69,7 +69,7 @@ export async function contentsOf(client: QdrantClient, wanted?: readonly string[
   return [...lines, ...aliases.map(({ alias_name, collection_name }) => `${alias_name} -> ${collection_name}`).sort()].join('\n')
 }
 
-/** What Holdfast makes for itself on a server: collections, and snapshots of whichever collection. */
+/** Lists leftovers on a server: Holdfast's own collections and all snapshots. */
 export async function leftOn(client: QdrantClient): Promise<string[]> {
   const names = (await client.getCollections()).collections.map(({ name }) => name)
   const snapshots = await Promise.all(names.map(async (name) => (await client.listSnapshots(name)).map((one) => `${name}/${one.name}`)))

@@ -1,4 +1,4 @@
-/** A process that takes a cold snapshot as a worker does, to be killed in the middle: config as JSON, then the point's id. */
+/** Takes a cold snapshot in a process that the test kills midway. Arguments: the configuration as JSON and the recovery point's id. */
 import { createDriver } from '../../src/drivers/raft-cluster/driver.ts'
 import { raftClusterSource } from '../../src/drivers/raft-cluster/config.ts'
 

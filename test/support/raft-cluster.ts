@@ -1,4 +1,4 @@
-/** A source on a stand-in for Neumann: its configuration, its driver, and what is in the cluster. */
+/** A source backed by a stand-in for Neumann, with its configuration, its driver and helpers that read the cluster. */
 import { mkdtemp, readdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { basename, dirname, join } from 'node:path'
@@ -19,15 +19,15 @@ export interface ClusterSource {
   config(more?: object): RaftClusterConfig
   driver(more?: object): Promise<SourceDriver>
   leader(): Promise<NeumannNode>
-  /** Every key and value, of the node that is named; of the leader otherwise. */
+  /** Returns the keys and values on the given node, or on the leader by default. */
   contents(node?: Pick<NeumannNode, 'url'>): Promise<string>
   paused(): Promise<boolean>
-  /** What is beside the nodes' folders. */
+  /** Lists unexpected entries next to the nodes' directories. */
   leftovers(): Promise<string[]>
   remove(): Promise<void>
 }
 
-/** How a single node is started for a proof. */
+/** Settings that start a single node for a verification. */
 export const SCRATCH = {
   start: [process.execPath, MAIN, '{dataDir}'],
   config: { 'config.toml': '[node]\nid = 1\n[[cluster.members]]\nid = 1\naddr = "{addr}"\n[raft]\nheartbeat_ms = 50\nelection_ms = 200\n' },
@@ -59,7 +59,7 @@ export async function openClusterSource(options: NeumannOptions = {}): Promise<C
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-raft-'))
   const cluster = await startNeumann({ raft: RAFT, dir: join(dir, 'cluster'), ...options })
   const config = (more?: object) => configFor(cluster, more)
-  // By the source's own view: after a restore the nodes are those that the service started.
+  // Find the leader as the driver does, because after a restore the service command has started the nodes.
   const leader = async () => {
     const { node } = await waitForLeader(config())
     return cluster.nodes.find(({ url }) => url === node.url) ?? cluster.leader()
@@ -87,7 +87,7 @@ export async function openClusterSource(options: NeumannOptions = {}): Promise<C
 
 const KEYS = 20
 
-/** By way of one node, whoever started it. */
+/** Writes a key through the given node's HTTP API, regardless of how the node was started. */
 export async function put(node: Pick<NeumannNode, 'url'>, key: string, value: string): Promise<{ index: number; time: string }> {
   const reply = await fetch(`${node.url}/kv`, { method: 'POST', body: JSON.stringify({ key, value }) })
   if (!reply.ok) throw new Error(`HTTP ${reply.status}: ${await reply.text()}`)
@@ -98,7 +98,7 @@ export async function fill(cluster: Neumann, prefix = 'orders'): Promise<void> {
   for (let count = 0; count < KEYS; count += 1) await cluster.put(`${prefix}/${count}`, `value ${count}`)
 }
 
-/** By counting and reading the keys that tests write. */
+/** Returns the total key count and the values of the keys that tests write. */
 async function contentsOf(node: Pick<NeumannNode, 'url'>): Promise<string> {
   const read = async (key: string) => {
     const reply = await fetch(`${node.url}/kv?key=${encodeURIComponent(key)}`)

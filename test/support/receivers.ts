@@ -1,4 +1,4 @@
-/** Who gets messages in tests: an HTTP server and an SMTP server on loopback that keep what they are sent. */
+/** HTTP and SMTP servers on loopback that record the notifications they receive. */
 import { once } from 'node:events'
 import { createServer } from 'node:http'
 import type { AddressInfo } from 'node:net'
@@ -15,7 +15,7 @@ export interface Received {
 export interface HttpReceiver {
   url: string
   received: Received[]
-  /** What it answers from now on; 200 at first. */
+  /** The response to subsequent requests; status 200 initially. */
   answer: { status: number; body?: string; headers?: Record<string, string> }
   close(): Promise<void>
 }
@@ -40,14 +40,14 @@ export async function startHttpReceiver(): Promise<HttpReceiver> {
 }
 
 export interface MailServer {
-  /** As the configuration names it. */
+  /** The address as `host:port`, as used in the configuration. */
   server: string
-  /** Each as it was sent, headers first. */
+  /** The raw messages, including headers. */
   mails: string[]
   close(): Promise<void>
 }
 
-/** Takes all mail, but for addresses that begin with "nobody". */
+/** Accepts all mail except for recipients that start with "nobody". */
 export async function startMailServer(options: SMTPServerOptions = {}, port = 0): Promise<MailServer> {
   const mails: string[] = []
   const server = new SMTPServer({

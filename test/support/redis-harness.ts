@@ -1,4 +1,4 @@
-/** A filled Redis, or a server like it, as the tests of all drivers want it. */
+/** The shared driver test harness for Redis and compatible servers. */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -9,7 +9,7 @@ import { processesIn } from '../../src/process/find-processes.ts'
 import type { DriverHarness } from '../conformance/driver.ts'
 import { ask, contentsOf, fillRedis, leftIn, redisConfig, redisDriver, withRedis } from './redis.ts'
 
-/** A change that a scratch server, which takes no writes, is made to take. */
+/** Returns a function that makes a read-only scratch server writable and runs the command on it. */
 const changed =
   (command: string, ...words: string[]) =>
   async ({ connection }: RestoredInstance): Promise<void> => {

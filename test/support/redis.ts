@@ -1,4 +1,4 @@
-/** Redis servers, filled with every type, and what is asked of them in tests. */
+/** Helpers that fill and inspect Redis servers. */
 import { readdir } from 'node:fs/promises'
 import { Redis } from 'ioredis'
 import { findProgram } from '../../scripts/toolbox/find.ts'
@@ -26,7 +26,7 @@ export function redisConfig(url: string, scratchDir: string, more: Record<string
 export const redisDriver = (config: RedisSourceConfig): Promise<SourceDriver> =>
   createDriver(config, { source: 'cache', secret: async (reference) => reference })
 
-/** Runs `use` with a client of the server, or of the socket of a scratch server. */
+/** Runs `use` with a client for a server URL or a scratch server's `unix://` socket. */
 export async function withRedis<T>(at: string, use: (client: Redis) => Promise<T>): Promise<T> {
   const options = { retryStrategy: () => null, maxRetriesPerRequest: 0 }
   const client = at.startsWith('unix://') ? new Redis({ path: at.slice('unix://'.length), ...options }) : new Redis(at, options)
@@ -38,11 +38,11 @@ export async function withRedis<T>(at: string, use: (client: Redis) => Promise<T
   }
 }
 
-/** One command, as words. */
+/** Runs one command on a new connection. */
 export const ask = (at: string, command: string, ...words: string[]): Promise<unknown> =>
   withRedis(at, (client) => client.call(command, ...words))
 
-/** Every type, several databases, keys that end soon and late, a function, a stream with a group that has pending entries. */
+/** Creates every data type, two databases, an expiring key, a function, and a consumer group with pending entries. */
 export async function fillRedis(url: string): Promise<void> {
   await withRedis(url, async (client) => {
     const pipeline = client.pipeline()
@@ -66,7 +66,7 @@ export async function fillRedis(url: string): Promise<void> {
   })
 }
 
-/** All keys of all databases, with their dumps; sets and hashes in order. */
+/** Returns all keys of all databases with their values as text. Sets and hashes are sorted. */
 export async function contentsOf(url: string): Promise<string> {
   return withRedis(url, async (client) => {
     const lines: string[] = []
@@ -88,5 +88,5 @@ export async function contentsOf(url: string): Promise<string> {
   })
 }
 
-/** What Holdfast leaves in a folder for scratch servers while it works. */
+/** Lists Holdfast's temporary entries in a scratch directory. */
 export const leftIn = async (dir: string): Promise<string[]> => (await readdir(dir)).filter((name) => name.startsWith('holdfast-'))

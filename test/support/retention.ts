@@ -1,4 +1,4 @@
-/** Recovery points as retention sees them: by their age in days, at a moment that stands still. */
+/** Builds recovery point summaries for retention tests, by age in days relative to a fixed time. */
 import { formatPointId } from '../../src/core/ids.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import type { RetentionRules } from '../../src/core/retention.ts'
@@ -28,5 +28,5 @@ export function point(daysAgo: number, more: Partial<PointSummary> = {}): PointS
     ...more,
   }
 }
-export const proved = { good: true, proof: { depth: 'full', at: NOW.toISOString(), ok: true } as Proof }
+export const verified = { good: true, proof: { depth: 'full', at: NOW.toISOString(), ok: true } as Proof }
 export const failed = { good: false, proof: { depth: 'full', at: NOW.toISOString(), ok: false } as Proof }

@@ -1,4 +1,4 @@
-/** A worker that only rewinds, to be killed: what it is to do comes as JSON in the environment. */
+/** Runs a rewind in a process that the test kills. Reads the request as JSON from HOLDFAST_REWIND. */
 import { rewind } from '../../src/failover/rebuild/rewind.ts'
 
 await rewind(JSON.parse(process.env['HOLDFAST_REWIND'] ?? '{}'))

@@ -1,4 +1,4 @@
-/** Real RocksDB databases, made and changed with the tools that come with RocksDB. */
+/** Real RocksDB databases, created and modified with RocksDB's own tools. */
 import { type ChildProcess, spawn } from 'node:child_process'
 import { mkdir, mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -23,12 +23,12 @@ export interface Store {
   config(more?: object): RocksdbSourceConfig
   driver(more?: object, steadyMs?: number): SourceDriver
   put(...pairs: string[]): Promise<void>
-  /** Every key with its value, of every column family. */
+  /** Returns every key and value of every column family. */
   contents(path?: string): Promise<string>
   remove(): Promise<void>
 }
 
-/** The files of a filled store, by name. Made once in a process. */
+/** The names and contents of a filled store's files. Created once per process. */
 let template: Promise<[string, Buffer][]> | undefined
 
 async function readTemplate(): Promise<[string, Buffer][]> {
@@ -41,7 +41,7 @@ async function readTemplate(): Promise<[string, Buffer][]> {
   }
 }
 
-/** A store with two column families and a few files, some of it only in its log. */
+/** Creates a store with two column families and a few files. Some of the data is only in its WAL. */
 export async function makeStore(): Promise<Store> {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-rocksdb-'))
   const path = join(dir, 'store')
@@ -61,19 +61,19 @@ export async function makeStore(): Promise<Store> {
   }
 }
 
-/** A program that writes keys from 0 up without a gap until it is stopped, and flushes often. */
+/** Starts a process that writes consecutive keys from 0 and flushes often, until it is stopped. */
 export async function startWriter(path: string): Promise<{ child: ChildProcess; stop(): Promise<void> }> {
   const often = ['--write_buffer_size=131072', '--benchmark_write_rate_limit=100000']
   const args = [`--db=${path}`, '--benchmarks=fillseq', '--num=100000000', '--value_size=100', '--compression_type=none', ...often]
   const child = spawn(findProgram('db_bench'), args, { stdio: 'ignore' })
   const stop = await untilOpen(child, path)
-  // Open, a new store may still be without its first files.
+  // A newly opened store may not have any SST files yet.
   const written = async () => (await readdir(path)).some((name) => name.endsWith('.sst'))
   await until(written, { timeoutMs: 90_000, what: `${path} to be written to` })
   return { child, stop }
 }
 
-/** A program that has the store open and does nothing. */
+/** Starts an idle process that keeps the store open. Returns a function that stops it. */
 export function holdOpen(path: string): Promise<() => Promise<void>> {
   return untilOpen(spawn(LDB, [`--db=${path}`, 'query'], { stdio: ['pipe', 'ignore', 'ignore'] }), path)
 }

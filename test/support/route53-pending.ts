@@ -1,8 +1,8 @@
 /**
- * STUB of what Route 53 does and the stand-in moto never shows: a change that is PENDING, and access denied. Everything
- * but GetChange goes through to moto; GetChange answers PENDING as often as it is told, then INSYNC, each after a while.
- * With PENDING_TIMES `denied` nothing is allowed. A process of its own: node route53-pending.ts PORT MOTO_ENDPOINT
- * PENDING_TIMES LATENCY_MS
+ * STUB for Route 53 behaviour that the stand-in moto lacks: PENDING changes and denied access.
+ * It forwards everything except GetChange to moto. GetChange returns PENDING for PENDING_TIMES calls and then INSYNC, each after
+ * LATENCY_MS. If PENDING_TIMES is `denied`, all requests are denied.
+ * Usage: node route53-pending.ts PORT MOTO_ENDPOINT PENDING_TIMES LATENCY_MS
  */
 import { createServer, type IncomingMessage, request, type ServerResponse } from 'node:http'
 import { setTimeout as delay } from 'node:timers/promises'

@@ -1,4 +1,4 @@
-/** What every server of the toolbox promises to the tests that start it. */
+/** Contract tests that every test server must pass. */
 import { mkdirSync, mkdtempSync, readdirSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -11,18 +11,18 @@ type Started = Server & { dir: string; port: number }
 
 export interface ServerUnderTest<S extends Started> {
   name: string
-  /** Programs without which the tests are skipped; the toolbox has said how to have them. */
+  /** Required programs. The tests are skipped if any is missing. */
   needs: readonly string[]
   start(options?: { dir?: string; port?: number }): Promise<S>
-  /** Has the server keep something. */
+  /** Stores a value on the server. */
   write(server: S): Promise<void>
-  /** Gives what `write` wrote; undefined where the server has nothing. */
+  /** Returns the value stored by `write`, or undefined if the server is empty. */
   read(server: S): Promise<unknown>
 }
 
 /** Registers the tests. */
 export function serverPromises<S extends Started>({ name, needs, start, write, read }: ServerUnderTest<S>): void {
-  describe.skipIf(!needs.every(lookUpProgram))(`${name} of one’s own`, () => {
+  describe.skipIf(!needs.every(lookUpProgram))(`${name} test server`, () => {
     let folder: string
     let started: Server[]
     const before = process.env.TMPDIR
@@ -44,7 +44,7 @@ export function serverPromises<S extends Started>({ name, needs, start, write, r
       return server
     }
 
-    it('keeps its data in its folder over a stop and a start on the same port', async () => {
+    it('keeps its data when restarted with the same directory and port', async () => {
       const dir = join(folder, 'data')
       const first = await begin({ dir })
       await write(first)
@@ -54,7 +54,7 @@ export function serverPromises<S extends Started>({ name, needs, start, write, r
       expect(again).toMatchObject({ dir, port: first.port })
     })
 
-    it('begins with nothing, says why a second one cannot have its port, and leaves no process and no folder', async () => {
+    it('starts empty, reports a port conflict, and leaves no process or directory after it stops', async () => {
       const server = await begin()
       expect(await read(server)).toBeUndefined()
       await expect(begin({ port: server.port })).rejects.toThrow(/address already in use/i)

@@ -1,4 +1,6 @@
-/** Sessions as an application has them, with the search path of its database: those of Holdfast find no table without its schema. */
+/**
+ * PostgreSQL sessions with the database's default search path, as an application has. Holdfast's own sessions need schema-qualified names.
+ */
 import * as own from '../../src/postgres/client.ts'
 
 export * from '../../src/postgres/client.ts'

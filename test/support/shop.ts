@@ -1,4 +1,4 @@
-/** A small database with one of everything that a dump has to carry. */
+/** A small database with every kind of object that a dump must include. */
 import type { Cluster } from '../../scripts/toolbox/postgres.ts'
 
 /** For tests that need the kinds of objects, not their volume. */

@@ -1,4 +1,4 @@
-/** Pairs as the failover code sees them. */
+/** Helpers that turn a test pair of servers into sites for the failover code. */
 import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import type { Pair, PairSite } from '../../scripts/toolbox/pair.ts'
 import type { Site } from '../../src/failover/site.ts'
@@ -20,7 +20,7 @@ export async function dropTemplate0(primary: PairSite): Promise<void> {
   await primary.query('drop database template0')
 }
 
-/** A small generator of numbers from 0 to 1 that a seed repeats (mulberry32). */
+/** Returns a seeded pseudo-random generator of numbers from 0 to 1 (mulberry32). */
 export function seeded(seed: number): () => number {
   let state = seed >>> 0
   return () => {

@@ -1,4 +1,4 @@
-/** Temporal, a folder repository and a worker in every role for samples of any kind of source. */
+/** Starts Temporal, a folder repository and a worker with all roles, for sample sources of any kind. */
 import { existsSync } from 'node:fs'
 import { mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -27,7 +27,7 @@ export interface SourceStack {
 }
 
 export interface StackOptions {
-  /** Keeps the repository and the keys there, and finds them again: all that is left after a loss. */
+  /** A directory for the repository and the keys. A later stack reuses them, which simulates a recovery after a total loss. */
   home?: string
   /** As in holdfast.yaml. */
   sets?: object
@@ -44,7 +44,7 @@ export async function openSourceStack(openers: Record<string, OpenSample>, optio
     const dir = await createAccessibleTempDir('hfs-')
     cleanup.add(() => rm(dir, { recursive: true, force: true }))
     const samples: Record<string, SampleSource> = {}
-    // One after the other: a dozen servers that start at once on two cores outlast the time limits of their clients.
+    // Sequential, because a dozen servers starting at once on two cores exceed their clients' timeouts.
     for (const [name, open] of Object.entries(openers)) {
       const own = join(dir, name)
       await mkdir(own, { mode: 0o755 })
@@ -54,7 +54,7 @@ export async function openSourceStack(openers: Record<string, OpenSample>, optio
     }
     const temporal = await startTemporal()
     cleanup.add(() => temporal.stop())
-    const kept = await keptIn(options.home ?? dir)
+    const kept = await ensurePersistentState(options.home ?? dir)
     const configFile = await writeConfig({
       dir,
       kept,
@@ -82,23 +82,23 @@ const runOn =
   (type, input) =>
     client.workflow.execute(type, { taskQueue: 'holdfast', workflowId: `${type}-${++runs}`, args: [input] }) as Promise<never>
 
-interface Kept {
+interface PersistentState {
   hot: string
   encryption: object
   signing: object
 }
 
-/** The repository and the keys, made where they are not there yet. */
-async function keptIn(home: string): Promise<Kept> {
+/** Returns the repository path and the key settings in `home`, creating them on first use. */
+async function ensurePersistentState(home: string): Promise<PersistentState> {
   const file = join(home, 'kept.json')
-  if (existsSync(file)) return JSON.parse(await readFile(file, 'utf8')) as Kept
+  if (existsSync(file)) return JSON.parse(await readFile(file, 'utf8')) as PersistentState
   const [keys, hot] = [join(home, 'keys'), join(home, 'hot')]
   for (const folder of [keys, hot]) await mkdir(folder, { mode: 0o755 })
   const { recipient, file: identityFile } = await makeIdentity(keys)
   const { publicKey, privateKeyPem } = generateSigningKey()
   const privateKeyFile = join(keys, 'signing.pem')
   await writeFile(privateKeyFile, privateKeyPem, { mode: 0o600 })
-  const kept: Kept = {
+  const kept: PersistentState = {
     hot,
     encryption: { recipients: [recipient], identityFile },
     signing: { keyId: 'test', privateKeyFile, publicKeys: { test: publicKey } },
@@ -109,7 +109,7 @@ async function keptIn(home: string): Promise<Kept> {
 
 interface ConfigParts {
   dir: string
-  kept: Kept
+  kept: PersistentState
   address: string
   samples: Record<string, SampleSource>
   sets: object

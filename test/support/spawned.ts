@@ -1,4 +1,4 @@
-/** Records the programs that this process starts. Unlike a scan of /proc, it cannot miss one that is short-lived. */
+/** Records the programs that this process starts. Unlike a scan of /proc, it cannot miss a short-lived process. */
 import type { ChildProcess } from 'node:child_process'
 import { subscribe, unsubscribe } from 'node:diagnostics_channel'
 

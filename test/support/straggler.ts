@@ -1,6 +1,6 @@
 /**
- * A worker that promotes, in a process of its own that a test freezes: prints `recorded` when the point of no return is
- * on record, goes on once the file named `go` is there, and prints how it ended.
+ * A child process that promotes a standby, so that a test can suspend it to simulate a stale attempt. It prints `recorded` at the point of
+ * no return, waits until the `go` file exists, and prints the outcome.
  */
 import { access } from 'node:fs/promises'
 import { messageOf } from '../../src/core/errors.ts'

@@ -1,4 +1,4 @@
-/** A Temporal with a namespace of its own, its driver, and what of it a test looks at. */
+/** Test fixture for the Temporal driver: a server with a sample namespace, a repository and inspection helpers. */
 import { mkdir, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
@@ -25,10 +25,10 @@ export interface TemporalBench {
   repository: Repository
   scratch: string
   source: ArtifactSource
-  /** What runs Holdfast is the other namespace of the server, unless the test says otherwise. */
+  /** By default the orchestrator is the `default` namespace of the same server. */
   driver(more?: object, orchestrator?: { address: string; namespace: string }, limits?: BundleLimits): SourceDriver
   take(base?: Manifest, more?: object, limits?: BundleLimits): Promise<Manifest>
-  /** Downloads the bundles of the point to `<dir>/histories` and runs `look` on them. Starts no server. */
+  /** Downloads the bundles of the recovery point into a temporary directory and runs the callback on them. Starts no server. */
   withHistories<T>(
     manifest: Manifest,
     look: (place: { dir: string; lines: (BundleIndexLine & { part: string })[] }) => Promise<T>,
@@ -72,8 +72,11 @@ export async function openTemporalBench(): Promise<TemporalBench> {
   }
 }
 
-/** Schedules of the sample that are there, to whether they are paused, their note and when they are due. Their list lags behind. */
-export async function schedulesOf(
+/**
+ * Returns the paused state, notes and spec of each sample schedule that exists. Describes them by ID, because the schedule list is
+ * eventually consistent.
+ */
+export async function describeSampleSchedules(
   { connection: { workflowService } }: Client,
   namespace: string,
 ): Promise<Record<string, { paused: boolean; notes: string; spec: string }>> {

@@ -1,18 +1,18 @@
 /**
- * A database whose owner is no superuser, and has set traps: a twin of each function, operator and view of PostgreSQL that
- * they can make one of, in a schema that the database's search path has in front of the originals. A twin that anybody but
- * the owner runs is an error that says so, and harms nobody.
+ * Simulates a search_path attack by a database owner who is not a superuser. PostgreSQL's functions, operators and views are shadowed in a
+ * schema that precedes pg_catalog in the search path. A shadowing object (a trap) raises a harmless error if any role other than the owner
+ * runs it.
  */
 import { readFile } from 'node:fs/promises'
 import type { Cluster } from '../../scripts/toolbox/postgres.ts'
 
 const SPRUNG = 'a trap was sprung'
 
-/** Traps that were sprung, as the server's log says: an error that somebody passed over stands there, too. */
-export const sprungIn = async (logFile: string): Promise<string[]> =>
+/** Returns the server log lines of triggered traps. The log also shows errors that the client ignored. */
+export const readTriggeredTraps = async (logFile: string): Promise<string[]> =>
   (await readFile(logFile, 'utf8')).split('\n').filter((line) => line.includes(`ERROR:  ${SPRUNG}`))
 
-/** To be called last: whoever connects to the database after it, and does not look out, is caught. */
+/** Installs the traps. Call it last, because later connections trigger them unless they set a safe search path. */
 export async function setTraps(cluster: Pick<Cluster, 'query'>, database: string, owner = 'trapper'): Promise<void> {
   const [there] = await cluster.query(`select from pg_roles where rolname = '${owner}'`)
   if (!there) await cluster.query(`create role ${owner} login`)
@@ -22,7 +22,10 @@ export async function setTraps(cluster: Pick<Cluster, 'query'>, database: string
     await cluster.query(`alter database "${database}" set ${setting}`)
 }
 
-/** Settings with which the owner keeps everybody else out, or slow: nobody connects to the database after it who does not look out. */
+/**
+ * Applies hostile database settings (short timeouts, another role, a missing library, read-only) that break every later connection that
+ * does not override them.
+ */
 export async function lockOut(cluster: Pick<Cluster, 'query'>, database: string, owner = 'trapper'): Promise<void> {
   const timeouts = ['statement', 'idle_in_transaction_session', 'lock'].map((name) => `${name}_timeout = '20ms'`)
   for (const setting of [

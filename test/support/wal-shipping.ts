@@ -1,4 +1,4 @@
-/** A PostgreSQL that ships its log by the real command line, and copies of it that read it back. */
+/** Helpers for a PostgreSQL cluster that archives WAL through the real CLI, and for base backups that fetch it. */
 import { spawn } from 'node:child_process'
 import { appendFile, chmod, mkdir, readdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -23,7 +23,7 @@ import { initRepositories } from '../../scripts/toolbox/repositories.ts'
 const ENTRY = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
 export const ARCHIVE = 'shop'
 
-/** Writes the configuration and its keys for the user that PostgreSQL runs as. Gives its path. */
+/** Writes the configuration and keys, owned by the user that PostgreSQL runs as. Returns the configuration path. */
 export async function writeArchiveConfig(root: string, repository: object, more: { identityFile?: string } = {}): Promise<string> {
   const dir = join(root, 'etc')
   await mkdir(dir, { recursive: true })
@@ -51,7 +51,7 @@ export async function giveToPostgres(path: string): Promise<void> {
   if (OS_USER) await run({ program: 'chown', args: ['-R', OS_USER, path] })
 }
 
-/** As it stands in postgresql.conf. */
+/** Returns a CLI command line, quoted for postgresql.conf. */
 export const commandLine = (config: string, ...words: string[]): string =>
   [process.execPath, ENTRY, '--config', config, ...words]
     .map((word) => (word.startsWith('%') ? `"${word}"` : quoteShellArg(word)))
@@ -72,8 +72,8 @@ export function shippingCluster(
   })
 }
 
-/** Ends the segment and waits until the archiver has had its success for it. Gives its name. */
-export async function shipped(cluster: Cluster): Promise<string> {
+/** Switches to a new WAL segment, waits until the finished segment is archived, and returns its name. */
+export async function switchWalAndAwaitArchive(cluster: Cluster): Promise<string> {
   const [row] = await cluster.query('select pg_walfile_name(pg_switch_wal()) as name')
   const name = String(row?.['name'])
   await until(
@@ -86,7 +86,7 @@ export async function shipped(cluster: Cluster): Promise<string> {
   return name
 }
 
-/** A base backup that needs the archive for all of its log, as a cluster that is not started. */
+/** Takes a base backup without WAL, so that recovery depends on the archive. Returns it as a stopped cluster. */
 export async function baseBackup(cluster: Cluster, root: string, settings: Record<string, string>): Promise<Cluster> {
   await mkdir(root)
   await chmod(root, 0o755)
@@ -109,14 +109,16 @@ export async function baseBackup(cluster: Cluster, root: string, settings: Recor
   return openCluster({ dir: root, address: '127.0.0.1', port })
 }
 
-/** Every file below, from the folder on. */
+/** Lists all files under the directory recursively, as relative paths. */
 export async function filesBelow(dir: string): Promise<string[]> {
   const found = await readdir(dir, { recursive: true, withFileTypes: true })
   return found.filter((entry) => entry.isFile()).map((entry) => join(entry.parentPath, entry.name).slice(dir.length + 1))
 }
 
-/** Sends the command line a signal once the condition holds; gives its exit code and what it said. `env` is added to its environment. */
-export async function signalled(
+/**
+ * Runs the CLI and sends it a signal when the condition becomes true. Returns the exit code and stderr. `env` is added to its environment.
+ */
+export async function runAndSignal(
   args: string[],
   when: () => Promise<boolean>,
   signal: NodeJS.Signals,

@@ -1,4 +1,4 @@
-/** What a run of adoption is told of the backups that were found, and what it may not store. */
+/** Tests the import activities: the scan result and the repository size limit. */
 import { describe, expect, it } from 'vitest'
 import { createImportActivities } from '../../activities/backup/import.ts'
 import type { Services } from '../../activities/runtime/services.ts'
@@ -62,14 +62,14 @@ function activities(
 const input = { source: 'orders', from: ['/var/backups'] }
 
 describe('findBackups', () => {
-  it('gives one run no more than 200, the oldest, and says how many are left', async () => {
+  it('returns the 200 oldest backups and the number that remain', async () => {
     const { findBackups } = activities({ backups: many(230) })
     const found = await inActivity(() => findBackups(input))
     expect(found.backups.map(({ origin }) => origin)).toEqual(many(200).map(({ origin }) => origin))
     expect(found.more).toBe(30)
   })
 
-  it('names what is broken before what never was a backup, counts all, and has an end', async () => {
+  it('lists at most 50 skipped files, broken backups first, and counts all of them', async () => {
     const left = Array.from({ length: 80 }, (_, n) => ({ from: `${n}`, why: 'it is none', broken: n >= 78 }))
     const { findBackups } = activities({ left })
     const found = await inActivity(() => findBackups(input))
@@ -77,7 +77,7 @@ describe('findBackups', () => {
     expect(found.left.map(({ from }) => from)).toEqual(['78', '79', ...Array.from({ length: 48 }, (_, n) => `${n}`)])
   })
 
-  it('tells the driver what is a point already', async () => {
+  it('passes the origins of already imported backups to the driver', async () => {
     const told: string[] = []
     const { findBackups, store } = activities({}, { known: (origins) => told.push(...origins) })
     await addPoint(store, '20250101_000000_adopted', { tags: ['adopted'], adopted: { from: '/var/backups/1.dump', origin: 'digest 1' } })
@@ -86,7 +86,7 @@ describe('findBackups', () => {
     expect(told).toEqual(['digest 1'])
   })
 
-  it('tells the driver which labels are of points of this very source, and which of another one with the same stanza', async () => {
+  it('passes two label sets to the driver: all labels of the stanza, and the labels of this source', async () => {
     const told: string[][] = []
     const { findBackups, store } = activities({}, { stanza: 'main', known: (...sets) => told.push(...sets.map((set) => [...(set ?? [])])) })
     const rest = { engine: 'pgbackrest' as const, stanza: 'main', repoPath: '/', walStart: '', walStop: '' }
@@ -99,14 +99,14 @@ describe('findBackups', () => {
     expect(told).toEqual([['ours', 'theirs'], ['ours']])
   })
 
-  it('is refused for a driver that takes over nothing', async () => {
+  it('rejects a driver that does not support import', async () => {
     const { findBackups } = activities(undefined)
     await expect(inActivity(() => findBackups(input))).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'orders' })
   })
 })
 
 describe('adoptBackup', () => {
-  it('stores nothing beyond the cap of the repository', async () => {
+  it('fails with REPOSITORY_FULL if the backup would exceed the repository cap', async () => {
     const { adoptBackup } = activities({}, { cap: 1 })
     const full = inActivity(() => adoptBackup({ source: 'orders', id: '20250101_000000_adopted', backup: backup(1) }))
     await expect(full).rejects.toMatchObject({ code: 'REPOSITORY_FULL' })

@@ -1,4 +1,7 @@
-/** Applications around a recovery; kubectl and systemctl are fakes on PATH, since no cluster and no systemd is here. */
+/**
+ * Tests stopping and starting dependent applications. kubectl and systemctl are fakes on PATH, because the test machine has no cluster and
+ * no systemd.
+ */
 import { mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { delimiter, dirname, join } from 'node:path'
@@ -25,11 +28,11 @@ const set = (state: object) => writeFile(file, JSON.stringify(state))
 const state = async () => JSON.parse(await readFile(file, 'utf8')) as Record<string, unknown>
 const open = (config: object) => openApplication(applicationSchema.parse(config))
 
-describe('a workload of Kubernetes', () => {
+describe('a Kubernetes workload', () => {
   const API = { type: 'kubernetes', workload: 'deployment/mind-api', namespace: 'mind-production', timeout: '10s' }
   const five = { workload: 'deployment/mind-api', namespace: 'mind-production', replicas: 5, running: 5 }
 
-  it('is scaled to none, waited for, and back to the number that it had', async () => {
+  it('is scaled to zero on stop and back to its previous replica count on start', async () => {
     await set(five)
     const api = open(API)
     const before = await api.inspect(signal)
@@ -40,7 +43,7 @@ describe('a workload of Kubernetes', () => {
     expect(await readFile(`${file}.log`, 'utf8')).toContain('rollout status deployment/mind-api')
   })
 
-  it('that ran with none is left at none', async () => {
+  it('stays at zero replicas if it had none before', async () => {
     await set({ ...five, replicas: 0, running: 0 })
     const api = open(API)
     const before = await api.inspect(signal)
@@ -49,16 +52,16 @@ describe('a workload of Kubernetes', () => {
     expect(await state()).toMatchObject({ replicas: 0 })
   })
 
-  it('that is not there is an error that names it', async () => {
+  it('fails inspection with an error that names the namespace if it does not exist there', async () => {
     await set(five)
     await expect(open({ ...API, namespace: 'mind-staging' }).inspect(signal)).rejects.toThrow(/mind-staging/)
   })
 })
 
-describe('a unit of systemd', () => {
+describe('a systemd unit', () => {
   const UNIT = { type: 'systemd', unit: 'resonant-api' }
 
-  it('is stopped, and started again where it ran', async () => {
+  it('is stopped, and started again if it was running', async () => {
     await set({ 'resonant-api': 'active' })
     const api = open(UNIT)
     const before = await api.inspect(signal)
@@ -68,20 +71,20 @@ describe('a unit of systemd', () => {
     expect(await state()).toEqual({ 'resonant-api': 'active' })
   })
 
-  it('that did not run stays down', async () => {
+  it('is not started if it was not running before', async () => {
     await set({ 'resonant-api': 'inactive' })
     const api = open(UNIT)
     await api.start(await api.inspect(signal), signal)
     expect(await state()).toEqual({ 'resonant-api': 'inactive' })
   })
 
-  it('that does not come up is told', async () => {
+  it('causes CHECK_FAILED if it does not start', async () => {
     await set({ 'resonant-api': 'active', 'resonant-api.fails': true })
     await expect(open(UNIT).start({ running: true }, signal)).rejects.toMatchObject({ code: 'CHECK_FAILED', object: 'resonant-api' })
   })
 })
 
-describe('commands of its own', () => {
+describe('an application with custom commands', () => {
   const commands = () => ({
     type: 'command',
     stop: ['rm', '-f', join(dir, 'up')],
@@ -89,7 +92,7 @@ describe('commands of its own', () => {
     running: ['test', '-e', join(dir, 'up')],
   })
 
-  it('stop it and start it, and say whether it ran', async () => {
+  it('is stopped, started and inspected with those commands', async () => {
     const api = open(commands())
     expect(await api.inspect(signal)).toEqual({ running: false })
     await api.start({ running: true }, signal)
@@ -99,7 +102,7 @@ describe('commands of its own', () => {
     expect(await api.inspect(signal)).toEqual({ running: false })
   })
 
-  it('without a way to ask, it is taken to run', async () => {
+  it('is assumed to be running if it has no status command', async () => {
     const { running: _, ...blind } = commands()
     expect(await open(blind).inspect(signal)).toEqual({ running: true })
   })

@@ -1,4 +1,4 @@
-/** Which point is meant, and from where, where some have to be thawed. */
+/** Tests which recovery point and repository are selected if some recovery points are in archive storage. */
 import { describe, expect, it } from 'vitest'
 import { createPointSelectionActivities } from '../../activities/restore/select-point.ts'
 import type { Services } from '../../activities/runtime/services.ts'
@@ -17,7 +17,7 @@ sources: { orders: { driver: files, root: /srv, repository: hot, copies: [dr, fa
   'holdfast.yaml',
 )
 const cold = (one: PointSummary) => ({ ...one, storageClasses: ['GLACIER'] })
-/** What is in each repository; an error for one that does not answer. */
+/** Takes the recovery points of each repository, or an error for an unreachable repository. */
 function find(hot: PointSummary[] | Error, dr: PointSummary[] | Error, far: PointSummary[] = []) {
   const all: Record<string, PointSummary[] | Error | undefined> = { hot, dr, far }
   const survey = async (repository: string) => {
@@ -31,13 +31,13 @@ function find(hot: PointSummary[] | Error, dr: PointSummary[] | Error, far: Poin
 }
 const [old, young] = [point(100), point(1)]
 
-describe('a point in an archive', () => {
-  it('is taken from another repository that has the same one where it can be read', async () => {
+describe('resolving an archived recovery point', () => {
+  it('selects a readable replica in another repository', async () => {
     expect(await find([cold(old), young], [old])(old.id)).toMatchObject({ id: old.id, repository: 'dr' })
     expect(await find([cold(old), young], [old])(old.id)).not.toHaveProperty('archived')
   })
 
-  it('is said to be in one where no other has it, or that one is in an archive, too', async () => {
+  it('reports it as archived if it has no replica or the replica is also archived', async () => {
     for (const dr of [[], [young], [cold(old)]]) {
       const found = await find([cold(old), young], dr)(old.id)
       expect(found).toMatchObject({ id: old.id, archived: 'GLACIER' })
@@ -45,7 +45,7 @@ describe('a point in an archive', () => {
     }
   })
 
-  it('is said to be in one where the repository of the source is away', async () => {
+  it('reports the replica as archived if the source repository is unreachable', async () => {
     const away = new HoldfastError('STORE_UNREACHABLE', 'hot is away')
     expect(await find(away, [cold(old)])(old.id)).toMatchObject({
       id: old.id,
@@ -55,14 +55,14 @@ describe('a point in an archive', () => {
     })
   })
 
-  it('is no reason to warn of where a copy of it is taken, whatever was wrong with another', async () => {
+  it('does not warn if it selects a readable replica, even if another replica repository is unreachable', async () => {
     const away = new HoldfastError('STORE_UNREACHABLE', 'dr is away')
     const found = await find([cold(old)], away, [old])(old.id)
     expect(found).toMatchObject({ id: old.id, repository: 'far' })
     expect(found).not.toHaveProperty('instead')
   })
 
-  it('is neither the latest nor a random one of those that can be read, as long as there is one', async () => {
+  it('prefers readable recovery points for latest and random if readable is set and any exist', async () => {
     for (const wanted of ['latest', 'random'])
       expect(await find([old, cold(young)], [])(wanted, { readable: true })).toMatchObject({ id: old.id })
     expect(await find([old, cold(young)], [])('latest')).toMatchObject({ id: young.id, archived: 'GLACIER' })

@@ -1,4 +1,7 @@
-/** Which recovery point a backup builds on. The driver stands for any that shares objects: a table is a word, stored once. */
+/**
+ * Tests the selection of a backup's base. The fake driver represents any driver that shares objects: each table is a word that is stored
+ * once.
+ */
 import { afterEach, describe, expect, it, vi } from 'vitest'
 import { createCapture } from '../../activities/backup/backup.ts'
 import { createPublishActivities } from '../../activities/backup/publish.ts'
@@ -12,7 +15,7 @@ import { findReusablePieces } from '../../src/drivers/postgres-logical/dump/spli
 import { createMemoryStore } from '../../src/repository/stores/memory.ts'
 import type { ObjectInfo, Store } from '../../src/repository/stores/store.ts'
 import { inActivity } from '../support/activity.ts'
-import { catalogOn, proofOf, putArtifact } from '../support/catalog.ts'
+import { catalogOn, buildTestVerificationRecord, putArtifact } from '../support/catalog.ts'
 
 const source = 'orders'
 afterEach(() => void vi.useRealTimers())
@@ -27,7 +30,7 @@ async function storeTables(store: Store, tables: string[], { id, base }: BackupR
   return { artifacts: await Promise.all(artifacts), consistency, sizeBytes: 100, fileCount: tables.length, warnings: [] }
 }
 
-/** One backup a day. The store says `info` of every object. */
+/** Simulates one backup per day. The store adds `info` to the metadata of every object. */
 function daily({ incremental = false, info = {} as Partial<ObjectInfo> } = {}) {
   vi.useFakeTimers({ toFake: ['Date'] })
   const memory = createMemoryStore()
@@ -53,11 +56,11 @@ function daily({ incremental = false, info = {} as Partial<ObjectInfo> } = {}) {
     return (await catalog.readManifest(source, place.id)).manifest
   }
   const failVerification = async (manifest: Manifest) =>
-    catalog.appendProof(proofOf(manifest, (await catalog.readManifest(source, manifest.id)).digest, { ok: false }))
+    catalog.appendProof(buildTestVerificationRecord(manifest, (await catalog.readManifest(source, manifest.id)).digest, { ok: false }))
   return { store, catalog, backUp, failVerification, preflight }
 }
 
-it('the capture does not repeat the preflight, which the workflow has already run', async () => {
+it('the backup activity does not repeat the preflight that the workflow has already run', async () => {
   const { backUp, preflight } = daily()
   await backUp('scheduled')
   expect(preflight).not.toHaveBeenCalled()
@@ -73,19 +76,19 @@ describe('a dump', () => {
     expect(planRetention(await catalog.listPoints(source), { keepLast: 1 }, new Date(), { healthy: true }).keep).toHaveLength(2)
   })
 
-  it.each(['pre_restore', 'pre_migration', 'full'] as const)('of kind %s needs no other recovery point', async (kind) => {
+  it.each(['pre_restore', 'pre_migration', 'full'] as const)('of kind %s depends on no other recovery point', async (kind) => {
     const { backUp } = daily()
     await backUp('scheduled')
     expect((await backUp(kind)).parents).toEqual([])
   })
 
-  it('never needs a safety backup, which would then be kept and copied with it', async () => {
+  it('never depends on a safety backup, which would then be retained and replicated with it', async () => {
     const { backUp } = daily()
     await backUp('pre_restore')
     expect((await backUp('scheduled')).parents).toEqual([])
   })
 
-  it('shares no locked object, whose lock would end before its own', async () => {
+  it('does not reuse a locked object, whose lock would expire before its own', async () => {
     const { backUp } = daily({ info: { retainUntil: new Date() } })
     await backUp('scheduled')
     expect((await backUp('scheduled')).parents).toEqual([])
@@ -95,7 +98,7 @@ describe('a dump', () => {
 describe.each(['scheduled', 'incremental'] as const)('a backup of kind %s stores everything again', (kind) => {
   const incremental = kind === 'incremental'
 
-  it('where an object of its base is missing, and says so', async () => {
+  it('with a warning if an object of its base is missing', async () => {
     const { store, backUp } = daily({ incremental })
     const key = (await backUp(kind)).artifacts[0]?.key ?? ''
     await store.delete(key)
@@ -104,13 +107,13 @@ describe.each(['scheduled', 'incremental'] as const)('a backup of kind %s stores
     expect(await backUp(kind)).toMatchObject({ parents: [next.id], warnings: [] })
   })
 
-  it('where its base would have to be retrieved from an archive', async () => {
+  it('if its base would have to be retrieved from archive storage', async () => {
     const { backUp } = daily({ incremental, info: { storageClass: 'DEEP_ARCHIVE' } })
     await backUp(kind)
     expect((await backUp(kind)).parents).toEqual([])
   })
 
-  it.each([0, 1, 2])('where recovery point %i of three with the same objects has failed its verification', async (index) => {
+  it.each([0, 1, 2])('if recovery point %i of three that share objects failed verification', async (index) => {
     const { backUp, failVerification } = daily({ incremental })
     const chain = [await backUp(kind), await backUp(kind), await backUp(kind)]
     await failVerification(chain[index] as Manifest)

@@ -14,7 +14,7 @@ const artifact = (part: string): Artifact => ({
   encryption: 'none',
 })
 
-it('what a try keeps goes with its heartbeats beside its progress, and the next try is given it and hands it on', async () => {
+it('sends the checkpoint with heartbeats, and the next attempt receives and forwards it', async () => {
   const beats: unknown[] = []
   const heartbeat = (details: unknown) => beats.push(details)
   await inActivity(
@@ -35,11 +35,11 @@ it('what a try keeps goes with its heartbeats beside its progress, and the next 
     heartbeat,
     heartbeatDetails: last,
   })
-  // It kept nothing itself.
+  // The second attempt saved no checkpoint of its own.
   expect(beats.at(-1)).toMatchObject({ checkpoint: artifact('first') })
 })
 
-it('heartbeats of another kind are no checkpoint', async () => {
+it('ignores a malformed checkpoint in the heartbeat details', async () => {
   const heartbeatDetails = { phase: 'objects', checkpoint: { key: 'no digest' } }
   await inActivity(() => withProgress(async ({ checkpoint }) => expect(checkpoint).toBeUndefined()), 2, { heartbeatDetails })
 })

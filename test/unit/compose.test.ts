@@ -1,4 +1,4 @@
-/** docker-compose.yml and the Dockerfile hold together: checked by Docker itself where it is, by their structure always. */
+/** Checks that docker-compose.yml and the Dockerfile are consistent: always structurally, and with Docker if it is installed. */
 import { existsSync, readFileSync } from 'node:fs'
 import { fileURLToPath } from 'node:url'
 import { describe, expect, test } from 'vitest'
@@ -33,25 +33,25 @@ const compose = parse(read('docker-compose.yml'), { merge: true }) as {
 const services = Object.entries(compose.services)
 const isOneShot = ({ restart }: Service) => restart === 'no'
 
-test('docker compose takes the file, where docker compose is installed', async () => {
+test('docker compose accepts the file, if it is installed', async () => {
   const present = await run({ program: 'docker', args: ['compose', 'version'] }, { accept: [0, 1, 2, 125] }).catch(() => undefined)
-  // Without it the structure below is what is checked.
+  // Without Docker, only the structural tests below apply.
   if (present?.exitCode !== 0) return
   const { stdout } = await run({ program: 'docker', args: ['compose', '-f', 'docker-compose.yml', 'config', '--services'], cwd: ROOT })
   expect(stdout.trim().split('\n').sort()).toEqual(Object.keys(compose.services).sort())
 })
 
 describe.each(services)('service %s', (name, service) => {
-  test('has an image with a version, or is built here', () => {
+  test('has a versioned image or is built locally', () => {
     expect(service.image ?? service.build).toBeDefined()
     if (!service.build) expect(service.image).toMatch(/^[a-z0-9/.-]+:v?\d+[\w.-]*$/)
   })
 
-  test('runs under an init that reaps', () => {
+  test('runs under an init process', () => {
     expect(service.init).toBe(true)
   })
 
-  test('tells whether it is well, unless it does one thing and ends', () => {
+  test('has a health check, unless it is a one-shot service', () => {
     if (isOneShot(service)) expect(service.healthcheck).toBeUndefined()
     else expect(service.healthcheck?.test[0]).toBe('CMD')
   })
@@ -73,7 +73,7 @@ describe.each(services)('service %s', (name, service) => {
     for (const { source } of service.configs ?? []) expect(Object.keys(compose.configs)).toContain(source)
   })
 
-  test('holds no secret, but such as are marked as demo values', () => {
+  test('contains no secrets except marked demo values', () => {
     for (const [key, value] of Object.entries(service.environment ?? {})) {
       if (/PASS|PWD|SECRET|TOKEN|KEY$/.test(key)) expect(value, key).toMatch(/^demo-only-/)
     }
@@ -81,7 +81,7 @@ describe.each(services)('service %s', (name, service) => {
     expect(words).not.toMatch(/(?:PASS\w*|PWD|SECRET\w*|TOKEN|ACCESS_KEY\w*)="?[^"$]/)
   })
 
-  test('starts files that are in the image', () => {
+  test('runs only files that exist in the image', () => {
     const words = [...(service.entrypoint ?? []), ...(service.command ?? []), ...(service.healthcheck?.test ?? [])]
     for (const file of words.filter((word) => word.startsWith('/app/')))
       expect(existsSync(`${ROOT}${file.slice('/app/'.length)}`), file).toBe(true)
@@ -95,7 +95,7 @@ test('every declared volume is used, and each port is published once', () => {
   expect(new Set(ports).size).toBe(ports.length)
 })
 
-test("the sample's configuration speaks of services that are there", () => {
+test('the sample configuration refers to services that exist', () => {
   const config = parse(sampleConfig({ keys: '/keys/made', recipient: 'age1x', publicKey: 'x' })) as Config
   expect(config.temporal.address).toBe('temporal:7233')
   const { hot } = config.repositories
@@ -112,7 +112,7 @@ describe('the image', () => {
   const dockerfile = read('Dockerfile')
   const copied = [...dockerfile.matchAll(/^COPY ((?:\S+ )+)\S+$/gm)].flatMap(([, sources = '']) => sources.trim().split(' '))
 
-  test('gets what exists, and what .dockerignore lets through', () => {
+  test('copies only paths that exist and that .dockerignore allows', () => {
     const allowed = read('.dockerignore')
       .split('\n')
       .filter((line) => line.startsWith('!'))

@@ -1,4 +1,4 @@
-/** The example configurations: each is read as an operator's would be, and asks Temporal for what its recovery plan says. */
+/** Tests that each example configuration loads and has the schedules and retention rules of its recovery plan. */
 import { readdirSync, readFileSync } from 'node:fs'
 import { describe, expect, it } from 'vitest'
 import { parse } from 'yaml'
@@ -11,7 +11,7 @@ const FOLDER = new URL('../../examples/', import.meta.url)
 const files = readdirSync(FOLDER, { recursive: true, encoding: 'utf8' }).filter((name) => name.endsWith('.yaml'))
 const load = (file: string) => loadConfig(new URL(file, FOLDER).pathname)
 
-/** Schedule, when, workflow with what it is asked for. */
+/** Columns: schedule, calendar, workflow type with its main input. */
 const SCHEDULES: Record<string, [string, string, string][]> = {
   'mnx-event-store/holdfast.yaml': [
     ['configuration/verify-restore', 'weekly', 'verifyRestore restore'],
@@ -72,7 +72,7 @@ const SCHEDULES: Record<string, [string, string, string][]> = {
   ],
 }
 
-/** Source, kind of its points (of all others where it is empty), what of the rules the plan states. */
+/** Columns: file, source, backup kind (empty for the general rules), retention rules that the plan states. */
 const RETENTION: [string, string, string, object][] = [
   ['mnx-event-store/holdfast.yaml', 'nexus', 'scheduled', { keepWithin: '30d', weekly: 52 }],
   ['mnx-event-store/holdfast.yaml', 'nexus-wal', 'full', { keepWithin: '30d', weekly: 52 }],
@@ -96,13 +96,13 @@ const RETENTION: [string, string, string, object][] = [
   ['meridian/holdfast.yaml', 'meridian', 'incremental', { keepLast: 10 }],
 ]
 
-describe('an example', () => {
-  it('is in these tables', () => {
+describe('example configurations', () => {
+  it('are all covered by these tests', () => {
     expect(files.sort()).toEqual(Object.keys(SCHEDULES).sort())
   })
 
-  it.each(Object.entries(SCHEDULES))('%s asks for the schedules of its plan, and for no others', async (file, wanted) => {
-    // What has no name of its own after the slash is asked of every configuration.
+  it.each(Object.entries(SCHEDULES))('%s defines exactly the schedules of its plan', async (file, wanted) => {
+    // Every configuration has the schedules with two-part IDs, so they are not compared.
     const own = planSchedules(await load(file)).filter(({ id }) => id.split('/').length === 3)
     const planned = own.map(({ id, calendar, timezone, workflowType, input }) => {
       expect(timezone, id).toBe('UTC')
@@ -115,31 +115,31 @@ describe('an example', () => {
     expect(planned).toEqual(wanted.toSorted(([one], [other]) => (one < other ? -1 : 1)))
   })
 
-  it.each(RETENTION)('%s keeps the points of %s (%s) as long as its plan says', async (file, source, kind, rules) => {
+  it.each(RETENTION)('%s has the retention of its plan for source %s (%s)', async (file, source, kind, rules) => {
     const { [source]: found } = (await load(file)).sources
     if (!found) throw new Error(`${file} has no source ${source}`)
     const { kinds = {}, ...general } = resolveRetentionRules(found, found.repository)
     expect(kind === '' ? general : kinds[kind as keyof typeof kinds]).toMatchObject(rules)
   })
 
-  it('keeps what is off-site as long as its plan says', async () => {
+  it('have the off-site retention of their plan', async () => {
     const { neumann } = (await load('neumann/holdfast.yaml')).sources
     expect(neumann && resolveRetentionRules(neumann, 'offsite')).toMatchObject({ keepWithin: '365d', kinds: {} })
   })
 
-  it('reaches back as far as its plan says', async () => {
+  it('have the PITR window of their plan', async () => {
     const windowOf = ({ sources }: Config, name: string) => (sources[name] as { pitrWindow?: string }).pitrWindow
     expect(windowOf(await load('resonant-genesis/holdfast.yaml'), 'database')).toBe('7d')
     expect(windowOf(await load('mind-v5/holdfast.yaml'), 'postgres')).toBe('30d')
   })
 
-  it.each(files)('%s says on top what it is for, and has secrets by reference only', (file) => {
+  it.each(files)('%s starts with a comment, and contains secrets only as references', (file) => {
     const text = readFileSync(new URL(file, FOLDER), 'utf8')
     expect(text).toMatch(/^# \w/)
     for (const { path, value } of secretsOf(parse(text))) expect(value, path).toMatch(/^\$\{(env|file):[^}]+\}$/)
   })
 
-  it('is named by the page of its plan', () => {
+  it('are each mentioned on the page of their plan', () => {
     for (const file of files)
       expect(readFileSync(new URL(`../../docs/plans/${file.split('/')[0]}.md`, import.meta.url), 'utf8')).toContain(`examples/${file}`)
   })

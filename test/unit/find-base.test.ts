@@ -1,4 +1,7 @@
-/** What a recovery to a point in time begins with where points and their log are in several repositories; planned by the real driver of a raft cluster. */
+/**
+ * Tests base backup selection for point-in-time recovery when recovery points and WAL are in several repositories. Uses the real driver for
+ * a Raft cluster.
+ */
 import { mkdir, mkdtemp, rename, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -41,18 +44,18 @@ const services = (copies: unknown[]) => pagesServices(dir, LOG, copies)
 const find = (copies: unknown[] = ['dr'], target: object = BETWEEN) =>
   findBaseBackup(services(copies), { source: 'pages', target }, undefined)
 
-describe('a recovery of a raft cluster begins', () => {
-  it('in the repository of the source, as long as that can', async () => {
+describe('base backup selection for a Raft cluster', () => {
+  it('uses the primary repository if possible', async () => {
     expect(await find()).toEqual({ id: OLD, timeline: 1, walSwitched: false, warnings: [] })
   })
 
-  it('with the copy and the copy of the log, where both are gone', async () => {
+  it('uses the replica if the primary and WAL repositories are both lost', async () => {
     await inActivity(() => createReplicationActivities(services(['dr'])).copyLogs({ source: 'pages', to: 'dr' }))
     for (const repository of ['hot', 'logs']) await lose(repository)
     expect(await find()).toMatchObject({ id: OLD, repository: 'dr', instead: expect.stringContaining('the copy in dr is used') })
   })
 
-  it('nowhere where the log was not copied: what can be had is said, of the copy that is nearest to the moment', async () => {
+  it('fails if the lost WAL was not replicated, and suggests the replica closest to the target', async () => {
     for (const repository of ['hot', 'logs']) await lose(repository)
     const refusal = { code: 'NOT_FOUND', message: expect.stringMatching(/^Cannot read the log of pages, and no copy has it: /) }
     const next = (id: string) => expect.stringContaining(`: holdfast restore pages ${id} --repository dr; or wait`)
@@ -60,20 +63,20 @@ describe('a recovery of a raft cluster begins', () => {
     await expect(find([{ to: 'dr', log: false }], { latest: true })).rejects.toMatchObject({ ...refusal, next: next(YOUNG) })
   })
 
-  it('with the points that the source has, where only the log is gone: no copy is asked', async () => {
+  it('suggests a recovery point in the primary repository if only the WAL is lost', async () => {
     await lose('logs')
     const refusal = { code: 'NOT_FOUND', next: expect.stringContaining(`holdfast restore pages ${OLD} --repository hot`) }
     await expect(find([{ to: 'dr', log: false }])).rejects.toMatchObject(refusal)
   })
 
-  it('with a point that is kept off-site only, for a moment that no other reaches', async () => {
+  it('uses a recovery point that exists only in the replica repository if no other reaches the target', async () => {
     await catalogOn(await store('hot')).deletePoint('pages', OLD)
     const found = await find()
     expect(found).toMatchObject({ id: OLD, repository: 'dr' })
     expect(found).not.toHaveProperty('instead')
   })
 
-  it('with that point by the copy of the log, where its own has lost what was older', async () => {
+  it('uses replicated WAL if older WAL was pruned from the WAL repository', async () => {
     await inActivity(() => createReplicationActivities(services(['dr'])).copyLogs({ source: 'pages', to: 'dr' }))
     await catalogOn(await store('hot')).deletePoint('pages', OLD)
     const logs = { archive: 'pages', store: await store('logs') }
@@ -89,7 +92,7 @@ describe('a recovery of a raft cluster begins', () => {
     })
   })
 
-  it('at no place for what no log reaches, which is no matter of the repository', async () => {
+  it('rejects an LSN target, and a time before every recovery point', async () => {
     await expect(find(['dr'], { lsn: '0/1' })).rejects.toMatchObject({ code: 'INPUT_INVALID' })
     await expect(find(['dr'], { time: '2024-12-31T00:00:00Z' })).rejects.toMatchObject({
       code: 'TARGET_OUT_OF_RANGE',

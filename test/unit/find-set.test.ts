@@ -1,4 +1,4 @@
-/** Which set a recovery takes, where repositories are gone, silent or behind. */
+/** Tests recovery set selection when repositories are lost, unresponsive or out of date. */
 import { afterEach, expect, it, vi } from 'vitest'
 import type { Services } from '../../activities/runtime/services.ts'
 import { createSetActivities } from '../../activities/backup/sets.ts'
@@ -25,7 +25,7 @@ function findSet(repositories: Record<string, Listing>, recoverySet?: string) {
   return createSetActivities(services as unknown as Services).findSet({ set: 'all', ...(recoverySet !== undefined && { recoverySet }) })
 }
 
-it('a repository that hangs does not keep a set from being found in a copy, and that it was not read is told', async () => {
+it('finds a recovery set in a replica repository if the primary hangs, and reports the unread repository', async () => {
   vi.useFakeTimers()
   const found = findSet({ hot: silent, dr: async () => [older] })
   await vi.advanceTimersByTimeAsync(60_000)
@@ -35,12 +35,12 @@ it('a repository that hangs does not keep a set from being found in a copy, and 
   })
 })
 
-it('the newest complete set of all repositories is taken', async () => {
+it('selects the newest complete recovery set across all repositories', async () => {
   const repositories = { hot: async () => [older], dr: async () => [record(3, false), newer, older] }
   await expect(findSet(repositories)).resolves.toEqual(newer)
 })
 
-it('a set that is named is that one wherever it is, and nothing newer is of interest', async () => {
+it('finds a recovery set by ID in any repository, and never substitutes a newer one', async () => {
   const gone = async () => Promise.reject(new Error('gone'))
   await expect(findSet({ hot: gone, dr: async () => [newer, older] }, older.id)).resolves.toEqual(older)
   await expect(findSet({ hot: gone, dr: async () => [newer] }, older.id)).rejects.toThrow('gone')

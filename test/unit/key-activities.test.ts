@@ -1,4 +1,4 @@
-/** Keys of points wherever they are: also those that only a copy is left of, and those that are in an archive. */
+/** Tests key rotation and key checks for recovery points that exist only as replicas or are in an archive storage class. */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -28,9 +28,9 @@ beforeAll(async () => {
 })
 afterAll(() => rm(dir, { recursive: true, force: true }))
 
-/** Whose objects the store gives only to those who asked an archive for them. */
+/** IDs of the recovery points whose objects cannot be read without retrieval. */
 let archived: Set<string>
-/** No object is moved. */
+/** If true, objects are locked and cannot change storage class. */
 let locked: boolean
 let stores: Record<'hot' | 'dr', Store>
 beforeEach(() => {
@@ -94,8 +94,8 @@ sources: { orders: { driver: files, root: /srv, repository: hot, copies: [dr] } 
 }
 const notesIn = async (repository: 'hot' | 'dr', id: string) => (await catalogOn(stores[repository]).keysOf('orders', id)).length
 
-describe('a point that only a copy is left of', () => {
-  it('is rotated where it is; one that the source has as well is given its notes there, and by the next copy', async () => {
+describe('a recovery point that exists only as a replica', () => {
+  it('is rotated in the replica repository, while others are rotated only in the primary repository', async () => {
     await take(OLD, 'dr')
     await take(YOUNG, 'hot', 'dr')
     const expected = { points: 2, rotated: 2, ids: [YOUNG, OLD], problems: [], former: { [old.recipient]: 2 } }
@@ -105,7 +105,7 @@ describe('a point that only a copy is left of', () => {
     expect(await worker(next, old).rotate()).toMatchObject({ points: 2, rotated: 0 })
   })
 
-  it('is opened by the check; where it does not open the check fails and names the repository', async () => {
+  it('is decrypted by the key check, which names the repository if decryption fails', async () => {
     await take(OLD, 'dr')
     await take(YOUNG, 'hot')
     const copies = [{ repository: 'dr', point: OLD, part: 'database', looked: 'whole' }]
@@ -122,8 +122,8 @@ describe('a point that only a copy is left of', () => {
   })
 })
 
-describe('a point in an archive', () => {
-  it('keeps no other from being rotated, and is named with what to do first', async () => {
+describe('a recovery point in an archive class', () => {
+  it('does not block rotation of others, and is reported with the command that retrieves it', async () => {
     await take(OLD, 'dr')
     await take(MIDDLE, 'dr')
     archived.add(OLD)
@@ -139,7 +139,7 @@ describe('a point in an archive', () => {
     expect(await worker(next, old).rotate()).toMatchObject({ rotated: 1, ids: [OLD], problems: [] })
   })
 
-  it('that was rotated before need not be thawed: the note of then is enough', async () => {
+  it('needs no retrieval for rotation if it has a key record from an earlier rotation', async () => {
     await take(OLD, 'dr')
     await worker(next, old).rotate()
     archived.add(OLD)
@@ -150,13 +150,13 @@ describe('a point in an archive', () => {
     ])
   })
 
-  it('that retention moved there need not be thawed either: what a rotation reads of it was kept beside it', async () => {
+  it('needs no retrieval for rotation if retention archived it, because its headers were saved first', async () => {
     for (const id of [OLD, MIDDLE]) await take(id, 'dr')
     const { move, rotate } = worker(next, old)
     await move(OLD, 'STANDARD_IA')
     expect(await notesIn('dr', OLD)).toBe(0)
     for (const objects of [0, 1, 0]) {
-      // Kept once, however often it is tried.
+      // The key record is written only once, however often the move is retried.
       locked = objects === 0
       expect([await move(MIDDLE, 'GLACIER'), await notesIn('dr', MIDDLE)]).toMatchObject([{ objects }, 1])
     }
@@ -172,7 +172,7 @@ describe('a point in an archive', () => {
     expect(await worker(next, next).check()).toMatchObject({ copies: [{ point: MIDDLE, looked: 'whole' }] })
   })
 
-  it('is passed over by the check, which opens the oldest that can be read and says how many it passed over', async () => {
+  it('is skipped and counted by the key check, which decrypts the oldest readable recovery point', async () => {
     await take(OLD, 'dr')
     await take(MIDDLE, 'dr')
     archived.add(OLD)

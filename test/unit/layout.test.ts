@@ -1,4 +1,4 @@
-/** Promises of the tree as a whole. */
+/** Tests conventions that apply to the whole source tree. */
 import { execFileSync } from 'node:child_process'
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
@@ -20,13 +20,13 @@ describe('docs/errors.md', () => {
     expect(documented.sort()).toEqual(Object.keys(ERRORS).sort())
   })
 
-  it('is what its generator writes: node scripts/errors-reference.ts', () => {
+  it('matches the output of node scripts/errors-reference.ts', () => {
     expect(read('docs/errors.md')).toBe(renderErrorsReference())
   })
 })
 
 describe('the error registry', () => {
-  it('says for every code what to do next, with a documented exit code that is not success', () => {
+  it('has a next step and a documented non-zero exit code for every error code', () => {
     const unfit = Object.entries<ErrorEntry>(ERRORS).filter(
       ([, entry]) => entry.next === '' || entry.exitCode === EXIT.ok || !Object.values<number>(EXIT).includes(entry.exitCode),
     )
@@ -34,7 +34,7 @@ describe('the error registry', () => {
   })
 })
 
-describe('the tree', () => {
+describe('the source tree', () => {
   it('has no source file of more than 500 lines', () => {
     const long = sources().filter((file) => read(file).split('\n').length - 1 > 500)
     expect(long).toEqual([])
@@ -44,15 +44,15 @@ describe('the tree', () => {
     expect(Object.keys(findMissingPackages(JSON.parse(read('package-lock.json')) as PackageLock))).toEqual([])
   })
 
-  it('names no registry in its lock file', () => {
+  it('has no registry URLs in its lock file', () => {
     expect(read('package-lock.json')).not.toContain('"resolved"')
   })
 
-  it('runs every command of package.json so that signals reach it through npm', () => {
+  it('starts npm scripts with exec, so that they receive signals', () => {
     const { scripts } = JSON.parse(read('package.json')) as { scripts: Record<string, string> }
     const started = Object.values(scripts).filter((script) => script.includes('bootstrap.mjs'))
     expect(started.length).toBeGreaterThan(3)
-    // Without exec the shell in between gets the signal and keeps it.
+    // Without exec, the intermediate shell receives the signal and does not forward it.
     for (const script of started) expect(script).toMatch(/^exec node scripts\/bootstrap\.mjs /)
   })
 })

@@ -2,7 +2,7 @@ import { expect, it } from 'vitest'
 import { bandwidthSchema } from '../../src/config/schema/limits.ts'
 import { createLimits, createBandwidthSchedule } from '../../workers/services.ts'
 
-it('the bandwidth is that of the first window that fits the moment, else the general one, else none', () => {
+it('uses the bandwidth limit of the first matching window, then the general limit, then no limit', () => {
   let now = new Date('2026-11-20T12:00:00Z')
   const given = {
     limit: '50MB',
@@ -20,7 +20,7 @@ it('the bandwidth is that of the first window that fits the moment, else the gen
   expect(createBandwidthSchedule(bandwidthSchema.parse({ at: office.at }), () => now)()).toBeUndefined()
 })
 
-it('all concurrentBackups to a repository share its limits, and no other has them', () => {
+it('shares concurrency and bandwidth limits within a repository, but not across repositories', () => {
   const limits = createLimits({
     hot: { type: 'folder', path: '/a', concurrentBackups: 2, bandwidth: bandwidthSchema.parse({ limit: '1MB' }) },
     dr: { type: 'folder', path: '/b' },

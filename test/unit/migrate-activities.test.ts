@@ -1,4 +1,4 @@
-/** What a migration does on its host: the configured commands, and the end of what still runs of them. */
+/** Tests the migration activities: running the configured commands, and stopping their leftover processes. */
 import { mkdtemp, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -33,7 +33,7 @@ const activities = (live: object | undefined = { fingerprint: async () => 'it' }
 const migration = (run: string, schemaVersion: string | number = 3) => ({ source: 'orders', run, schemaVersion })
 
 describe('a migration', () => {
-  it('that is not configured is refused with those that are', async () => {
+  it('is rejected if it is not configured, with a list of the configured migrations', async () => {
     await expect(activities().planMigration(migration('goood'))).rejects.toMatchObject({
       code: 'NOT_FOUND',
       object: 'goood',
@@ -41,7 +41,7 @@ describe('a migration', () => {
     })
   })
 
-  it('of a source whose points go over no live one is refused: there is no way back', async () => {
+  it('is rejected if the source does not support restore in place, which rollback needs', async () => {
     const none = createMigrateActivities({
       config: { sources: { orders: { migrations: { good: { run: ['true'] } } } } },
       driver: async () => ({ kind: 'demo' }),
@@ -49,7 +49,7 @@ describe('a migration', () => {
     await expect(none.planMigration(migration('good'))).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'orders' })
   })
 
-  it('of the database of the very Temporal that runs it is refused: its way back would roll that back', async () => {
+  it('is rejected for the persistence database of the Temporal server that runs it', async () => {
     const own = createMigrateActivities({
       config: { sources: { orders: { temporalPersistence: true, migrations: { good: { run: ['true'] } } } } },
       driver: async () => ({ kind: 'demo', live: { fingerprint: async () => 'it' } }),
@@ -60,7 +60,7 @@ describe('a migration', () => {
     })
   })
 
-  it('gets the version that was asked for, and its check too', async () => {
+  it('passes the requested schema version to its run and check commands', async () => {
     expect(await activities().planMigration(migration('good'))).toEqual({ checked: true })
     expect(await inActivity(() => activities().runMigration(migration('good')))).toEqual({ said: 'to 3' })
     expect(await readFile(join(dir, 'ran'), 'utf8')).toBe('to 3\n')
@@ -68,14 +68,14 @@ describe('a migration', () => {
     await expect(inActivity(() => activities().checkMigration(migration('good', 4)))).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
   })
 
-  it('that fails says what its program said', async () => {
+  it('reports the stderr of its command on failure', async () => {
     await expect(inActivity(() => activities().runMigration(migration('bad')))).rejects.toMatchObject({
       code: 'PROCESS_FAILED',
       message: expect.stringContaining('no such column'),
     })
   })
 
-  it('whose worker is gone is ended with all that it started, and nobody else is', async () => {
+  it('has its leftover processes killed, without affecting those of another run', async () => {
     const started = (mark: string) =>
       spawn('sh', ['-c', 'trap "" TERM; sleep 60 & wait; sleep 60'], { env: { ...process.env, ...markerEnv(mark) } })
     const own = started('workflow/run')
@@ -84,7 +84,7 @@ describe('a migration', () => {
     await inActivity(() => activities().endMigration())
     expect(await ended).toBe('SIGKILL')
     expect(other.exitCode ?? other.signalCode).toBeNull()
-    // With what it started, which would outlive it.
+    // Stop by marker, because the child processes would outlive the shell.
     await stopMarked('workflow/another-run', 0)
   }, 30_000)
 })

@@ -1,4 +1,7 @@
-/** What `pitrWindow` promises, over whole histories: backups, proofs, recoveries that leave a timeline, lost WAL, and a prune each minute. */
+/**
+ * Tests the `pitrWindow` guarantee over random histories of backups, verifications, timeline switches and lost WAL, with pruning every
+ * minute.
+ */
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { formatPointId } from '../../src/core/ids.ts'
@@ -22,12 +25,12 @@ interface Taken {
   summary: PointSummary
 }
 
-/** A cluster that ends a segment each minute, and what is there of its past. */
+/** Stand-in for a PostgreSQL cluster that completes one WAL segment per minute, with its archive and backups. */
 class Cluster {
   minute = 0
   timeline = 1
   segment = 1
-  /** Where its timeline begins. */
+  /** First segment of the current timeline. */
   since = 1
   archive: WalArchiveListing = { segmentBytes: SEGMENT, segments: [], histories: {} }
   taken: Taken[] = []
@@ -67,7 +70,7 @@ class Cluster {
     if (one) one.summary = { ...one.summary, good: ok, proof: { depth: 'full', at: at(this.minute).toISOString(), ok } }
   }
 
-  /** A restore in place to some minutes ago. */
+  /** Simulates a restore in place to `back` minutes ago. */
   recover(back: number): void {
     const { histories } = this.archive
     const fork = Math.max(this.since + 1, this.segment - 1 - back)
@@ -82,8 +85,8 @@ class Cluster {
     this.taken.map(({ backup, summary }) => ({ ...backup, base: describeVerificationFailure(summary, this.summaries()) === undefined }))
 
   /**
-   * As the retention of a source does it: its points, the WAL from before the oldest backup, the WAL from before the window. A dry
-   * run does not ask the archive which points it needs.
+   * Prunes in the same order as retention: recovery points, WAL before the oldest backup, then WAL before the window. A dry run does not
+   * ask the archive which base backups it needs.
    */
   prune(keepLast: number, asksArchive: boolean): number {
     const now = at(this.minute)
@@ -104,7 +107,7 @@ class Cluster {
     this.archive = { ...this.archive, segments: this.archive.segments.filter((segment) => stays(segment.wal)) }
   }
 
-  /** The moments of the window that a sound point leads to, on each timeline. */
+  /** Lists sample times in the window, per timeline, that are reachable from a backup without a failed verification. */
   reachable(): string[] {
     const bases = this.backups().filter(({ base }) => base)
     const moments = Array.from({ length: WINDOW_MINUTES / 3 }, (_, index) => at(this.minute - index * 3 - 0.2).toISOString())
@@ -127,7 +130,7 @@ const QUIET = EVENTFUL.filter((act) => act !== 'recover' && act !== 'lose')
 it.each([
   ['also with holes in the log and recoveries that leave a timeline', EVENTFUL, true],
   ['by the points alone, where the log is whole', QUIET, false],
-] as const)('after every prune each moment of the last pitrWindow that could be recovered to still can be, %s', (_, acts, asksArchive) => {
+] as const)('pruning keeps every recoverable time within pitrWindow recoverable, %s', (_, acts, asksArchive) => {
   const history = fc.array(fc.record({ act: fc.constantFrom(...acts), pick: fc.nat(9) }), { minLength: 10, maxLength: 40 })
   let deleted = 0
   fc.assert(

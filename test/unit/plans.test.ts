@@ -1,4 +1,4 @@
-/** docs/plans: what its tables name is there: commands with their options, keys of the examples, error codes, tests by path and name. */
+/** Tests that the commands, options, configuration keys, error codes and tests that docs/plans refers to exist. */
 import { existsSync, readdirSync, readFileSync } from 'node:fs'
 import { describe, expect, it } from 'vitest'
 import { createProgram } from '../../src/cli/program.ts'
@@ -12,7 +12,7 @@ const read = (path: string) => readFileSync(at(path), 'utf8')
 const pages = readdirSync(at('docs/plans')).filter((name) => name !== 'README.md')
 const { command: program } = createProgram({ serve: async () => {}, dev: async () => {}, openServices: () => ({}) as never })
 
-/** One test of the third column; several have "; " between them. */
+/** Matches one test reference in the third column. References are separated by "; ". */
 const TEST = /(?:; )?`(test\/[^`]+)` "([^"]+)"/g
 const COLUMNS = ['the plan', 'here', 'shown by', 'instead, and why']
 interface Row {
@@ -20,7 +20,7 @@ interface Row {
   cells: string[]
 }
 
-/** The rows of all tables of a page, whose heads are the same everywhere. */
+/** Returns the body rows of all tables on a page. All tables have the same header. */
 function rowsOf(page: string): Row[] {
   const lines = read(`docs/plans/${page}`).split('\n')
   return lines.flatMap((text, index) => {
@@ -32,15 +32,15 @@ function rowsOf(page: string): Row[] {
     return cells[0] === COLUMNS[0] ? [] : [{ line: index + 1, cells }]
   })
 }
-/** What stands in backticks, line by line: one that is not closed spoils no other. */
+/** Returns the code spans. Lines are parsed separately, so that an unclosed backtick affects only its own line. */
 const spansOf = (text: string): string[] =>
   text.split('\n').flatMap((line) => [...line.matchAll(/`([^`]+)`/g)].map(([, span]) => (span ?? '').replaceAll('\\|', '|')))
 
-/** A whole title, as it is written there: half of one would soon fit everything. */
+/** Matches only a complete quoted title, because a fragment could match unrelated tests. */
 const titled = (source: string, name: string): boolean => ["'", '`', '"'].some((quote) => source.includes(`${quote}${name}${quote}`))
 
-/** What of a command line the program would not take. */
-function wrongIn(line: string): string | undefined {
+/** Returns the reason why the CLI would reject the command line, or undefined if it is valid. */
+function findCommandError(line: string): string | undefined {
   const [, verb = '', ...words] = line.split(/\s+/)
   const command = program.commands.find((one) => one.name() === verb)
   if (!command) return `no command ${verb}`
@@ -55,7 +55,7 @@ function wrongIn(line: string): string | undefined {
   return undefined
 }
 
-/** `sources.orders.freshness`, or with what stands there: `sources.orders.freshness: 25h`. */
+/** Accepts a key (`sources.orders.freshness`) or a key with its value (`sources.orders.freshness: 25h`). */
 function hasKey(config: Config, span: string): boolean {
   const [path = '', ...value] = span.split(': ')
   const found = path.split('.').reduce<unknown>((here, key) => (here as Record<string, unknown> | undefined)?.[key], config)
@@ -70,7 +70,7 @@ describe.each(pages)('docs/plans/%s', (page) => {
   const text = read(`docs/plans/${page}`)
   const place = ({ line, cells }: Row) => `line ${line}: ${cells[0]}`
 
-  it('has a test for every row, or says that it is not there', () => {
+  it('cites a test in every row, or marks the row as unsupported', () => {
     expect(rows.length).toBeGreaterThan(20)
     for (const row of rows) {
       expect.soft(row.cells, place(row)).toHaveLength(COLUMNS.length)
@@ -79,7 +79,7 @@ describe.each(pages)('docs/plans/%s', (page) => {
     }
   })
 
-  it('names tests that there are', () => {
+  it('cites only existing tests', () => {
     for (const row of rows) {
       const shown = row.cells[2] ?? ''
       expect.soft(shown.replaceAll(TEST, ''), place(row)).toBe('')
@@ -88,13 +88,13 @@ describe.each(pages)('docs/plans/%s', (page) => {
     }
   })
 
-  it('names commands that the program takes', () => {
+  it('uses only valid commands and options', () => {
     const lines = spansOf(text).filter((span) => span.startsWith('holdfast '))
     expect(lines.length).toBeGreaterThan(5)
-    for (const line of lines) expect.soft(wrongIn(line), line).toBeUndefined()
+    for (const line of lines) expect.soft(findCommandError(line), line).toBeUndefined()
   })
 
-  it('names keys that its example has', async () => {
+  it('uses only configuration keys from its example', async () => {
     const folder = `examples/${page.replace('.md', '')}/`
     const examples = await Promise.all(readdirSync(at(folder)).map((file) => loadConfig(at(folder + file).pathname)))
     const keys = spansOf(text).filter((span) => TOP.test(span))
@@ -108,7 +108,7 @@ describe.each(pages)('docs/plans/%s', (page) => {
         .toBe(true)
   })
 
-  it('names error codes of the registry, and files that there are', () => {
+  it('uses only registered error codes, and links only to existing files', () => {
     for (const { cells } of rows)
       for (const code of spansOf(cells.slice(1).join(' ')).filter((span) => /^[A-Z]+(_[A-Z]+)+$/.test(span)))
         expect.soft(Object.keys(ERRORS), code).toContain(code)
@@ -118,8 +118,8 @@ describe.each(pages)('docs/plans/%s', (page) => {
 
 describe('docs/plans/README.md', () => {
   const text = read('docs/plans/README.md')
-  it('leads to every page, and names commands that there are', () => {
+  it('links to every page, and uses only valid commands', () => {
     for (const page of pages) expect(text).toContain(`](${page})`)
-    for (const line of spansOf(text).filter((span) => span.startsWith('holdfast '))) expect(wrongIn(line), line).toBeUndefined()
+    for (const line of spansOf(text).filter((span) => span.startsWith('holdfast '))) expect(findCommandError(line), line).toBeUndefined()
   })
 })

@@ -1,4 +1,4 @@
-/** A projection's rebuild, against an admin API that answers as the runbooks say. */
+/** Tests projection rebuilds against a stand-in for the admin API that the runbooks describe. */
 import { createServer, type Server } from 'node:http'
 import type { AddressInfo } from 'node:net'
 import { afterEach, beforeEach, expect, it } from 'vitest'
@@ -13,7 +13,7 @@ interface Asked {
 }
 let server: Server
 let asked: Asked[]
-/** What the status says, one after the other; the last stays. */
+/** Successive responses of the status endpoint. The last one repeats. */
 let states: string[]
 let code: number
 
@@ -44,7 +44,7 @@ const rebuild = (more: { again?: boolean; status?: object | null; parameters?: R
 }
 const posts = () => asked.filter(({ method }) => method === 'POST')
 
-it('is asked for once, with its token and its parameters, and watched to its end', async () => {
+it('requests a rebuild once, with token and parameters, and polls until it completes', async () => {
   states = ['pending', 'running', 'completed']
   const { seen, done } = rebuild({ parameters: { from_sequence: 12 } })
   expect(await done).toMatchObject({ replay: { status: 'completed' } })
@@ -59,7 +59,7 @@ it('is asked for once, with its token and its parameters, and watched to its end
   expect(seen).toEqual(['pending 40', 'running 40'])
 })
 
-it('a second try watches what the first has asked for, and asks anew only where nothing is under way', async () => {
+it('a retry polls the running rebuild, and requests a new one only if none is running', async () => {
   states = ['running', 'completed']
   await rebuild({ again: true }).done
   expect(posts()).toEqual([])
@@ -68,7 +68,7 @@ it('a second try watches what the first has asked for, and asks anew only where 
   expect(posts()).toHaveLength(1)
 })
 
-it('one that fails is a failure that is not tried again, with what the API said', async () => {
+it('a failed rebuild throws a non-retryable error with the API response', async () => {
   states = ['failed']
   await expect(rebuild().done).rejects.toMatchObject({
     code: 'CHECK_FAILED',
@@ -77,12 +77,12 @@ it('one that fails is a failure that is not tried again, with what the API said'
   })
 })
 
-it('without a status, the answer is the end of it', async () => {
+it('returns the response to the rebuild request if no status endpoint is configured', async () => {
   expect(await rebuild({ status: null }).done).toEqual({ accepted: true })
   expect(asked).toHaveLength(1)
 })
 
-it('an answer that refuses is told without the token; one of a server in trouble may be tried again', async () => {
+it('status 403 is not retryable and does not reveal the token, and status 503 is retryable', async () => {
   code = 403
   const refused = await rebuild().done.catch((error: unknown) => error)
   expect(refused).toMatchObject({ code: 'CHECK_FAILED', retryable: false })
@@ -91,11 +91,11 @@ it('an answer that refuses is told without the token; one of a server in trouble
   await expect(rebuild().done).rejects.toMatchObject({ retryable: true })
 })
 
-it('a status without the field says which key of the configuration is wrong', async () => {
+it('points to status.field if the status response lacks that field', async () => {
   await expect(rebuild({ status: { field: 'state' } }).done).rejects.toMatchObject({ next: expect.stringContaining('status.field') })
 })
 
-it('an API that is away is unreachable', async () => {
+it('fails with SOURCE_UNREACHABLE if the API is down', async () => {
   await new Promise((resolve) => server.close(resolve))
   const gone = rebuildProjection({
     name: 'graph',

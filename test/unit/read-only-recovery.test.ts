@@ -80,7 +80,7 @@ it('verifies with a signing key if the repository ID is missing', async () => {
   expect(await verify(servicesWith(join(dir, 'signing.pem')))).toMatchObject({ ok: true, notRecorded: { code: 'REPOSITORY_MISMATCH' } })
 })
 
-it('records again without a restart once the signing key exists', async () => {
+it('records verifications again without a restart once the signing key exists', async () => {
   const file = join(dir, 'signing.pem')
   const services = servicesWith(file)
   expect(await verify(services)).toHaveProperty('notRecorded')

@@ -1,4 +1,4 @@
-/** What activities refuse: the next step names what would be right, not something about something else. */
+/** Tests that activities reject invalid requests with a next step that fits the request. */
 import { describe, expect, it } from 'vitest'
 import { createBackupActivities } from '../../activities/backup/backup.ts'
 import { instanceDir } from '../../activities/restore/instances.ts'
@@ -33,18 +33,18 @@ async function refusalOf(act: () => unknown): Promise<HoldfastError> {
   throw new Error('it was not refused')
 }
 
-describe('a refusal', () => {
-  it('of an instance shows what the name of one looks like', async () => {
+describe('request validation', () => {
+  it('rejects an invalid instance name and shows a valid example', async () => {
     const { code, next } = await refusalOf(() => instanceDir(services, 'orders', '../../etc'))
     expect([code, next]).toEqual(['INPUT_INVALID', expect.stringContaining('pitr-2026')])
   })
 
-  it('of a WAL switch names the sources that have an archive', async () => {
+  it('rejects a WAL switch for a source without an archive, and lists the sources that have one', async () => {
     const { code, next } = await refusalOf(() => createBackupActivities(services).switchWal({ source: 'orders' }))
     expect([code, next]).toEqual(['INPUT_INVALID', 'choose one of shop'])
   })
 
-  it('of a physical point over a live database does not send to a failover', async () => {
+  it('rejects an unsupported physical restore in place, and suggests a new instance instead of a failover', async () => {
     const check = () => inActivity(() => createRestoreActivities(services).checkRestore({ source: 'shop', id: 'x', target: 'live' }))
     const { code, next } = await refusalOf(check)
     expect(code).toBe('INPUT_INVALID')
@@ -52,7 +52,7 @@ describe('a refusal', () => {
     expect(next).not.toContain('fail over')
   })
 
-  it('of a restore over the database of the Temporal that runs it says how it is recovered, and reads nothing of the point', async () => {
+  it('rejects a restore in place of the Temporal persistence database, and suggests --offline', async () => {
     const own = { ...config(), sources: { temporal: { driver: 'postgres-logical', temporalPersistence: true } } } as unknown as Config
     const touched: string[] = []
     const driver = async () => ({
@@ -66,7 +66,7 @@ describe('a refusal', () => {
     expect(touched).toEqual([])
   })
 
-  it('of a moment that has just passed does not happen over a live cluster: its log is archived before anybody looks', async () => {
+  it('switches WAL before it checks the target time of a restore in place', async () => {
     const asked: string[] = []
     const driver = async () => ({
       kind: 'postgres-physical',
@@ -80,20 +80,35 @@ describe('a refusal', () => {
     expect(asked).toEqual(['switchWal', 'check'])
   })
 
-  it.each(['beside', 'live'] as const)('of a bucket restore to a time lists the supported options (target: %s)', async (target) => {
-    const photos = bucketSource.parse({ driver: 'bucket', repository: 'hot', bucket: 'photos', accessKeyId: 'id', secretAccessKey: 'key' })
-    const driver = async () => createBucketDriver({ config: photos, wiring: { source: 'photos', secret: async (reference) => reference } })
-    const own = { ...config(), sources: { photos } }
-    const { checkRestore } = createRestoreActivities({ ...services, config: own, driver, repositoryDriver: driver } as unknown as Services)
-    const choice = { to: '2026-12-22T10:00:00Z' }
-    expect(await refusalOf(() => inActivity(() => checkRestore({ source: 'photos', id: 'x', target, choice })))).toMatchObject({
-      code: 'INPUT_INVALID',
-      message: 'Cannot restore photos with "to": its driver bucket does not have this option',
-      next: 'leave it out; the driver has parts, into, mode',
-    })
-  })
+  it.each(['beside', 'live'] as const)(
+    'rejects a bucket restore to a time, and lists the supported options (target: %s)',
+    async (target) => {
+      const photos = bucketSource.parse({
+        driver: 'bucket',
+        repository: 'hot',
+        bucket: 'photos',
+        accessKeyId: 'id',
+        secretAccessKey: 'key',
+      })
+      const driver = async () =>
+        createBucketDriver({ config: photos, wiring: { source: 'photos', secret: async (reference) => reference } })
+      const own = { ...config(), sources: { photos } }
+      const { checkRestore } = createRestoreActivities({
+        ...services,
+        config: own,
+        driver,
+        repositoryDriver: driver,
+      } as unknown as Services)
+      const choice = { to: '2026-12-22T10:00:00Z' }
+      expect(await refusalOf(() => inActivity(() => checkRestore({ source: 'photos', id: 'x', target, choice })))).toMatchObject({
+        code: 'INPUT_INVALID',
+        message: 'Cannot restore photos with "to": its driver bucket does not have this option',
+        next: 'leave it out; the driver has parts, into, mode',
+      })
+    },
+  )
 
-  it('of a failover group names those that there are, or says that there is none', async () => {
+  it('rejects an unknown failover group, and lists the configured groups or says that none exist', async () => {
     const known = await refusalOf(() => getFailoverGroup(config({ shop: {}, till: {} }), 'shpo'))
     expect([known.code, known.next]).toEqual(['NOT_FOUND', 'choose one of shop, till'])
     const none = await refusalOf(() => getFailoverGroup(config(), 'shop'))

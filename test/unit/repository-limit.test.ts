@@ -1,4 +1,4 @@
-/** The limit of a repository, from the configuration to the step of a backup and the status of the whole. */
+/** Tests the repository size limit in the configuration, the backup preflight and `holdfast status`. */
 import { mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -11,7 +11,7 @@ import type { PointKind } from '../../src/core/ids.ts'
 import { createFolderStore } from '../../src/repository/stores/folder.ts'
 import { openServices } from '../../workers/services.ts'
 import { inActivity } from '../support/activity.ts'
-import { addPoint, catalogOn, proofOf, SIGNING } from '../support/catalog.ts'
+import { addPoint, catalogOn, buildTestVerificationRecord, SIGNING } from '../support/catalog.ts'
 import { catchStreams } from './cli/support.ts'
 
 const GOOD = '20260101_120000_manual'
@@ -30,10 +30,10 @@ beforeAll(async () => {
   dir = await mkdtemp(join(tmpdir(), 'holdfast-limit-'))
   await mkdir(join(dir, 'repository'))
   const store = await createFolderStore(join(dir, 'repository'))
-  // 2 MB each, of which the first is the last good one.
+  // Two recovery points of 2 MB each. Only the first is verified.
   for (const id of [GOOD, NEWEST]) await addPoint(store, id, { storedBytes: 2 * 1024 ** 2 })
   const { manifest, digest } = await catalogOn(store).readManifest('orders', GOOD)
-  await catalogOn(store).appendProof(proofOf(manifest, digest))
+  await catalogOn(store).appendProof(buildTestVerificationRecord(manifest, digest))
 })
 afterAll(() => rm(dir, { recursive: true, force: true }))
 
@@ -47,12 +47,12 @@ async function preflight(limit: { warn?: string; cap?: string } | undefined, kin
 }
 
 describe('the preflight of a backup', () => {
-  it('says nothing without a limit, or far from it', async () => {
+  it('does not warn without a limit or well below it', async () => {
     expect(await preflight(undefined)).toEqual({ estimateBytes: 1, versions: {}, warnings: [], notes: [] })
     expect(await preflight({ warn: '7MB', cap: '9MB' })).toEqual({ estimateBytes: 1, versions: {}, warnings: [], notes: [] })
   })
 
-  it('warns where the repository fills up, and refuses beyond the cap', async () => {
+  it('warns near the limit, and fails above the cap except for a safety backup', async () => {
     expect(await preflight({ warn: '5MB', cap: '9MB' })).toMatchObject({
       crowded: expect.stringMatching(/4MB of recovery points, and about 6MB/),
     })
@@ -81,7 +81,7 @@ describe('status', () => {
   })
 })
 
-it('a limit whose warning is no warning is refused, and a size that is none', () => {
+it('rejects a warning threshold above the cap, and an invalid size', () => {
   expect(() => parseConfig(configOf({ warn: '9GB', cap: '8GB' }), 'holdfast.yaml')).toThrow(
     /repositories\.hot\.limit: warn must be less than cap/,
   )

@@ -1,4 +1,4 @@
-/** A swap that Temporal has given up can ask, and hears of it. */
+/** Tests that a stale attempt to commit a restore in place detects that it is stale. */
 import { Context } from '@temporalio/activity'
 import { expect, it } from 'vitest'
 import { createRestoreActivities } from '../../activities/restore/restore.ts'
@@ -19,7 +19,7 @@ const services = {
   store: async () => ({}),
   catalog: async () => ({ readManifest: async () => ({ manifest: {} }), headers: () => undefined }),
 } as unknown as Services
-/** As this try, while Temporal waits for the second. */
+/** Runs the commit activity as `attempt`, while Temporal reports attempt 2 as current. */
 const swapIn = (attempt: number) =>
   inActivity(() => {
     const describeWorkflowExecution = async () => ({ pendingActivities: [{ activityId: 'swap', attempt: 2 }] })
@@ -28,7 +28,7 @@ const swapIn = (attempt: number) =>
     return createRestoreActivities(services).swapIn({ source: 'orders', id: 'x', instance: 'restore-1', confirm: '' })
   }, attempt)
 
-it('a try that is waited for swaps; one that was given up is told before it touches anything', async () => {
+it('the current attempt commits the restore, and a stale attempt fails with CANCELLED', async () => {
   expect(await swapIn(2)).toEqual({ database: 'orders' })
   await expect(swapIn(1)).rejects.toMatchObject({ code: 'CANCELLED' })
 })

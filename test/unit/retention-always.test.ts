@@ -10,7 +10,10 @@ const always = (promise: (points: PointSummary[], rules: RetentionRules) => void
 const ids = (points: readonly { id: string }[]) => points.map(({ id }) => id)
 const planned = (points: PointSummary[], rules: RetentionRules, healthy = true) => planRetention(points, rules, NOW, { healthy })
 
-/** What is kept of other kinds than full, and why, beside what a kept point needs: that a full one stays may need more. */
+/**
+ * Returns the kept recovery points of kinds other than full, with their reasons. Omits "needed by" reasons, which depend on the full
+ * backups that are kept.
+ */
 const byThemselves = (points: PointSummary[], rules: RetentionRules) => {
   const full = new Set(ids(points.filter(({ kind }) => kind === 'full')))
   return planned(points, rules)
@@ -18,15 +21,15 @@ const byThemselves = (points: PointSummary[], rules: RetentionRules) => {
     .filter(({ id, reasons }) => !full.has(id) && reasons.length > 0)
 }
 
-describe('whatever the history and the rules, retention', () => {
-  it('decides each point once', () =>
+describe('for any history and rules, retention', () => {
+  it('decides on each recovery point exactly once', () =>
     always((points, rules) => {
       const { keep, delete: gone } = planned(points, rules)
       expect([...keep, ...gone].map(({ id }) => id).sort()).toEqual(ids(points).sort())
       expect(keep.every(({ reasons }) => reasons.length > 0)).toBe(true)
     }))
 
-  it('never deletes the last good point of a source', () =>
+  it('never deletes the last verified recovery point of a source', () =>
     always((points, rules) => {
       const gone = new Set(planned(points, rules).delete.map(({ id }) => id))
       for (const source of SOURCES) {
@@ -37,7 +40,7 @@ describe('whatever the history and the rules, retention', () => {
       }
     }))
 
-  it('keeps what a kept point needs, and lists for deletion what needs before what is needed', () =>
+  it('keeps the parents of kept recovery points, and deletes children before their parents', () =>
     always((points, rules) => {
       const gone = planned(points, rules).delete.map(({ id }) => id)
       for (const one of points)
@@ -47,13 +50,13 @@ describe('whatever the history and the rules, retention', () => {
         }
     }))
 
-  it('never deletes what is held', () =>
+  it('never deletes a held recovery point', () =>
     always((points, rules) => {
       const gone = planned(points, rules).delete.map(({ id }) => id)
       for (const one of points) if (one.held) expect(gone).not.toContain(one.id)
     }))
 
-  it('keeps as many good points as keepLast says, of each kind with rules of its own and of all the others together', () =>
+  it('keeps keepLast verified recovery points for each kind with its own rules, and for the rest together', () =>
     always((points, rules) => {
       const gone = new Set(ids(planned(points, rules).delete))
       const own = Object.entries(rules.kinds ?? {})
@@ -68,7 +71,7 @@ describe('whatever the history and the rules, retention', () => {
         }
     }))
 
-  it('keeps what it kept, where rules are added or ask for more', () =>
+  it('never keeps fewer recovery points if rules are added or extended', () =>
     fc.assert(
       fc.property(histories, anyRules, anyRules, (points, rules, more) => {
         const kept = ids(planned(points, rules).keep)
@@ -77,7 +80,7 @@ describe('whatever the history and the rules, retention', () => {
       { numRuns: 400 },
     ))
 
-  it('asks the rules of one kind nothing of the points of another', () =>
+  it('does not apply the rules of one backup kind to another', () =>
     fc.assert(
       fc.property(histories, anyRules, anyRules, (points, rules, other) => {
         const differing = { ...rules, kinds: { ...rules.kinds, full: other.kinds?.full ?? other } }
@@ -87,7 +90,7 @@ describe('whatever the history and the rules, retention', () => {
       { numRuns: 400 },
     ))
 
-  it('keeps for any moment of the window a point to begin with', () =>
+  it('keeps a base backup for the start of the PITR window', () =>
     always((points, rules) => {
       const { pitrWindow } = rules
       if (pitrWindow === undefined) return
@@ -103,12 +106,12 @@ describe('whatever the history and the rules, retention', () => {
       }
     }))
 
-  it('deletes nothing of an unhealthy source', () =>
+  it('deletes nothing from an unhealthy source', () =>
     always((points, rules) => {
       expect(planned(points, rules, false).delete).toEqual([])
     }))
 
-  it('finds nothing more to delete in what it kept', () =>
+  it('is idempotent', () =>
     always((points, rules) => {
       const gone = new Set(planned(points, rules).delete.map(({ id }) => id))
       expect(
@@ -119,7 +122,7 @@ describe('whatever the history and the rules, retention', () => {
       ).toEqual([])
     }))
 
-  it('gives the same list for a dry run, for any order of the points', () =>
+  it('returns the same plan if the input order is reversed', () =>
     always((points, rules) => {
       expect(planned([...points].reverse(), rules)).toEqual(planned(points, rules))
     }))

@@ -4,7 +4,7 @@ import { expect, it } from 'vitest'
 import type { PointSummary } from '../../src/core/records.ts'
 import { planRetention } from '../../src/core/retention.ts'
 import { checkShrink, findShrinkHold, findUnacceptedShrink } from '../../src/core/shrink.ts'
-import { failed, NOW, point, proved } from '../support/retention.ts'
+import { failed, NOW, point, verified } from '../support/retention.ts'
 
 const HOUR = 3_600_000
 const steps = fc.array(
@@ -21,7 +21,7 @@ type Rules = typeof anyRules extends fc.Arbitrary<infer T> ? T : never
 
 const timeOf = ({ createdAt }: PointSummary) => Date.parse(createdAt)
 
-/** The table of rules and "What is always kept", for recovery points in chronological order. */
+/** Applies the rules table and the always-kept rules of docs/retention.md. `points` are in chronological order. */
 function keptByDocs(points: PointSummary[], { keepLast, daily, monthly, withinHours }: Rules, now: number): PointSummary[] {
   const lastOfPeriods = (some: PointSummary[], dateLength: number, count: number) =>
     [...new Map(some.map((one) => [one.createdAt.slice(0, dateLength), one])).values()].reverse().slice(0, count)
@@ -34,7 +34,7 @@ function keptByDocs(points: PointSummary[], { keepLast, daily, monthly, withinHo
   return [...young, ...byCounts(points), ...byCounts(points.filter(({ good }) => good))]
 }
 
-/** "When a source shrinks": the earlier backups of which the newest has lost more than half. */
+/** Applies the shrink rule of docs/retention.md: returns the reference backups that are more than twice as large as the newest. */
 function referencesByDocs(points: PointSummary[], newest: PointSummary, acceptedAt: number): PointSummary[] {
   const earlier = points.filter((one) => timeOf(one) >= acceptedAt)
   const hoursOld = (one: PointSummary) => (timeOf(newest) - timeOf(one)) / HOUR
@@ -52,7 +52,7 @@ it('no sequence of backups, failed verifications and emptied sources deletes a r
     for (const { hoursLater, growth, verification, isAccepted } of sequence) {
       now += hoursLater * HOUR
       size = growth === 'refill' ? 1000 : Math.floor(size * growth)
-      const verdict = { none: {}, passed: proved, failed }[verification]
+      const verdict = { none: {}, passed: verified, failed }[verification]
       const newest = point((NOW.getTime() - now) / (24 * HOUR), { sizeBytes: size, createdAt: new Date(now).toISOString(), ...verdict })
       const references = referencesByDocs(points, newest, acceptedAt).map(({ id }) => id)
       Object.assign(newest, checkShrink(newest, points, 0.5))

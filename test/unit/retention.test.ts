@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
 import type { PointSummary } from '../../src/core/records.ts'
 import { planRetention, type RetentionRules } from '../../src/core/retention.ts'
-import { failed, NONE, NOW, point, proved } from '../support/retention.ts'
+import { failed, NONE, NOW, point, verified } from '../support/retention.ts'
 
 const plan = (points: PointSummary[], rules: Partial<RetentionRules> = {}, healthy = true) =>
   planRetention(points, { ...NONE, ...rules }, NOW, { healthy })
@@ -9,23 +9,23 @@ const deleted = (points: PointSummary[], rules: Partial<RetentionRules> = {}) =>
 const ids = (points: PointSummary[]) => points.map(({ id }) => id)
 
 describe('retention keeps', () => {
-  it('the last N', () => {
+  it('the last N recovery points', () => {
     const points = [0, 1, 2, 3, 4].map((days) => point(days))
     expect(deleted(points, { keepLast: 3 })).toEqual(ids(points.slice(3)))
   })
 
-  it('what nobody asked for, and says so', () => {
+  it('recovery points by the default rule, and marks the reason as a default', () => {
     const reasons = (rules: Partial<RetentionRules>) => plan([point(0), point(1)], rules).keep.at(-1)?.reasons
     expect(reasons({ keepLast: 7, byDefault: true })).toEqual(['last 7 by default'])
     expect(reasons({ keepLast: 7 })).toEqual(['last 7'])
   })
 
-  it('everything within a time', () => {
+  it('all recovery points within keepWithin', () => {
     const points = [0, 10, 29, 31].map((days) => point(days))
     expect(deleted(points, { keepWithin: '30d' })).toEqual(ids(points.slice(3)))
   })
 
-  it('the newest point that is older than the recoverable window, and one whose proof failed only for want of another', () => {
+  it('the newest recovery point before the PITR window, preferring one without a failed verification', () => {
     const points = [0, 3, 6, 8, 10].map((days) => point(days))
     expect(deleted(points, { pitrWindow: '7d' })).toEqual(ids([points[1], points[2], points[4]] as PointSummary[]))
     const broken = [point(0), point(8, failed), point(10), point(12)]
@@ -37,10 +37,10 @@ describe('retention keeps', () => {
     })
   })
 
-  it('the oldest point while none is older than the recoverable window, so that the window grows to its length', () => {
-    const points = [0, 3, 6].map((days) => point(days, proved))
+  it('the oldest recovery point until one is older than the PITR window', () => {
+    const points = [0, 3, 6].map((days) => point(days, verified))
     expect(deleted(points, { pitrWindow: '14d' })).toEqual([points[1]?.id])
-    const broken = [point(0, proved), point(3), point(6, failed)]
+    const broken = [point(0, verified), point(3), point(6, failed)]
     expect(deleted(broken, { pitrWindow: '14d' })).toEqual([broken[2]?.id])
   })
 
@@ -54,7 +54,7 @@ describe('retention keeps', () => {
     expect(kept({ yearly: 3 })).toEqual(['20260331', '20251231', '20241231'])
   })
 
-  it('points of a kind by the rules of that kind, and all the others by the general ones', () => {
+  it('recovery points by the rules of their kind, and all others by the general rules', () => {
     const weekly = Array.from({ length: 60 }, (_, week) => point(week * 7, { kind: 'full' }))
     const daily = Array.from({ length: 50 }, (_, days) => point(days + 0.5, { kind: 'incremental' }))
     const manual = [1.2, 2.2, 3.2].map((days) => point(days, { kind: 'manual' }))
@@ -68,27 +68,27 @@ describe('retention keeps', () => {
     expect(kept.get(weekly[13]?.id ?? '')).toEqual(['full: yearly 2'])
   })
 
-  it('the last good point, however many unproved ones are newer', () => {
-    const points = [...Array.from({ length: 20 }, (_, days) => point(days)), point(100, proved)]
+  it('the last verified recovery point, however many unverified ones are newer', () => {
+    const points = [...Array.from({ length: 20 }, (_, days) => point(days)), point(100, verified)]
     expect(plan(points, { keepLast: 3 }).keep.at(-1)).toMatchObject({
       id: points[20]?.id,
       reasons: expect.arrayContaining(['last one that is known to be good']),
     })
   })
 
-  it('as many proved points as the rule says, beside unproved and failed ones', () => {
-    const good = [10, 11, 12, 13].map((days) => point(days, proved))
+  it('keepLast verified recovery points in addition to the newest ones', () => {
+    const good = [10, 11, 12, 13].map((days) => point(days, verified))
     const points = [...[0, 1, 2].map((days) => point(days)), ...[3, 4].map((days) => point(days, failed)), ...good]
     const kept = plan(points, { keepLast: 3 }).keep.map(({ id }) => id)
     expect(kept).toEqual([...ids(points.slice(0, 3)), ...ids(good.slice(0, 3))])
   })
 
-  it('the newest recovery points, whatever their verification said', () => {
+  it('the newest recovery points, even if their verification failed', () => {
     const points = [...[0, 1, 2].map((days) => point(days, failed)), ...[3, 4, 5].map((days) => point(days))]
     expect(plan(points, { keepLast: 2 }).keep.map(({ id }) => id)).toEqual(ids(points.slice(0, 2)))
   })
 
-  it('what a kept point needs, to the first of the chain', () => {
+  it('the whole parent chain of a kept recovery point', () => {
     const full = point(30, { kind: 'full' })
     const middle = point(20, { kind: 'incremental', parents: [full.id] })
     const last = point(0, { kind: 'incremental', parents: [middle.id] })
@@ -96,13 +96,13 @@ describe('retention keeps', () => {
     expect(deleted([full, lone, middle, last])).toEqual([lone.id])
   })
 
-  it('what is held, and what that needs', () => {
+  it('held recovery points and their parents', () => {
     const full = point(40, { kind: 'full' })
     const held = point(30, { kind: 'incremental', parents: [full.id], held: true })
     expect(deleted([full, held, point(0)])).toEqual([])
   })
 
-  it('safety copies of restores for seven days, whatever the rules', () => {
+  it('safety backups for seven days, regardless of the rules', () => {
     const copies = [6, 8].map((days) => point(days, { kind: 'pre_restore' }))
     const points = [point(9), point(10), ...copies]
     expect(plan(points, { keepLast: 2 }).delete).toEqual([
@@ -118,8 +118,12 @@ describe('retention keeps', () => {
     expect(result.keep[3]?.reasons.join()).toMatch(/nothing is deleted/)
   })
 
-  it('the last good of every source by itself', () => {
-    const points = ['orders', 'users'].flatMap((source) => [point(0, { source }), point(50, { source, ...proved }), point(60, { source })])
+  it('the last verified recovery point of each source separately', () => {
+    const points = ['orders', 'users'].flatMap((source) => [
+      point(0, { source }),
+      point(50, { source, ...verified }),
+      point(60, { source }),
+    ])
     expect(plan(points).delete).toEqual(['orders', 'users'].map((source) => ({ source, id: point(60).id, reason: 'no rule keeps it' })))
   })
 })

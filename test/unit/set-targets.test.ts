@@ -1,4 +1,4 @@
-/** What a member of a set would be restored over: a live system with a fingerprint, or nothing. */
+/** Tests the fingerprint of the restore target for a member of a recovery set. */
 import { expect, it } from 'vitest'
 import type { Services } from '../../activities/runtime/services.ts'
 import { createSetActivities } from '../../activities/backup/sets.ts'
@@ -10,10 +10,10 @@ const fingerprintOf = (driver: object) =>
     createSetActivities({ config: {}, driver: async () => driver } as unknown as Services).fingerprintOf({ source: 'orders' }),
   )
 
-it('a driver whose points go over the live system says which one that is', async () => {
+it('returns the fingerprint of the live system for a driver that restores in place', async () => {
   expect(await fingerprintOf({ kind: 'redis', live: { fingerprint: async () => 'cache:6379/7' } })).toBe('cache:6379/7')
 })
 
-it('a driver whose points are recovered beside replaces nothing, and keeps no set from being recovered', async () => {
+it('returns the new-instance fingerprint for a driver that cannot restore in place', async () => {
   expect(await fingerprintOf({ kind: 'postgres-physical' })).toBe(NEW_INSTANCE_FINGERPRINT)
 })

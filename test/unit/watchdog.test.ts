@@ -1,4 +1,4 @@
-/** The progress watchdog ends an attempt that is stuck, and leaves one alone that works or waits its turn. */
+/** Tests that the progress watchdog fails a stalled attempt, but not an attempt that makes progress or waits for a slot. */
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -47,7 +47,7 @@ describe('with a simulated clock', () => {
     expect(seen?.signal.aborted).toBe(true)
   })
 
-  test('does not count reports that repeat on a timer', async () => {
+  test('does not count unchanged reports as progress', async () => {
     const outcome = await afterAnHour(({ onProgress }) => {
       setInterval(() => onProgress({ phase: 'fetch', bytes: 7 }), MINUTE)
       setInterval(() => onProgress({ phase: 'save' }), MINUTE)
@@ -56,7 +56,7 @@ describe('with a simulated clock', () => {
     expect(outcome).toMatchObject({ code: 'STALLED' })
   })
 
-  test('counts reports whose amount changes', async () => {
+  test('counts reports with a changing byte count as progress', async () => {
     let bytes = 0
     const outcome = await afterAnHour(({ onProgress }) => {
       setInterval(() => onProgress({ phase: 'fetch', bytes: ++bytes }), 14 * MINUTE)
@@ -65,17 +65,17 @@ describe('with a simulated clock', () => {
     expect(outcome).toBe('still running')
   })
 
-  test('does not count the requests of a poll', async () => {
+  test('does not count polling requests as progress', async () => {
     const poll = () => until(() => void setInterval(noteProgress, MINUTE), { timeoutMs: 600 * MINUTE, everyMs: 600 * MINUTE, what: 'it' })
     expect(await afterAnHour(poll)).toMatchObject({ code: 'STALLED' })
   })
 
-  test('names the request that a repository does not answer', async () => {
+  test('names the pending repository request in the error', async () => {
     const store = createRetryingStore({ ...createMemoryStore(), head: never })
     expect(await afterAnHour(() => store.head('a/key'))).toMatchObject({ message: expect.stringContaining('repository to check a/key') })
   })
 
-  test('does not count waiting for a slot, and frees the slot of a stalled attempt', async () => {
+  test('does not treat waiting for a slot as a stall, and frees the slot of a stalled attempt', async () => {
     vi.useFakeTimers()
     const turns = createSemaphore(1)
     void turns.run(() => pause(30 * MINUTE))
@@ -84,7 +84,7 @@ describe('with a simulated clock', () => {
     expect(await Promise.race([outcomes, pause(0), vi.advanceTimersByTimeAsync(1)])).toMatchObject([{ code: 'STALLED' }, 'done'])
   })
 
-  test('counts the chunks of a local file that is being read', async () => {
+  test('counts reading chunks of a local file as progress', async () => {
     const dir = await mkdtemp(join(tmpdir(), 'holdfast-watchdog-'))
     onTestFinished(() => rm(dir, { recursive: true }))
     await writeFile(join(dir, 'large'), Buffer.alloc(4 * 1024 * 1024))
@@ -121,11 +121,11 @@ test('kills a program that was started without the abort signal', async () => {
   expect(isGroupAlive(pid)).toBe(false)
 })
 
-test('sees the work of a silent program in its child process', async () => {
+test('detects the CPU usage of a silent program in its child process', async () => {
   const daemon = await startDaemon({ program: 'sh', args: ['-c', 'cat /dev/zero >/dev/null; true'] }, { logFile: '/dev/null' })
   try {
     const isBusy = createUsageProbe('server')
-    // The start of the shell is work too, so one true answer proves nothing.
+    // Starting the shell also uses CPU time, so a single positive result is not enough.
     for (let seen = 0; seen < 4; seen += 1) await until(() => isBusy(daemon.pid), { timeoutMs: 30_000, what: 'the work to be seen' })
   } finally {
     await daemon.stop()

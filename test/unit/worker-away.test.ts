@@ -1,4 +1,4 @@
-/** A step for a host whose worker is away ends as that, and as no surprise. */
+/** Tests that an activity that no worker picks up is reported as WORKER_UNREACHABLE, not as an unexpected error. */
 import { ActivityFailure, ChildWorkflowFailure, TimeoutFailure, type TimeoutType } from '@temporalio/common'
 import { WorkflowFailedError } from '@temporalio/client'
 import { expect, test } from 'vitest'
@@ -11,7 +11,7 @@ const timedOut = (type: TimeoutType) => {
 }
 const shown = (error: unknown) => failureOf(new WorkflowFailedError('Workflow execution failed', error as Error, 'NON_RETRYABLE_FAILURE'))
 
-test('a step that no worker took names the host, or what lives there, and what to start', () => {
+test('a schedule-to-start timeout names the host or source, and the command to start a worker', () => {
   expect(shown(explainMissingWorker(timedOut('SCHEDULE_TO_START'), 'shop', 'db-east'))).toEqual({
     code: 'WORKER_UNREACHABLE',
     message: 'shop: no worker began the step fingerprintOf in time',
@@ -29,12 +29,12 @@ test('a step that no worker took names the host, or what lives there, and what t
   expect(shown(explainMissingWorker(inChild, 'shop'))).toMatchObject({ code: 'WORKER_UNREACHABLE', object: 'shop' })
 })
 
-test('said once, it is not said again by the runs around it', () => {
+test('does not wrap an already explained error again', () => {
   const said = explainMissingWorker(timedOut('SCHEDULE_TO_START'), 'shop', 'db-east')
   expect(explainMissingWorker(said, 'everything')).toBe(said)
 })
 
-test('a step that was taken and took too long, or failed, stays what it is', () => {
+test('returns other timeouts and errors unchanged', () => {
   for (const error of [timedOut('HEARTBEAT'), timedOut('START_TO_CLOSE'), new Error('away')])
     expect(explainMissingWorker(error, 'shop')).toBe(error)
 })

@@ -1,6 +1,6 @@
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { ImportResult } from '../../src/contract/results.ts'
-import { endOf, refused, sourceFakes } from '../support/workflows/source.ts'
+import { awaitFailureDetails, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -24,20 +24,24 @@ const found = { backups: [old(1), old(2)], already: 0, more: 0, left: [], leftCo
 const captured = { attempt: 1, digest: 'd'.repeat(64), sizeBytes: 1000, storedBytes: 400, fileCount: 1, warnings: [] }
 
 let serial = 0
-async function adopt(fakes: Fakes, input: object = {}) {
+async function runImport(fakes: Fakes, input: object = {}) {
   const own = sourceFakes({ findBackups: async () => found, adoptBackup: async () => captured, ...fakes })
   return stage.play(own, async () => {
     const args = [{ source: 'orders', from: ['/var/backups'], requestedBy: 'ana', ...input }]
     const run = await stage.client.workflow.start('adopt', { taskQueue: 'holdfast', workflowId: `adopt-${++serial}`, args })
-    return (await run.result().catch(() => endOf(run.result()))) as ImportResult & { outcome: string; code?: string; message?: string }
+    return (await run.result().catch(() => awaitFailureDetails(run.result()))) as ImportResult & {
+      outcome: string
+      code?: string
+      message?: string
+    }
   })
 }
 
-describe('adopt', () => {
-  it('reserves, stores, checks and publishes one after the other, each at the time when it was taken', async () => {
+describe('import workflow', () => {
+  it('reserves, stores, checks and publishes each backup in sequence, with its original creation time', async () => {
     const reserved: unknown[] = []
     const published: unknown[] = []
-    const done = await adopt({
+    const done = await runImport({
       reserveId: async (input) => ({ id: `point-${reserved.push(input)}` }),
       publish: async (input) => void published.push(input),
     })
@@ -56,8 +60,8 @@ describe('adopt', () => {
     ])
   })
 
-  it('in a dry run names what it would adopt, and neither reserves nor stores', async () => {
-    const done = await adopt({}, { dryRun: true })
+  it('a dry run lists the backups without reserving IDs', async () => {
+    const done = await runImport({}, { dryRun: true })
     expect(done.adopted.map(({ from, id }) => [from, id])).toEqual([
       ['/var/backups/20250101.dump', undefined],
       ['/var/backups/20250102.dump', undefined],
@@ -65,12 +69,12 @@ describe('adopt', () => {
     expect(stage.ran).not.toContain('reserveId')
   })
 
-  it('that fails midway removes what it had of that one, and keeps those before it', async () => {
+  it('discards the backup that failed, and keeps those imported before it', async () => {
     const discarded: unknown[] = []
-    const done = await adopt({
+    const done = await runImport({
       reserveId: async ({ at }) => ({ id: at }),
       adoptBackup: async ({ id }) => {
-        if (id === old(2).createdAt) throw refused('INTEGRITY', 'it is not what it was')
+        if (id === old(2).createdAt) throw nonRetryableFailure('INTEGRITY', 'it is not what it was')
         return captured
       },
       discard: async (input) => void discarded.push(input),
@@ -83,11 +87,11 @@ describe('adopt', () => {
   it.each([
     ['something was broken', { brokenCount: 1 }],
     ['there is more for another run', { more: 3 }],
-  ])('is degraded where %s', async (_, more) => {
-    expect((await adopt({ findBackups: async () => ({ ...found, ...more }) })).outcome).toBe('degraded')
+  ])('is degraded if %s', async (_, more) => {
+    expect((await runImport({ findBackups: async () => ({ ...found, ...more }) })).outcome).toBe('degraded')
   })
 
-  it('without a name of who asks ends at once', async () => {
-    expect(await adopt({}, { requestedBy: undefined })).toMatchObject({ code: 'INPUT_INVALID' })
+  it('fails with INPUT_INVALID without requestedBy', async () => {
+    expect(await runImport({}, { requestedBy: undefined })).toMatchObject({ code: 'INPUT_INVALID' })
   })
 })

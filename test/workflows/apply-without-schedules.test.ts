@@ -1,4 +1,4 @@
-/** The hour after a total loss: a new namespace gets what runs need, and nothing that starts them. */
+/** Tests `holdfast apply`. After a total loss, --no-schedules prepares a new namespace without starting scheduled runs. */
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -24,7 +24,7 @@ afterAll(async () => {
 })
 
 const ID = 'holdfast/orders/logical'
-const ask = async (...words: string[]) => {
+const runApply = async (...words: string[]) => {
   const { code, stdout } = await program('--config', join(dir, 'holdfast.yaml'), '--json', 'apply', ...words)
   return { code, ...(JSON.parse(stdout) as { searchAttributes: string[]; create: string[]; update: string[]; delete: string[] }) }
 }
@@ -40,21 +40,21 @@ sources: { orders: { driver: postgres-logical, connection: "host=127.0.0.1", rep
   )
 }
 
-it('apply --no-schedules makes the search attributes, and touches no schedule, neither one that is wanted nor one that is not', async () => {
+it('apply --no-schedules creates search attributes, and neither creates nor deletes schedules', async () => {
   await configure('{ logical: { calendar: "daily 03:30" } }')
-  const { code, searchAttributes, create } = await ask('--no-schedules')
+  const { code, searchAttributes, create } = await runApply('--no-schedules')
   expect([code, create, await listMissingSearchAttributes(client)]).toEqual([EXIT.ok, [], []])
   expect(searchAttributes).toContain('HoldfastSource')
   const schedule = client.schedule.getHandle(ID)
   await expect(schedule.describe()).rejects.toThrow(ScheduleNotFoundError)
 
-  expect(await ask()).toMatchObject({ code: EXIT.ok, create: [ID], searchAttributes: [] })
+  expect(await runApply()).toMatchObject({ code: EXIT.ok, create: [ID], searchAttributes: [] })
   await configure('{}')
-  expect(await ask('--no-schedules')).toMatchObject({ code: EXIT.ok, update: [], delete: [] })
+  expect(await runApply('--no-schedules')).toMatchObject({ code: EXIT.ok, update: [], delete: [] })
   expect((await schedule.describe()).scheduleId).toBe(ID)
 })
 
-it('apply says how long points are kept where nobody has said it, and which runs a clock change moves', async () => {
+it('apply reports default retention rules, and schedules affected by daylight saving time', async () => {
   await configure('{}')
   const said = await program('--config', join(dir, 'holdfast.yaml'), 'apply', '--dry-run')
   expect(said.stdout).toContain('default   retention of orders: retention.keepLast: 7\n')

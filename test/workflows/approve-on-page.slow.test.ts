@@ -3,7 +3,7 @@ import { afterAll, beforeAll, expect, test } from 'vitest'
 import { openSamplePage, type SamplePage } from '../../scripts/sample-page.ts'
 import type { FailoverReport } from '../../src/contract/failover.ts'
 import { openBrowser, signIn } from '../support/browser.ts'
-import { pairFakes } from '../support/workflows/pair.ts'
+import { failoverGroupFakes } from '../support/workflows/pair.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -24,8 +24,8 @@ afterAll(async () => {
   await stage?.close()
 })
 
-test('a failover that ana asks for on the page waits for bo, who sees the plan and approves it; she cannot', async () => {
-  await stage.play(pairFakes({ approvals: { count: 1, withinMs: 120_000 } }), async () => {
+test('a failover started in the web UI can be approved by a second person, but not by the requester', async () => {
+  await stage.play(failoverGroupFakes({ approvals: { count: 1, withinMs: 120_000 } }), async () => {
     const ana = await signIn(browser, url, await page.token('ana', 'admin'))
     await ana.goto('/groups/shop')
     await ana.getByLabel('Reason').first().fill('east is down')

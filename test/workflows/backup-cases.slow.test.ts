@@ -1,4 +1,4 @@
-/** Less common cases of the backup workflow and of verifying its points. backup.test.ts has the main paths. */
+/** Less common cases of the backup workflow and of verification. backup.test.ts has the main paths. */
 import { mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -19,8 +19,8 @@ import { createFolderStore } from '../../src/repository/stores/folder.ts'
 import { createMemoryStore } from '../../src/repository/stores/memory.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
 import { openServices } from '../../workers/services.ts'
-import { addPoint, catalogOn, manifestOf, proofOf, putArtifact, SIGNING } from '../support/catalog.ts'
-import { createGate, endOf, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
+import { addPoint, catalogOn, manifestOf, buildTestVerificationRecord, putArtifact, SIGNING } from '../support/catalog.ts'
+import { createGate, awaitFailureDetails, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 import { catchStreams } from '../unit/cli/support.ts'
 
@@ -36,7 +36,7 @@ const start = (input: object): Promise<WorkflowHandle> =>
 const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const steps = () => stage.ran.filter((name) => !['acquireLock', 'isRunOpen', 'resolveSource'].includes(name))
 
-test('a repository that fills up degrades the backup; beyond its cap nothing is captured', async () => {
+test('a nearly full repository degrades the backup, and a full repository fails it before the dump', async () => {
   const asked: unknown[] = []
   const crowded = async (input: unknown) => {
     asked.push(input)
@@ -48,11 +48,11 @@ test('a repository that fills up degrades the backup; beyond its cap nothing is 
     expect(asked).toEqual([{ source: 'orders', kind: 'full' }])
   })
   const full = async () => {
-    throw refused('REPOSITORY_FULL', 'its limit is 100GB')
+    throw nonRetryableFailure('REPOSITORY_FULL', 'its limit is 100GB')
   }
   await stage.play(sourceFakes({ preflight: full }), async () => {
     const run = await start({})
-    expect(await endOf(run.result())).toMatchObject({ code: 'REPOSITORY_FULL' })
+    expect(await awaitFailureDetails(run.result())).toMatchObject({ code: 'REPOSITORY_FULL' })
     expect(stage.ran).not.toContain('dump')
     expect(stage.ran).not.toContain('planRetention')
   })
@@ -69,7 +69,7 @@ test.each([
   })
 })
 
-test('what the operator gave with it goes into the point', async () => {
+test('passes the kind, tags, description and schema version to the recovery point', async () => {
   const published: unknown[] = []
   await stage.play(sourceFakes({ publish: async (input) => published.push(input) }), async () => {
     const run = await start({ tags: ['before-migration'], description: 'by hand', schemaVersion: '42', kind: 'pre_migration' })
@@ -88,13 +88,13 @@ test('what the operator gave with it goes into the point', async () => {
   })
 })
 
-test.each(['preflight', 'dump', 'checksum', 'publish'])('a %s that fails ends in nothing published and all of it removed', async (name) => {
+test.each(['preflight', 'dump', 'checksum', 'publish'])('fails and discards the recovery point if %s fails', async (name) => {
   const fail = async () => {
-    throw refused('INTEGRITY', 'the store has other bytes')
+    throw nonRetryableFailure('INTEGRITY', 'the store has other bytes')
   }
   await stage.play(sourceFakes({ [name]: fail }), async () => {
     const run = await start({})
-    expect(await endOf(run.result())).toMatchObject({ code: 'INTEGRITY', object: 'shop', next: 'look' })
+    expect(await awaitFailureDetails(run.result())).toMatchObject({ code: 'INTEGRITY', object: 'shop', next: 'look' })
     const ran = steps()
     expect(ran.slice(-2)).toEqual(['discard', 'writeEvidence'])
     expect(ran.filter((step) => step === 'publish')).toHaveLength(name === 'publish' ? 1 : 0)
@@ -108,7 +108,7 @@ test.each(['preflight', 'dump', 'checksum', 'publish'])('a %s that fails ends in
 const staged = (own: Parameters<typeof sourceFakes>[0] = {}) =>
   sourceFakes({ resolveSource: async () => ({ driver: 'redis', staged: true }), ...own })
 
-test('of an engine that leaves a snapshot, it is made, uploaded and removed in steps of their own', async () => {
+test('creates, uploads and removes an engine snapshot in separate activities', async () => {
   const uploaded: unknown[] = []
   const upload = sourceFakes()['upload']
   const fakes = staged({
@@ -125,19 +125,19 @@ test('of an engine that leaves a snapshot, it is made, uploaded and removed in s
   })
 })
 
-test.each(['snapshot', 'upload', 'publish'])('a %s that fails takes away what the engine left', async (name) => {
+test.each(['snapshot', 'upload', 'publish'])('removes the engine snapshot if %s fails', async (name) => {
   const fail = async () => {
-    throw refused('INTEGRITY', 'no')
+    throw nonRetryableFailure('INTEGRITY', 'no')
   }
   await stage.play(staged({ [name]: fail }), async () => {
-    expect((await endOf((await start({})).result())).code).toBe('INTEGRITY')
+    expect((await awaitFailureDetails((await start({})).result())).code).toBe('INTEGRITY')
     expect(steps().slice(-3)).toEqual(['removeSnapshot', 'discard', 'writeEvidence'])
   })
 })
 
-test('what the engine left and cannot be removed degrades the backup, which stands', async () => {
+test('keeps the recovery point and ends as degraded if the snapshot cannot be removed', async () => {
   const fail = async () => {
-    throw refused('SOURCE_UNREACHABLE', 'it is away')
+    throw nonRetryableFailure('SOURCE_UNREACHABLE', 'it is away')
   }
   await stage.play(staged({ removeSnapshot: fail }), async () => {
     const left = expect.stringMatching(/Cannot remove the temporary files of .*: it is away/)
@@ -146,7 +146,7 @@ test('what the engine left and cannot be removed degrades the backup, which stan
   })
 })
 
-test('a try that may succeed later is tried again before the backup is given up', async () => {
+test('retries the dump after a transient error', async () => {
   let tries = 0
   const dump = sourceFakes()['dump']
   const flaky = async (input: unknown) => {
@@ -160,30 +160,30 @@ test('a try that may succeed later is tried again before the backup is given up'
   })
 })
 
-test('a discard that fails is tried until it is done', async () => {
+test('retries a failed discard until it succeeds', async () => {
   let tries = 0
   const fakes = sourceFakes({
     dump: async () => {
-      throw refused('PROCESS_FAILED', 'pg_dump exited with 1')
+      throw nonRetryableFailure('PROCESS_FAILED', 'pg_dump exited with 1')
     },
     discard: async () => {
       if (++tries < 3) throw new Error('503')
     },
   })
   await stage.play(fakes, async () => {
-    expect((await endOf((await start({})).result())).code).toBe('PROCESS_FAILED')
+    expect((await awaitFailureDetails((await start({})).result())).code).toBe('PROCESS_FAILED')
     expect(tries).toBe(3)
   })
 })
 
-test('a proof that passes stands in the result', async () => {
+test('includes a successful verification in the result', async () => {
   await stage.play(sourceFakes(), async () => {
     expect(await (await start({ verify: 'restore' })).result()).toMatchObject({ outcome: 'success', proof: { ok: true, depth: 'restore' } })
     expect(stage.ran.indexOf('publish')).toBeLessThan(stage.ran.indexOf('proveRestore'))
   })
 })
 
-test('warnings of the capture degrade the outcome: an optional part that failed is no success', async () => {
+test('ends as degraded if the dump returns warnings', async () => {
   const dump = async () => ({
     attempt: 1,
     digest: 'd',
@@ -197,7 +197,7 @@ test('warnings of the capture degrade the outcome: an optional part that failed 
   })
 })
 
-test('retention that somebody else is at is no warning', async () => {
+test('does not warn if retention is blocked by another run', async () => {
   const gate = createGate()
   await stage.play(sourceFakes({ proveRestore: gate.wait(sourceFakes()['proveRestore'] as never) }), async () => {
     const proof = await stage.client.workflow.start('verifyRestore', {
@@ -208,15 +208,15 @@ test('retention that somebody else is at is no warning', async () => {
     await gate.reached()
     const run = await start({})
     expect(await run.result()).toMatchObject({ outcome: 'success', warnings: [] })
-    expect((await endOf(stage.client.workflow.getHandle(`${run.workflowId}/retention`).result())).code).toBe('BUSY')
+    expect((await awaitFailureDetails(stage.client.workflow.getHandle(`${run.workflowId}/retention`).result())).code).toBe('BUSY')
     gate.open()
     await proof.result()
   })
 })
 
-test('retention that fails degrades the backup, which stays', async () => {
+test('keeps the recovery point and ends as degraded if retention fails', async () => {
   const planRetention = async () => {
-    throw refused('STORE_DENIED', 'no right to list')
+    throw nonRetryableFailure('STORE_DENIED', 'no right to list')
   }
   await stage.play(sourceFakes({ planRetention }), async () => {
     expect(await (await start({})).result()).toMatchObject({ outcome: 'degraded', warnings: [expect.stringContaining('no right to list')] })
@@ -224,7 +224,7 @@ test('retention that fails degrades the backup, which stays', async () => {
   })
 })
 
-test('a backup that a restore or a new timeline waits for goes before ordinary ones', async () => {
+test('gives pre-restore and post-failover backups a higher priority than manual backups', async () => {
   const priorities: unknown[] = []
   const dump = async (input: object) => {
     priorities.push(Context.current().info.priority?.priorityKey)
@@ -236,7 +236,7 @@ test('a backup that a restore or a new timeline waits for goes before ordinary o
   })
 })
 
-// The publish step of a run that nobody waits for any more: it asks right before it makes a point visible.
+// A stale publish attempt must not make a recovery point visible, so it checks its run directly before it writes the manifest.
 describe('publishing', () => {
   const KEY = manifestKey('orders', POINT)
 
@@ -261,14 +261,14 @@ describe('publishing', () => {
     pgbackrestConfig: '/unused',
   })
 
-  /** What a test holds up: each is awaited before that call on that object. */
+  /** Hooks that are awaited before the store call of the same name, so that a test can delay it. */
   interface Delays {
     head?: (key: string) => Promise<void>
     put?: (key: string) => Promise<void>
   }
 
-  /** A repository with a capture of `POINT`, and the step that publishes it. */
-  async function captured({ head, put }: Delays, reference?: EngineBackupReference) {
+  /** Creates a repository with staged data for `POINT`, and the real publish and discard activities. */
+  async function stageRecoveryPoint({ head, put }: Delays, reference?: EngineBackupReference) {
     const store = createMemoryStore()
     await catalogOn(store).reserveId('orders', 'manual', new Date('2026-01-15T12:00:00Z'))
     const artifacts = reference ? [] : [await putArtifact(store, 'orders', POINT)]
@@ -301,8 +301,8 @@ describe('publishing', () => {
     const dump = async () => ({ attempt: 1, digest, ...sizes })
     return { store, puts, publish, discard, dump }
   }
-  /** Holds up the first that comes: the later ones are of tries that are not frozen. */
-  function freeze(key: string) {
+  /** Pauses the first call for the key. Calls from later attempts pass through. */
+  function pauseFirstCall(key: string) {
     const reached = Promise.withResolvers<void>()
     const thaw = Promise.withResolvers<void>()
     let first = true
@@ -314,8 +314,8 @@ describe('publishing', () => {
     }
     return { hold, reached: reached.promise, thaw: thaw.resolve }
   }
-  /** The same step, with how its first try ended. */
-  function noted<I, T>(step: (input: I) => Promise<T>, later: (input: I) => Promise<T> = step) {
+  /** Wraps an activity to expose the result or error of its first attempt. Retries call `later`. */
+  function observeFirstAttempt<I, T>(step: (input: I) => Promise<T>, later: (input: I) => Promise<T> = step) {
     const ended = Promise.withResolvers<unknown>()
     let tries = 0
     const run = (input: I) => {
@@ -330,9 +330,9 @@ describe('publishing', () => {
   const start = (workflowId: string) =>
     stage.client.workflow.start('backup', { taskQueue: 'holdfast', workflowId, args: [{ source: 'orders' }] })
 
-  test('a run that is waited for publishes, with objects or a reference', async () => {
+  test('an active run publishes a recovery point with artifacts or with an engine reference', async () => {
     for (const reference of [undefined, REFERENCE]) {
-      const { store, publish, dump } = await captured({}, reference)
+      const { store, publish, dump } = await stageRecoveryPoint({}, reference)
       await stage.play(sourceFakes({ publish, dump }), async () => {
         await (await start(`publish-wanted-${reference?.engine}`)).result()
       })
@@ -340,10 +340,10 @@ describe('publishing', () => {
     }
   })
 
-  test('a step that thaws after its run was given up puts no manifest', async () => {
-    const frozen = freeze(`${dataPrefix('orders', POINT)}database.zst.age`)
-    const { store, puts, publish, dump } = await captured({ head: frozen.hold })
-    const first = noted(publish)
+  test('a stale attempt writes no manifest after its run was terminated', async () => {
+    const frozen = pauseFirstCall(`${dataPrefix('orders', POINT)}database.zst.age`)
+    const { store, puts, publish, dump } = await stageRecoveryPoint({ head: frozen.hold })
+    const first = observeFirstAttempt(publish)
     await stage.play(sourceFakes({ publish: first.run, dump }), async () => {
       const run = await start('publish-given-up')
       await frozen.reached
@@ -355,17 +355,17 @@ describe('publishing', () => {
     expect(await store.head(KEY)).toBeUndefined()
   })
 
-  test('a write that was frozen until its run had discarded the point is withdrawn, also where an engine keeps the data', async () => {
+  test('withdraws a manifest that was written after the discard, with artifacts or with an engine reference', async () => {
     for (const reference of [undefined, REFERENCE]) {
-      const frozen = freeze(KEY)
-      const { store, publish, discard, dump } = await captured({ put: frozen.hold }, reference)
-      const first = noted(publish, async () => {
-        throw refused('INTEGRITY', 'no better the second time')
+      const frozen = pauseFirstCall(KEY)
+      const { store, publish, discard, dump } = await stageRecoveryPoint({ put: frozen.hold }, reference)
+      const first = observeFirstAttempt(publish, async () => {
+        throw nonRetryableFailure('INTEGRITY', 'no better the second time')
       })
       await stage.play(sourceFakes({ publish: first.run, discard, dump }), async () => {
         const run = await start(`publish-discarded-${reference?.engine}`)
         await frozen.reached
-        expect(await endOf(run.result())).toMatchObject({ code: 'INTEGRITY' })
+        expect(await awaitFailureDetails(run.result())).toMatchObject({ code: 'INTEGRITY' })
         frozen.thaw()
         expect(await first.ended).toMatchObject({ code: 'INTEGRITY', message: expect.stringContaining('it was withdrawn') })
       })
@@ -373,10 +373,10 @@ describe('publishing', () => {
     }
   })
 
-  test('a write whose later try published the point is not withdrawn when it thaws', async () => {
-    const frozen = freeze(reservationKey('orders', POINT))
-    const { store, publish, dump } = await captured({ head: frozen.hold }, REFERENCE)
-    const first = noted(publish)
+  test('a stale attempt does not withdraw a recovery point that a later attempt published', async () => {
+    const frozen = pauseFirstCall(reservationKey('orders', POINT))
+    const { store, publish, dump } = await stageRecoveryPoint({ head: frozen.hold }, REFERENCE)
+    const first = observeFirstAttempt(publish)
     await stage.play(sourceFakes({ publish: first.run, dump }), async () => {
       const run = await start('publish-again')
       await frozen.reached
@@ -389,7 +389,7 @@ describe('publishing', () => {
   })
 })
 
-// One command proves every point of a source that is not proved yet: a real folder with points, and proofs that play their part.
+// Uses a real folder repository and a fake verification activity.
 describe('verify --unverified', () => {
   const PROVED = '20260101_030000_scheduled'
   const READ = '20260102_030000_scheduled'
@@ -407,7 +407,7 @@ describe('verify --unverified', () => {
     for (const id of [PROVED, READ, NEW, NEWEST, FAILED]) await addPoint(store, id)
     const prove = async (id: string, more: object) => {
       const { manifest, digest } = await catalog.readManifest('orders', id)
-      await catalog.appendProof(proofOf(manifest, digest, more))
+      await catalog.appendProof(buildTestVerificationRecord(manifest, digest, more))
     }
     await prove(PROVED, { depth: 'restore' })
     await prove(READ, { depth: 'read' })
@@ -433,14 +433,14 @@ sources: { orders: { driver: postgres-logical, connection: "host=127.0.0.1", rep
   }
 
   type Outcome = 'passes' | 'fails' | 'no key'
-  /** Whatever is not named passes. */
-  function proofs(outcomes: Record<string, Outcome> = {}) {
+  /** Fakes verification. Recovery points that are not in `outcomes` pass. */
+  function fakeVerifications(outcomes: Record<string, Outcome> = {}) {
     const asked: string[] = []
     const fakes = sourceFakes({
       resolvePoint: async ({ recoveryPoint }) => ({ id: recoveryPoint }),
       proveRestore: async ({ source, id, depth }) => {
         asked.push(`${id} ${depth}`)
-        if (outcomes[id] === 'no key') throw refused('KEY_MISSING', 'no identity here')
+        if (outcomes[id] === 'no key') throw nonRetryableFailure('KEY_MISSING', 'no identity here')
         const ok = outcomes[id] !== 'fails'
         return { ok, source, id, depth, seconds: 1, assertions: 3, passed: ok ? 3 : 2, failures: ok ? [] : ['rows: expected 2, found 1'] }
       },
@@ -448,8 +448,8 @@ sources: { orders: { driver: postgres-logical, connection: "host=127.0.0.1", rep
     return { asked, fakes }
   }
 
-  test('all points that no restore has proved are proved, the newest first, and no other', async () => {
-    const { asked, fakes } = proofs()
+  test('verifies only the recovery points without a successful test restore, newest first', async () => {
+    const { asked, fakes } = fakeVerifications()
     await stage.play(fakes, async () => {
       const { code, stdout } = await holdfast('verify', 'orders', '--unverified')
       expect(asked).toEqual([FAILED, NEWEST, NEW, READ].map((id) => `${id} full`))
@@ -460,16 +460,16 @@ sources: { orders: { driver: postgres-logical, connection: "host=127.0.0.1", rep
     })
   })
 
-  test('where a look is enough, points that have had it are left out', async () => {
-    const { asked, fakes } = proofs()
+  test('with --depth read, skips recovery points already verified at that depth', async () => {
+    const { asked, fakes } = fakeVerifications()
     await stage.play(fakes, async () => {
       expect((await holdfast('verify', 'orders', '--unverified', '--depth', 'read')).code).toBe(EXIT.ok)
       expect(asked).toEqual([FAILED, NEWEST, NEW].map((id) => `${id} read`))
     })
   })
 
-  test('one that fails keeps none from its turn; the exit code is that of a failed proof, whatever else went wrong', async () => {
-    const { asked, fakes } = proofs({ [FAILED]: 'no key', [NEWEST]: 'fails', [NEW]: 'no key' })
+  test('continues after a failure, and a failed verification determines the exit code', async () => {
+    const { asked, fakes } = fakeVerifications({ [FAILED]: 'no key', [NEWEST]: 'fails', [NEW]: 'no key' })
     await stage.play(fakes, async () => {
       const { code, stdout } = await holdfast('--json', 'verify', 'orders', '--unverified')
       expect(asked).toHaveLength(4)
@@ -485,7 +485,7 @@ sources: { orders: { driver: postgres-logical, connection: "host=127.0.0.1", rep
     })
   })
 
-  test('a point, a scratch instance to keep, not to wait and a depth that nobody knows make no sense with it', async () => {
+  test('rejects a recovery point ID, --keep, --detach, an unknown depth and an unknown source', async () => {
     for (const word of [[NEW], ['--keep'], ['--detach'], ['--depth', 'deep']])
       expect((await holdfast('verify', 'orders', '--unverified', ...word)).code).toBe(EXIT.usage)
     expect((await holdfast('verify', 'nobody', '--unverified')).code).toBe(EXIT.notFound)

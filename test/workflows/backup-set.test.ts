@@ -1,6 +1,6 @@
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { PlannedSetMember, SetMemberBackup } from '../../activities/backup/sets.ts'
-import { createGate, endOf, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
+import { createGate, awaitFailureDetails, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -34,12 +34,12 @@ const start = () =>
   stage.client.workflow.start('backupSet', { taskQueue: 'holdfast', workflowId: `set-${++count}`, args: [{ set: 'everything' }] })
 const failFor = (name: string): Fakes => ({
   preflight: async ({ source }) => {
-    if (source === name) throw refused('SOURCE_UNREACHABLE', `${name} is away`)
+    if (source === name) throw nonRetryableFailure('SOURCE_UNREACHABLE', `${name} is away`)
     return { estimateBytes: 1, warnings: [] }
   },
 })
 
-test('every member stands behind the barrier before the first is captured, and the record has all of them', async () => {
+test('marks the barrier on all members before the first dump, and records every member', async () => {
   const { fakes, recorded } = setFakes([member('orders'), member('graph'), member('bus')])
   await stage.play(fakes, async () => {
     expect(await (await start()).result()).toMatchObject({ outcome: 'success', id: '20260115_120000_everything', warnings: [] })
@@ -50,7 +50,7 @@ test('every member stands behind the barrier before the first is captured, and t
   })
 })
 
-test('no more members are captured at once than the set allows', async () => {
+test('respects the concurrency limit of the set', async () => {
   const gate = createGate()
   const { fakes } = setFakes([member('a'), member('b'), member('c')], { dump: gate.wait(sourceFakes()['dump'] as never) })
   await stage.play(fakes, async () => {
@@ -69,7 +69,7 @@ test('no more members are captured at once than the set allows', async () => {
   })
 })
 
-test('an optional member that fails leaves a degraded set', async () => {
+test('ends as degraded if an optional member fails', async () => {
   const { fakes, recorded } = setFakes([member('orders'), member('graph', { required: false })], failFor('graph'))
   await stage.play(fakes, async () => {
     expect(await (await start()).result()).toMatchObject({ outcome: 'degraded', warnings: ['graph: graph is away'] })
@@ -77,19 +77,19 @@ test('an optional member that fails leaves a degraded set', async () => {
   })
 })
 
-test('a required member that fails fails the set, after the others were taken and recorded', async () => {
+test('fails if a required member fails, after backing up and recording the other members', async () => {
   const { fakes, recorded } = setFakes([member('orders'), member('graph')], failFor('orders'))
   await stage.play(fakes, async () => {
-    const end = await endOf((await start()).result())
+    const end = await awaitFailureDetails((await start()).result())
     expect(end).toMatchObject({ code: 'SET_INCOMPLETE', object: '20260115_120000_everything' })
     expect(end.message).toContain('orders: orders is away')
     expect(recorded[0]?.taken.find(({ source }) => source === 'graph')).toMatchObject({ id: POINT })
   })
 })
 
-test('a member that cannot say where it stands is not captured', async () => {
+test('does not back up a member whose barrier cannot be marked', async () => {
   const markBarrier = async ({ source }: { source: string }) => {
-    if (source === 'graph') throw refused('SOURCE_UNREACHABLE', 'no answer')
+    if (source === 'graph') throw nonRetryableFailure('SOURCE_UNREACHABLE', 'no answer')
     return {}
   }
   const { fakes } = setFakes([member('orders'), member('graph', { required: false })], { markBarrier })
@@ -99,7 +99,7 @@ test('a member that cannot say where it stands is not captured', async () => {
   })
 })
 
-test('a check between members that does not hold degrades the set', async () => {
+test('ends as degraded if a consistency check between members fails', async () => {
   const checks = [{ name: 'events', ok: false, expected: 'db events rows <= bus 9', actual: 'db events rows 12' }]
   const { fakes } = setFakes([member('orders')], { recordSet: async () => ({ id: '20260115_120000_everything', complete: true, checks }) })
   await stage.play(fakes, async () => {
@@ -114,7 +114,7 @@ test('a second backup of the same set is refused while the first runs', async ()
   await stage.play(fakes, async () => {
     const first = await start()
     await gate.reached()
-    expect((await endOf((await start()).result())).code).toBe('BUSY')
+    expect((await awaitFailureDetails((await start()).result())).code).toBe('BUSY')
     gate.open()
     await first.result()
   })

@@ -1,7 +1,7 @@
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
-import { createGate, endOf, POINT, sourceFakes } from '../support/workflows/source.ts'
+import { createGate, awaitFailureDetails, POINT, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -16,7 +16,7 @@ const start = (input: object): Promise<WorkflowHandle> =>
 const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const steps = () => stage.ran.filter((name) => !['acquireLock', 'isRunOpen', 'resolveSource'].includes(name))
 
-test('a point is published last, after the store was asked what it has; evidence ends the run', async () => {
+test('publishes the recovery point after the checksum step, and writes evidence last', async () => {
   await stage.play(sourceFakes(), async () => {
     const run = await start({})
     expect(await run.result()).toMatchObject({
@@ -34,7 +34,7 @@ test('a point is published last, after the store was asked what it has; evidence
   })
 })
 
-test('reports the warnings and notes of the preflight, and passes its versions to the capture', async () => {
+test('reports the warnings and notes of the preflight, and passes its versions to the dump', async () => {
   const preflight = async () => ({ versions: { server: '17' }, warnings: ['collations: changed'], notes: ['data_checksums: off'] })
   const inputs: unknown[] = []
   const dump = async (input: unknown) => {
@@ -48,7 +48,7 @@ test('reports the warnings and notes of the preflight, and passes its versions t
   })
 })
 
-test('a cancel in the middle stops the dump first, then removes what it stored, and the run ends as cancelled', async () => {
+test('cancellation stops the dump before discarding its data, and the run ends as cancelled', async () => {
   const gate = createGate()
   const seen: string[] = []
   const fakes = sourceFakes({
@@ -59,7 +59,7 @@ test('a cancel in the middle stops the dump first, then removes what it stored, 
     const run = await start({})
     await gate.reached()
     await run.cancel()
-    expect((await endOf(run.result())).code).toBe('CancelledFailure')
+    expect((await awaitFailureDetails(run.result())).code).toBe('CancelledFailure')
     expect((await run.describe()).status.name).toBe('CANCELLED')
     expect(seen).toEqual(['discard, 0 dumps at work, 1 stopped'])
     expect(stage.ran).not.toContain('publish')
@@ -67,7 +67,7 @@ test('a cancel in the middle stops the dump first, then removes what it stored, 
   })
 })
 
-test('a proof that fails degrades the backup and takes nothing back', async () => {
+test('keeps the recovery point and ends as degraded if verification fails', async () => {
   const broken = async ({ source, id, depth }: { source: string; id: string; depth: string }) => ({
     ok: false,
     source,
@@ -89,6 +89,6 @@ test('a proof that fails degrades the backup and takes nothing back', async () =
     expect(stage.ran).not.toContain('discard')
     expect(await outcomeOf(run)).toBe('degraded')
     const proof = stage.client.workflow.getHandle(`${run.workflowId}/proof`)
-    expect((await endOf(proof.result())).code).toBe('VERIFY_FAILED')
+    expect((await awaitFailureDetails(proof.result())).code).toBe('VERIFY_FAILED')
   })
 })

@@ -1,4 +1,4 @@
-/** Points that follow what is written, and snapshots on the nodes that points made needless. */
+/** Tests backups that are triggered by the number of entries written, and the pruning of snapshots on nodes. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { POINT, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
@@ -13,14 +13,14 @@ let count = 0
 const run = (type: string, input: object): Promise<unknown> =>
   stage.client.workflow.execute(type, { taskQueue: 'holdfast', workflowId: `${type}-entries-${++count}`, args: [input] })
 
-test('while too little was written nothing is taken, and nothing recorded', async () => {
+test('takes no backup and writes no evidence if too few entries were written', async () => {
   await stage.play(sourceFakes({ isDue: async () => ({ due: false, detail: '3 entries' }) }), async () => {
     expect(await run('backupWhenDue', { source: 'orders' })).toEqual({ due: false, detail: '3 entries' })
     expect(stage.ran).toEqual(['resolveSource', 'isDue'])
   })
 })
 
-test('once enough was written a snapshot is taken, which says why', async () => {
+test('takes a snapshot once enough entries were written, with the reason as its description', async () => {
   const published: unknown[] = []
   const publish = async (input: unknown) => {
     published.push(input)
@@ -42,7 +42,7 @@ const planRetention = async ({ source }: { source: string }) => ({
   keepSnapshots: '7d',
 })
 
-test('retention removes old snapshots from the nodes too, and records it; a dry run only says how many', async () => {
+test('retention prunes old snapshots on nodes and writes evidence, and a dry run only counts them', async () => {
   const asked: unknown[] = []
   const expireSnapshots = async (input: unknown) => {
     asked.push(input)

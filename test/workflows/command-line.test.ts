@@ -1,12 +1,12 @@
-/** What the command line says of a run that it only watches, or is asked to stop. */
+/** Tests the output and exit codes of commands that start, follow or cancel runs. */
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { EXIT } from '../../src/core/errors.ts'
 import { holdfast as program } from '../unit/cli/support.ts'
-import { pairFakes } from '../support/workflows/pair.ts'
-import { createGate, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
+import { failoverGroupFakes } from '../support/workflows/pair.ts'
+import { createGate, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -36,7 +36,7 @@ const holdfast = (...args: string[]) => program('--config', configFile, ...args)
 const start = (type: string, workflowId: string, input: object) =>
   stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId, args: [input] })
 
-test('following a backup that ends well names its point; one with something lacking ends with 3 and says what', async () => {
+test('follow prints the recovery point, and exits with 3 and the warning if the backup is degraded', async () => {
   await stage.play(sourceFakes(), async () => {
     await start('backup', 'well', { source: 'orders' })
     expect(await holdfast('follow', 'well')).toMatchObject({ code: EXIT.ok, stdout: `well has finished\nrecovery point ${POINT}\n` })
@@ -52,7 +52,7 @@ test('following a backup that ends well names its point; one with something lack
   })
 })
 
-test('a run under way is asked to stop; one that has ended is not, and a failover is for abort', async () => {
+test('cancel stops a running backup, rejects a finished run, and suggests abort for a failover', async () => {
   const gate = createGate()
   await stage.play(sourceFakes({ dump: gate.wait(async () => ({})) }), async () => {
     const run = await start('backup', 'under-way', { source: 'orders' })
@@ -67,7 +67,7 @@ test('a run under way is asked to stop; one that has ended is not, and a failove
       stderr: expect.stringMatching(/under-way: it has already ended/),
     })
   })
-  await stage.play(pairFakes({ approvals: { count: 1, withinMs: 60_000 } }), async () => {
+  await stage.play(failoverGroupFakes({ approvals: { count: 1, withinMs: 60_000 } }), async () => {
     const run = await start('failover', 'failover/shop', { group: 'shop', mode: 'planned', reason: 'drill', requestedBy: 'ana' })
     const refused = await holdfast('cancel', 'failover/shop')
     expect(refused).toMatchObject({ code: EXIT.usage, stderr: expect.stringContaining('holdfast abort failover/shop') })
@@ -75,7 +75,7 @@ test('a run under way is asked to stop; one that has ended is not, and a failove
   })
 })
 
-test('retention of a source whose failed proof stands deletes nothing, and ends with 3', async () => {
+test('prune and follow exit with 3 if a source has an unresolved failed verification', async () => {
   const planRetention = async ({ source }: { source: string }) => ({ source, keep: [], delete: [], locked: [], held: [], failed: [POINT] })
   await stage.play(sourceFakes({ planRetention, listSources: async () => ['orders'] }), async () => {
     await holdfast('apply')
@@ -90,7 +90,7 @@ test('retention of a source whose failed proof stands deletes nothing, and ends 
   })
 })
 
-test('a restore says what it passed over', async () => {
+test('restore warns about a skipped newer recovery point', async () => {
   const resolvePoint = async ({ sound }: { sound?: boolean }) => ({ id: POINT, warnings: sound ? ['a newer one was passed over'] : [] })
   await stage.play(sourceFakes({ resolvePoint }), async () => {
     const { code, stdout } = await holdfast('restore', 'orders')
@@ -98,7 +98,7 @@ test('a restore says what it passed over', async () => {
   })
 })
 
-test('keys: a rotation says how many points, for whom, and what former keys still open; a check what it opened, or which does not', async () => {
+test('rotate-keys prints counts and recipients, and check-keys prints which recovery points can be decrypted', async () => {
   const rotateKeys = async ({ source, dryRun }: { source: string; dryRun: boolean }) => ({
     source,
     recipients: ['age1new', 'age1safe'],
@@ -123,7 +123,7 @@ test('keys: a rotation says how many points, for whom, and what former keys stil
     })
   })
   const checkKeys = async ({ source }: { source: string }) => {
-    if (source === 'orders') throw refused('KEY_WRONG', 'the age identity does not open its oldest point')
+    if (source === 'orders') throw nonRetryableFailure('KEY_WRONG', 'the age identity does not open its oldest point')
     return source === 'users'
       ? { source }
       : { source, archived: 2, copies: [{ repository: 'dr', point: POINT, part: 'a', looked: 'whole' }] }

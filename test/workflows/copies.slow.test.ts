@@ -8,7 +8,7 @@ import { formatPointId } from '../../src/core/ids.ts'
 import { createFolderStore } from '../../src/repository/stores/folder.ts'
 import { verifier } from '../support/catalog.ts'
 import { type CopiedSource, copiedSource } from '../support/workflows/copied.ts'
-import { createGate, endOf, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
+import { createGate, awaitFailureDetails, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -28,7 +28,7 @@ const start = (type: string, input: object = {}): Promise<WorkflowHandle> =>
 const run = async (type: string, input?: object) => (await start(type, input)).result()
 const outcomeOf = async (handle: WorkflowHandle) => (await handle.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 
-/** An id of so many days ago. */
+/** Returns a recovery point ID from `days` days ago. */
 const daysAgo = (days: number) => formatPointId(new Date(Date.now() - days * 86_400_000), 'scheduled')
 
 async function open(...lines: string[]): Promise<CopiedSource> {
@@ -36,8 +36,8 @@ async function open(...lines: string[]): Promise<CopiedSource> {
   return source
 }
 
-describe('copies', () => {
-  test('are brought where they are missing, proved there, and kept as long as it is said for there', async () => {
+describe('replication', () => {
+  test('creates and verifies missing replicas, and prunes them by the retention rules of their repository', async () => {
     const ids = [30, 20, 10, 1].map(daysAgo)
     const orders = await open('copies: [dr]', 'retention: { keepLast: 1, repositories: { dr: { keepLast: 2 } } }')
     for (const id of ids.slice(0, 3)) await orders.take(id)
@@ -64,7 +64,7 @@ describe('copies', () => {
     })
   })
 
-  test('of a point that is damaged where it comes from are not made; the others are, and the next run tries again', async () => {
+  test('skips a corrupt recovery point, replicates the others, and retries it in the next run', async () => {
     const [bad, good] = [daysAgo(2), daysAgo(1)]
     const orders = await open('copies: [{ to: dr, verify: list }]')
     const key = (await orders.take(bad)).artifacts[0]?.key ?? ''
@@ -82,13 +82,13 @@ describe('copies', () => {
     })
   })
 
-  test('that were damaged there are found by a proof there, and brought again; a missing proof is made by the next run', async () => {
+  test('replaces a replica that failed verification, and verifies a replica that has no verification', async () => {
     const orders = await open('copies: [dr]')
     const { id, artifacts } = await orders.take(daysAgo(1))
     await stage.play(orders.fakes, async () => {
       await run('copyPoints')
       await orders.damage('dr', artifacts[0]?.key ?? '')
-      expect(await endOf(run('verifyRestore', { recoveryPoint: id, depth: 'read', repository: 'dr' }))).toMatchObject({
+      expect(await awaitFailureDetails(run('verifyRestore', { recoveryPoint: id, depth: 'read', repository: 'dr' }))).toMatchObject({
         code: 'VERIFY_FAILED',
       })
       expect(await (await orders.catalog('dr')).listPoints('orders')).toMatchObject([{ proof: { ok: false } }])
@@ -99,7 +99,7 @@ describe('copies', () => {
     })
   })
 
-  test('know of a hold before retention there asks for it', async () => {
+  test('replicates holds before it prunes the replica repository', async () => {
     const [old, young] = [daysAgo(9), daysAgo(1)]
     const orders = await open('copies: [dr]', 'retention: { repositories: { dr: { keepLast: 1 } } }')
     await orders.take(old)
@@ -112,7 +112,7 @@ describe('copies', () => {
     })
   })
 
-  test('bring the sets that name them: one is found where the repositories of its sources are gone', async () => {
+  test('replicates backup set records, so that a set is found after the source repository is lost', async () => {
     const orders = await open('copies: [dr]')
     const { id } = await orders.take(daysAgo(1))
     const member = { source: 'orders', repository: 'hot', required: true, after: [], barrier: {}, id }
@@ -127,7 +127,7 @@ describe('copies', () => {
     await expect(orders.findSet()).rejects.toMatchObject({ code: 'NOT_FOUND', object: orders.pathOf('hot').replace(/\/$/, '') })
   })
 
-  test('that are all that is left of a point can be held and deleted where they are', async () => {
+  test('a recovery point that exists only as a replica can be held and deleted', async () => {
     const [old, young] = [daysAgo(9), daysAgo(1)]
     const orders = await open('copies: [dr]', 'retention: { keepLast: 1, repositories: { dr: { keepLast: 2 } } }')
     for (const id of [old, young]) await orders.take(id)
@@ -136,14 +136,14 @@ describe('copies', () => {
       await run('retention')
       const there = { recoveryPoint: old, repository: 'dr' }
       await run('holdRecoveryPoint', { ...there, actor: 'ana', reason: 'legal case' })
-      expect(await endOf(run('deleteRecoveryPoint', { ...there, confirm: old }))).toMatchObject({ code: 'POINT_PROTECTED' })
+      expect(await awaitFailureDetails(run('deleteRecoveryPoint', { ...there, confirm: old }))).toMatchObject({ code: 'POINT_PROTECTED' })
       await run('holdRecoveryPoint', { ...there, held: false, actor: 'ana', reason: 'over' })
       expect(await run('deleteRecoveryPoint', { ...there, confirm: old })).toMatchObject({ outcome: 'success', repository: 'dr' })
       expect([await orders.idsIn('hot'), await orders.idsIn('dr')]).toEqual([[young], [young]])
     })
   })
 
-  test('go to each repository by itself: one that is away keeps no other from its copies', async () => {
+  test('an unavailable repository does not block replication to the others', async () => {
     const orders = await open('copies: [dr, offsite]')
     const { id } = await orders.take(daysAgo(1))
     await rm(orders.pathOf('dr'), { recursive: true })
@@ -151,18 +151,21 @@ describe('copies', () => {
       const report = await run('copyPoints')
       expect(report).toMatchObject({ outcome: 'degraded', copies: [{ to: 'offsite', copied: [id] }] })
       expect(report.warnings).toEqual([expect.stringContaining('dr: ')])
-      expect(await endOf(run('copyPoints', { to: 'dr' }))).toMatchObject({ code: 'NOT_FOUND' })
-      expect(await endOf(run('copyPoints', { to: 'elsewhere' }))).toMatchObject({ code: 'INPUT_INVALID', object: 'elsewhere' })
+      expect(await awaitFailureDetails(run('copyPoints', { to: 'dr' }))).toMatchObject({ code: 'NOT_FOUND' })
+      expect(await awaitFailureDetails(run('copyPoints', { to: 'elsewhere' }))).toMatchObject({
+        code: 'INPUT_INVALID',
+        object: 'elsewhere',
+      })
     })
   })
 
-  test('are made by one run at a time', async () => {
+  test('refuses a second concurrent run with BUSY', async () => {
     const gate = createGate()
     const fakes = sourceFakes()
     await stage.play({ ...fakes, copyPoint: gate.wait(fakes['copyPoint'] as never) }, async () => {
       const first = await start('copyPoints')
       await gate.reached()
-      expect(await endOf(run('copyPoints'))).toMatchObject({ code: 'BUSY', object: 'copies/orders/dr' })
+      expect(await awaitFailureDetails(run('copyPoints'))).toMatchObject({ code: 'BUSY', object: 'copies/orders/dr' })
       gate.open()
       expect(await first.result()).toMatchObject({ copies: [{ copied: [POINT] }] })
     })
@@ -173,7 +176,7 @@ describe('a backup', () => {
   const copied = (copies: string[], own = {}) =>
     sourceFakes({ resolveSource: async () => ({ driver: 'postgres-logical', ...(copies.length > 0 && { copies }) }), ...own })
 
-  test('is copied right after it, where the copies have no schedule of their own', async () => {
+  test('is replicated directly after publishing if replication has no schedule', async () => {
     await stage.play(copied(['dr']), async () => {
       expect(await run('backup')).toMatchObject({ outcome: 'success', id: POINT, copies: ['dr'], warnings: [] })
       expect(stage.ran.filter((name) => ['publish', 'copyPoint', 'planRetention'].includes(name))).toEqual([
@@ -185,9 +188,9 @@ describe('a backup', () => {
     })
   })
 
-  test('stays a point where its copy fails, and says so', async () => {
+  test('ends as degraded with a warning if replication fails', async () => {
     const copyPoint = async () => {
-      throw refused('SPACE_SHORT', 'the disk is full')
+      throw nonRetryableFailure('SPACE_SHORT', 'the disk is full')
     }
     await stage.play(copied(['dr'], { copyPoint }), async () => {
       const result = await run('backup')
@@ -196,7 +199,7 @@ describe('a backup', () => {
     })
   })
 
-  test('before a restore or a migration waits for no copies', async () => {
+  test('skips replication if its kind is pre_restore or pre_migration', async () => {
     await stage.play(copied(['dr']), async () => {
       for (const kind of ['pre_restore', 'pre_migration']) await run('backup', { kind })
       expect(stage.ran).not.toContain('copyPoint')
@@ -215,7 +218,7 @@ describe('a restore', () => {
     return { orders, id, key: artifacts[0]?.key ?? '' }
   }
 
-  test('prefers the repository of the source, and says nothing of copies', async () => {
+  test('prefers the source repository, and does not mention replicas', async () => {
     const { orders, id } = await withCopy()
     await orders.damage('dr', `holdfast/v1/orders/${id}/manifest.json`)
     await stage.play(orders.fakes, async () => {
@@ -226,7 +229,7 @@ describe('a restore', () => {
     })
   })
 
-  test('takes the copy where that repository is gone', async () => {
+  test('falls back to the replica if the source repository is missing', async () => {
     const { orders, id } = await withCopy()
     await rename(orders.pathOf('hot'), `${orders.pathOf('hot')}-gone`)
     await stage.play(orders.fakes, async () => {
@@ -237,7 +240,7 @@ describe('a restore', () => {
     })
   })
 
-  test('takes the copy where the point is damaged, whose failed proof stands where it was found', async () => {
+  test('falls back to the replica if the data is corrupt, and records a failed verification of the original', async () => {
     const { orders, id, key } = await withCopy()
     await orders.damage('hot', key)
     await stage.play(orders.fakes, async () => {
@@ -249,7 +252,7 @@ describe('a restore', () => {
     })
   })
 
-  test('takes the copy where the manifest was altered', async () => {
+  test('falls back to the replica if the manifest was altered', async () => {
     const { orders, id } = await withCopy()
     await orders.damage('hot', `holdfast/v1/orders/${id}/manifest.json`)
     await stage.play(orders.fakes, async () => {
@@ -257,16 +260,16 @@ describe('a restore', () => {
     })
   })
 
-  test('ends as without copies where none of them is whole', async () => {
+  test('fails with INTEGRITY if the original and the replica are both corrupt', async () => {
     const { orders, id, key } = await withCopy()
     for (const repository of ['hot', 'dr'] as const) await orders.damage(repository, key)
     await stage.play(orders.fakes, async () => {
-      expect(await endOf(run('restore', BACK))).toMatchObject({ code: 'INTEGRITY', object: expect.stringContaining(id) })
+      expect(await awaitFailureDetails(run('restore', BACK))).toMatchObject({ code: 'INTEGRITY', object: expect.stringContaining(id) })
       expect(orders.restored).toEqual([])
     })
   })
 
-  test('of a point that is kept off-site only takes it from there, which is nothing to warn of', async () => {
+  test('uses the replica without a warning if the recovery point exists only off-site', async () => {
     const { orders, id } = await withCopy()
     await orders.take(daysAgo(0))
     await (await orders.catalog('hot')).deletePoint('orders', id)
@@ -277,17 +280,20 @@ describe('a restore', () => {
     })
   })
 
-  test('from a repository that was named asks no other', async () => {
+  test('does not fall back if a repository was specified', async () => {
     const { orders, key } = await withCopy()
     await stage.play(orders.fakes, async () => {
       expect(await run('restore', { ...BACK, repository: 'dr' })).toMatchObject({ outcome: 'success', repository: 'dr' })
       await orders.damage('dr', key)
-      expect(await endOf(run('restore', { ...BACK, repository: 'dr' }))).toMatchObject({ code: 'INTEGRITY' })
-      expect(await endOf(run('restore', { ...BACK, repository: 'offsite' }))).toMatchObject({ code: 'NOT_FOUND', object: 'offsite' })
+      expect(await awaitFailureDetails(run('restore', { ...BACK, repository: 'dr' }))).toMatchObject({ code: 'INTEGRITY' })
+      expect(await awaitFailureDetails(run('restore', { ...BACK, repository: 'offsite' }))).toMatchObject({
+        code: 'NOT_FOUND',
+        object: 'offsite',
+      })
     })
   })
 
-  test.each(['read', 'full'])('is proved with the copy where the point is damaged, at depth %s too', async (depth) => {
+  test.each(['read', 'full'])('verification at depth %s falls back to the replica if the original is corrupt', async (depth) => {
     const { orders, id, key } = await withCopy()
     await orders.damage('hot', key)
     await stage.play(orders.fakes, async () => {

@@ -1,11 +1,11 @@
-/** What a failback does with what exists only on the old side, and with the copy that it was read from. */
+/** Tests how a failback handles writes that exist only on the old primary, and the saved copy of its data directory. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { WorkflowHandle } from '@temporalio/client'
 import type { FailbackReport, LostWrites } from '../../src/contract/failover.ts'
 import { approve, type RunCompletion, reject, retryStep, type RunView, skipStep, viewQuery } from '../../src/contract/messages.ts'
 import { until } from '../../src/process/wait.ts'
-import { pairFakes } from '../support/workflows/pair.ts'
-import { refused, sourceFakes } from '../support/workflows/source.ts'
+import { failoverGroupFakes } from '../support/workflows/pair.ts'
+import { nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { failureOf, type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -21,9 +21,9 @@ const WARNED: LostWrites = { ...WHOLE, warnings: ['shop: the lost transactions c
 const STEP = 'exportLostWrites'
 const by = { actor: 'bo', reason: 'looked at it' }
 
-const homeFakes = (lost: () => LostWrites | Promise<LostWrites>, own: Fakes = {}, approvals = 0): Fakes => ({
+const failbackFakes = (lost: () => LostWrites | Promise<LostWrites>, own: Fakes = {}, approvals = 0): Fakes => ({
   ...sourceFakes(),
-  ...pairFakes(
+  ...failoverGroupFakes(
     { from: 'west', to: 'east', fromHost: 'db2', toHost: 'db1', approvals: { count: approvals, withinMs: 60_000 } },
     {
       exportLostWrites: async () => lost(),
@@ -42,7 +42,7 @@ const start = (): Promise<WorkflowHandle> =>
     workflowId: `failback-${++count}`,
     args: [{ group: 'shop', reason: 'east is back', requestedBy: 'ana' }],
   })
-const viewed = (run: WorkflowHandle, check: (view: RunView) => boolean) =>
+const waitForView = (run: WorkflowHandle, check: (view: RunView) => boolean) =>
   until(
     async () => {
       const view = (await run.query(viewQuery)) as RunView
@@ -50,19 +50,19 @@ const viewed = (run: WorkflowHandle, check: (view: RunView) => boolean) =>
     },
     { timeoutMs: 60_000, everyMs: 50, what: 'the view' },
   )
-const parked = (run: WorkflowHandle) => viewed(run, (view) => view.awaiting?.what === STEP)
+const waitUntilPaused = (run: WorkflowHandle) => waitForView(run, (view) => view.awaiting?.what === STEP)
 const resultOf = (run: WorkflowHandle) => run.result() as Promise<FailbackReport & RunCompletion>
 
 for (const [what, lost, why] of [
   ['is not known', UNKNOWN, 'the WAL is damaged'],
   ['could not all be exported', WARNED, 'changed the schema'],
 ] as const) {
-  test(`where what only the old side has ${what} nothing is rebuilt before an operator says so, and its data stays`, async () => {
+  test(`waits for an operator before the rewind and keeps the old data if the set of lost writes ${what}`, async () => {
     await stage.play(
-      homeFakes(() => lost),
+      failbackFakes(() => lost),
       async () => {
         const run = await start()
-        const { awaiting } = await parked(run)
+        const { awaiting } = await waitUntilPaused(run)
         expect(awaiting).toMatchObject({ why: expect.stringContaining(why), can: expect.arrayContaining(['retryStep', 'skipStep']) })
         expect(stage.ran).not.toContain('rewindOldPrimary')
         await run.executeUpdate(skipStep, { args: [{ ...by, step: STEP }] })
@@ -80,13 +80,13 @@ for (const [what, lost, why] of [
   })
 }
 
-test('a loss that is known at the second look is exported, and then the run goes on by itself', async () => {
+test('continues and removes the old data if a retry exports the lost writes', async () => {
   let mended = false
   await stage.play(
-    homeFakes(() => (mended ? WHOLE : UNKNOWN)),
+    failbackFakes(() => (mended ? WHOLE : UNKNOWN)),
     async () => {
       const run = await start()
-      await parked(run)
+      await waitUntilPaused(run)
       mended = true
       await run.executeUpdate(retryStep, { args: [{ ...by, step: STEP }] })
       const report = await resultOf(run)
@@ -97,28 +97,28 @@ test('a loss that is known at the second look is exported, and then the run goes
   )
 })
 
-test('an export that was skipped keeps the old data, also through a re-clone', async () => {
+test('keeps the old data if the export was skipped, even after a reclone', async () => {
   const fail = async () => {
-    throw refused('SOURCE_UNFIT', 'in use')
+    throw nonRetryableFailure('SOURCE_UNFIT', 'in use')
   }
   const noRewind = async () => {
-    throw refused('REWIND_FAILED', 'no WAL back to the fork')
+    throw nonRetryableFailure('REWIND_FAILED', 'no WAL back to the fork')
   }
-  await stage.play(homeFakes(fail, { rewindOldPrimary: noRewind }), async () => {
+  await stage.play(failbackFakes(fail, { rewindOldPrimary: noRewind }), async () => {
     const run = await start()
-    await parked(run)
+    await waitUntilPaused(run)
     await run.executeUpdate(skipStep, { args: [{ ...by, step: STEP }] })
     expect(await resultOf(run)).toMatchObject({ outcome: 'degraded', method: 'reclone', kept: KEPT, lost: { known: false } })
     expect(stage.ran).not.toContain('removeKept')
   })
 })
 
-test('a copy that nobody needs goes as soon as the site streams: a plan that is rejected afterwards leaves none', async () => {
+test('removes the old data once the standby streams, before the plan is approved or rejected', async () => {
   await stage.play(
-    homeFakes(() => WHOLE, {}, 1),
+    failbackFakes(() => WHOLE, {}, 1),
     async () => {
       const run = await start()
-      await viewed(run, (view) => view.phase === 'approval' && view.plan !== undefined)
+      await waitForView(run, (view) => view.phase === 'approval' && view.plan !== undefined)
       expect(stage.ran.filter((name) => /Standby|Kept|Streaming|Primary/.test(name))).toEqual([
         'rewindOldPrimary',
         'awaitStreaming',
@@ -130,12 +130,12 @@ test('a copy that nobody needs goes as soon as the site streams: a plan that is 
   )
 })
 
-test('a copy that an earlier failback could not export stays where the site streams already, and the report names it', async () => {
+test('reports old data that was kept because an earlier failback could not export its lost writes', async () => {
   await stage.play(
-    homeFakes(() => WHOLE, { removeKept: async () => ({ kept: KEPT }) }, 1),
+    failbackFakes(() => WHOLE, { removeKept: async () => ({ kept: KEPT }) }, 1),
     async () => {
       const run = await start()
-      await viewed(run, (view) => view.phase === 'approval' && view.plan !== undefined)
+      await waitForView(run, (view) => view.phase === 'approval' && view.plan !== undefined)
       await run.executeUpdate(approve, { args: [{ ...by, planHash: 'abc123' }] })
       expect(await resultOf(run)).toMatchObject({ kept: KEPT })
     },

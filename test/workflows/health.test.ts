@@ -13,7 +13,7 @@ import { loadConfig } from '../../src/config/load.ts'
 import type { HoldfastError } from '../../src/core/errors.ts'
 import { listRuns } from '../../src/status/temporal.ts'
 import { reconcileSchedules } from '../../src/temporal/reconcile-schedules.ts'
-import { createGate, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
+import { createGate, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 import { catchStreams } from '../unit/cli/support.ts'
 
@@ -84,7 +84,7 @@ test('status exits with 0 only if workers run and the schedules exist and are no
 
 test('status exits with 3 after a failed backup, until a backup succeeds', async () => {
   const checksum = async () => {
-    throw refused('INTEGRITY', 'the checksum differs')
+    throw nonRetryableFailure('INTEGRITY', 'the checksum differs')
   }
   await stage.play(sourceFakes({ checksum }), () => expect(execute('backup', 'failing')).rejects.toThrow())
   await expect.poll(status, POLL).toEqual([3, 'backupFailed'])
@@ -96,7 +96,7 @@ test('a stalled backup makes status exit with 3, and is reported with its cause'
   await reconcileSchedules(stage.client, await loadConfig(file), { dryRun: false })
   const dump = () =>
     withWatchdog(Context.current(), { source: 'orders', timeout: '1s' }, () => new Promise<never>(() => {})).catch(
-      ({ code, message }: HoldfastError) => Promise.reject(refused(code, message)),
+      ({ code, message }: HoldfastError) => Promise.reject(nonRetryableFailure(code, message)),
     )
   await stage.play(sourceFakes({ dump }), () => expect(execute('backup', 'stalled')).rejects.toThrow())
   await expect.poll(status, POLL).toEqual([3, 'backupFailed'])

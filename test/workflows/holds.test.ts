@@ -1,4 +1,4 @@
-/** Holds whose try is given up and comes to its effect late: the real step, in a real run. */
+/** Tests stale attempts of the real hold activity in a real run. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { createRetentionActivities } from '../../activities/retention/retention.ts'
 import type { Services } from '../../activities/runtime/services.ts'
@@ -13,7 +13,7 @@ beforeAll(async () => {
 })
 afterAll(async () => stage?.close())
 
-test('a release that is tried again stands once, and its first try, late, lifts no hold that came after it', async () => {
+test('a retried release is recorded once, and its stale attempt does not release a later hold', async () => {
   const store = createMemoryStore()
   const catalog = catalogOn(store)
   await addPoint(store, POINT)

@@ -1,7 +1,7 @@
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { WORKFLOWS, type WorkflowType } from '../../src/contract/inputs.ts'
 import * as workflows from '../../workflows/index.ts'
-import { endOf, sourceFakes } from '../support/workflows/source.ts'
+import { awaitFailureDetails, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -14,10 +14,10 @@ const TYPES = Object.keys(WORKFLOWS) as WorkflowType[]
 const exampleOf = (type: WorkflowType): Record<string, unknown> => ({ ...WORKFLOWS[type].example })
 let count = 0
 
-/** How the run of this input ended; it may not have done anything before. */
+/** Starts a workflow with these arguments and returns how it ended. */
 async function refusalOf(type: WorkflowType, args: unknown[]) {
   const run = await stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args })
-  return endOf(run.result())
+  return awaitFailureDetails(run.result())
 }
 
 async function expectInvalid(type: WorkflowType, args: unknown[], names: string) {
@@ -40,10 +40,10 @@ test.each(TYPES)('%s accepts its own example', (type) => {
   expect(WORKFLOWS[type].schema.safeParse(WORKFLOWS[type].example).error).toBeUndefined()
 })
 
-test('a type that nobody wrote ends at once and names those that there are, instead of standing still', async () => {
+test('an unknown workflow type fails immediately and lists the valid types', async () => {
   await stage.play(sourceFakes(), async () => {
     const run = await stage.client.workflow.start('bakup', { taskQueue: 'holdfast', workflowId: `bakup-${++count}`, args: [{}] })
-    expect(await endOf(run.result())).toMatchObject({
+    expect(await awaitFailureDetails(run.result())).toMatchObject({
       code: 'INPUT_INVALID',
       object: 'bakup',
       message: expect.stringContaining('there is no workflow type "bakup"'),
@@ -52,7 +52,7 @@ test('a type that nobody wrote ends at once and names those that there are, inst
   })
 })
 
-describe('a run ends at once, before any step, and names what is wrong', () => {
+describe('a run fails before any activity and names the invalid input', () => {
   test('with an unknown field', async () => {
     await stage.play(sourceFakes(), async () => {
       await Promise.all(TYPES.map((type) => expectInvalid(type, [{ ...exampleOf(type), sauce: 'orders' }], 'Unrecognized key: "sauce"')))
@@ -60,7 +60,7 @@ describe('a run ends at once, before any step, and names what is wrong', () => {
     })
   })
 
-  test('with a field that is missing', async () => {
+  test('with a missing field', async () => {
     const without = TYPES.flatMap((type) =>
       Object.keys(exampleOf(type)).flatMap((field) => {
         const { [field]: _, ...rest } = exampleOf(type)
@@ -74,7 +74,7 @@ describe('a run ends at once, before any step, and names what is wrong', () => {
     })
   })
 
-  test('with a value of another type', async () => {
+  test('with a value of the wrong type', async () => {
     const wrong = TYPES.flatMap((type) =>
       Object.keys(exampleOf(type)).map((field) => ({ type, field, input: { ...exampleOf(type), [field]: [42] } })),
     )
@@ -84,7 +84,7 @@ describe('a run ends at once, before any step, and names what is wrong', () => {
     })
   })
 
-  test('with no input at all, where one is needed', async () => {
+  test('with no input, if input is required', async () => {
     const needy = TYPES.filter((type) => !WORKFLOWS[type].schema.safeParse({}).success)
     expect(TYPES.filter((type) => !needy.includes(type))).toEqual(['retention', 'rotateKeys', 'checkKeys', 'notify'])
     await stage.play(sourceFakes(), async () => {
@@ -93,7 +93,7 @@ describe('a run ends at once, before any step, and names what is wrong', () => {
     })
   })
 
-  test('with something that is no object', async () => {
+  test('with input that is not an object', async () => {
     await stage.play(sourceFakes(), async () => {
       await expectInvalid('backup', ['orders'], 'expected object, received string')
       await expectInvalid('backup', [['orders']], 'expected object, received array')

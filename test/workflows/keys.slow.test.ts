@@ -1,4 +1,4 @@
-/** Keys, from a backup by a worker that has none to a point that only the key in the safe opens: real steps, a real folder. */
+/** Tests backups without a private key, key rotation and key checks, with real activities and a real folder repository. */
 import { cp, mkdir, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -18,7 +18,7 @@ import { openServices, type WiredServices } from '../../workers/services.ts'
 import { type Identity, makeIdentity } from '../support/age.ts'
 import { catalogOn, keysIn, SIGNING, stranger } from '../support/catalog.ts'
 import { catchStreams } from '../unit/cli/support.ts'
-import { endOf, sourceFakes } from '../support/workflows/source.ts'
+import { awaitFailureDetails, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 import { initFolderRepository } from '../../scripts/toolbox/repositories.ts'
 
@@ -43,7 +43,7 @@ afterAll(async () => {
 })
 
 const opened: Omit<WiredServices, 'client'>[] = []
-/** The point of the source `settings`. Each test begins with a fresh copy of the repository that holds it. */
+/** The recovery point of the source `settings`. Each test starts with a fresh copy of its repository. */
 let id: string
 beforeAll(async () => {
   dir = await mkdtemp(join(tmpdir(), 'holdfast-rotation-'))
@@ -84,7 +84,7 @@ function configOf({ recipients, breakGlass, identityFile }: Keys) {
   }
 }
 
-/** A worker that knows these keys and no other. */
+/** Creates the services and activities of a worker that has only these keys. */
 function workerWith(known: Keys) {
   const services = openServices(parseConfig(JSON.stringify(configOf(known)), 'holdfast.yaml'))
   opened.push(services)
@@ -94,7 +94,7 @@ function workerWith(known: Keys) {
 }
 type Worker = ReturnType<typeof workerWith>
 
-/** Whoever serves the queues at the moment: workers come and go faster than their processes would. */
+/** The worker whose activities currently serve the task queues. Swapping it is faster than restarting a process. */
 let serving: Worker
 function withWorkers<T>(act: () => Promise<T>): Promise<T> {
   const names = Object.keys(workerWith({ recipients: [old] }).activities)
@@ -107,54 +107,54 @@ function withWorkers<T>(act: () => Promise<T>): Promise<T> {
   }
   return stage.play(Object.fromEntries(names.map((name) => [name, serve(name)])), act)
 }
-const onStage = (promise: string, act: () => Promise<void>) => test(promise, () => withWorkers(act))
+const testWithWorkers = (promise: string, act: () => Promise<void>) => test(promise, () => withWorkers(act))
 
 let count = 0
 async function start(worker: Worker, type: string, input: object) {
   serving = worker
   return stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [input] })
 }
-const play = async (worker: Worker, type: string, input: object = {}) => (await start(worker, type, input)).result()
-async function refusal(worker: Worker, type: string, input: object = {}) {
+const runWorkflow = async (worker: Worker, type: string, input: object = {}) => (await start(worker, type, input)).result()
+async function runUntilFailure(worker: Worker, type: string, input: object = {}) {
   const run = await start(worker, type, input)
-  const end = await endOf(run.result())
+  const end = await awaitFailureDetails(run.result())
   return { ...end, outcome: (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome) }
 }
 
-/** Takes a point of both sources by a worker without any identity. */
+/** Backs up both sources on a worker without an age identity. Returns the recovery point ID of `settings`. */
 async function backUp(): Promise<string> {
   const blind = workerWith({ recipients: [old], breakGlass: safe })
   const taken = []
-  for (const source of ['plans', 'settings']) taken.push(await play(blind, 'backup', { source }))
+  for (const source of ['plans', 'settings']) taken.push(await runWorkflow(blind, 'backup', { source }))
   expect(taken).toMatchObject([{ outcome: 'success', warnings: [] }, { outcome: 'success' }])
   return (taken[1] as { id: string }).id
 }
 
-/** Whether somebody with this identity and nothing else reads the whole point, as a proof does. */
-async function reads(identity: Identity, source = 'settings'): Promise<boolean> {
+/** Returns whether a verification at depth `read` succeeds with only this identity. */
+async function canDecrypt(identity: Identity, source = 'settings'): Promise<boolean> {
   const alone = workerWith({ recipients: [old], identityFile: identity.file })
   const run = await start(alone, 'verifyRestore', { source, depth: 'read' })
   return run.result().then(
     () => true,
     async () => {
-      expect(await endOf(run.result())).toMatchObject({ code: 'KEY_WRONG' })
+      expect(await awaitFailureDetails(run.result())).toMatchObject({ code: 'KEY_WRONG' })
       return false
     },
   )
 }
 
-onStage('a worker without any private key takes backups; what it stored opens with the key in the safe alone', async () => {
+testWithWorkers('a worker without an identity takes backups that the break-glass key alone can decrypt', async () => {
   const blind = workerWith({ recipients: [old], breakGlass: safe })
-  expect(await refusal(blind, 'verifyRestore', { source: 'settings', depth: 'read' })).toMatchObject({ code: 'KEY_MISSING' })
+  expect(await runUntilFailure(blind, 'verifyRestore', { source: 'settings', depth: 'read' })).toMatchObject({ code: 'KEY_MISSING' })
   const catalog = await blind.services.catalog('hot')
   const { manifest } = await catalog.readManifest('settings', id)
   expect(manifest.encryption.recipients).toEqual([old.recipient, safe.recipient])
   expect(await catalog.readersOf(manifest)).toEqual([old.recipient, safe.recipient])
-  expect(await reads(safe)).toBe(true)
-  expect(await reads(next)).toBe(false)
+  expect(await canDecrypt(safe)).toBe(true)
+  expect(await canDecrypt(next)).toBe(false)
 })
 
-onStage('a rotation makes every point readable for the new recipients, with or without break glass, and moves no data', async () => {
+testWithWorkers('rotation lets the new recipients and break-glass key decrypt, without rewriting data', async () => {
   const worker = workerWith({ recipients: [next], breakGlass: newSafe, identityFile: old.file })
   const store = await worker.services.store('hot')
   const data = async () => (await keysIn(store)).filter((key) => key.includes('/data/'))
@@ -162,52 +162,52 @@ onStage('a rotation makes every point readable for the new recipients, with or w
 
   const wanted = [next.recipient, newSafe.recipient]
   const former = { [old.recipient]: 1, [safe.recipient]: 1 }
-  const would = await play(worker, 'rotateKeys', { source: 'settings', dryRun: true })
+  const would = await runWorkflow(worker, 'rotateKeys', { source: 'settings', dryRun: true })
   expect(would).toMatchObject({ outcome: 'success', sources: [{ source: 'settings', points: 1, rotated: 1, ids: [id], former }] })
   expect(await keysIn(store, rotationsPrefix('settings', id))).toEqual([])
 
-  expect(await play(worker, 'rotateKeys')).toMatchObject({
+  expect(await runWorkflow(worker, 'rotateKeys')).toMatchObject({
     outcome: 'success',
     sources: [
       { source: 'plans', rotated: 1 },
       { source: 'settings', recipients: wanted, rotated: 1, former, problems: [] },
     ],
   })
-  expect(await reads(next)).toBe(true)
-  expect(await reads(newSafe)).toBe(true)
-  expect(await reads(next, 'plans')).toBe(true)
+  expect(await canDecrypt(next)).toBe(true)
+  expect(await canDecrypt(newSafe)).toBe(true)
+  expect(await canDecrypt(next, 'plans')).toBe(true)
   expect(await data()).toEqual(before)
 
-  // Nothing is left to do, also for a run that is repeated; nor is anything wrapped twice.
-  expect(await play(worker, 'rotateKeys', { source: 'settings' })).toMatchObject({ sources: [{ points: 1, rotated: 0, ids: [] }] })
+  // Rotation is idempotent: a repeated run wraps no key again.
+  expect(await runWorkflow(worker, 'rotateKeys', { source: 'settings' })).toMatchObject({ sources: [{ points: 1, rotated: 0, ids: [] }] })
   expect(await keysIn(store, rotationsPrefix('settings', id))).toHaveLength(1)
 })
 
-onStage('the next rotation needs only the key of the one before', async () => {
-  await play(workerWith({ recipients: [next], identityFile: old.file }), 'rotateKeys')
-  expect(await reads(newSafe)).toBe(false)
-  expect(await play(workerWith({ recipients: [newSafe], identityFile: next.file }), 'rotateKeys')).toMatchObject({
+testWithWorkers('a second rotation needs only the key of the previous rotation', async () => {
+  await runWorkflow(workerWith({ recipients: [next], identityFile: old.file }), 'rotateKeys')
+  expect(await canDecrypt(newSafe)).toBe(false)
+  expect(await runWorkflow(workerWith({ recipients: [newSafe], identityFile: next.file }), 'rotateKeys')).toMatchObject({
     sources: [{ rotated: 1 }, { rotated: 1 }],
   })
-  expect(await reads(newSafe)).toBe(true)
+  expect(await canDecrypt(newSafe)).toBe(true)
 })
 
-onStage('a rotation by somebody who cannot read a point leaves it as it is and fails, naming it', async () => {
-  expect(await refusal(workerWith({ recipients: [next], identityFile: next.file }), 'rotateKeys')).toMatchObject({
+testWithWorkers('rotation with a wrong or missing identity fails and grants no access', async () => {
+  expect(await runUntilFailure(workerWith({ recipients: [next], identityFile: next.file }), 'rotateKeys')).toMatchObject({
     code: 'KEY_WRONG',
     outcome: 'failed',
     message: expect.stringMatching(
       new RegExp(`plans: Cannot rotate the keys of 1 recovery point,.*settings: Cannot rotate .*${id}.*Cannot decrypt`),
     ),
   })
-  expect(await refusal(workerWith({ recipients: [next] }), 'rotateKeys', { source: 'settings' })).toMatchObject({
+  expect(await runUntilFailure(workerWith({ recipients: [next] }), 'rotateKeys', { source: 'settings' })).toMatchObject({
     code: 'KEY_MISSING',
     next: expect.stringContaining('identityFile'),
   })
-  expect(await reads(next)).toBe(false)
+  expect(await canDecrypt(next)).toBe(false)
 })
 
-onStage('a planted note is named, and keeps a rotation from believing that all is done', async () => {
+testWithWorkers('rotation fails and names a key record with an untrusted signature', async () => {
   const worker = workerWith({ recipients: [next], identityFile: old.file })
   const at = '2026-01-02T03:04:05.678Z'
   const note = { format: 'holdfast/v1', type: 'keys', source: 'settings', id, at, workflowId: 'w', runId: 'r' } as const
@@ -216,29 +216,31 @@ onStage('a planted note is named, and keeps a rotation from believing that all i
     headers: [],
     recipients: [next.recipient],
   })
-  expect(await refusal(worker, 'rotateKeys', { source: 'settings' })).toMatchObject({
+  expect(await runUntilFailure(worker, 'rotateKeys', { source: 'settings' })).toMatchObject({
     code: 'SIGNATURE_INVALID',
     message: expect.stringContaining(planted),
   })
 })
 
-onStage('the check opens the oldest point of every source, and fails the day that nobody can', async () => {
-  const checked = await play(workerWith({ recipients: [next], identityFile: old.file }), 'checkKeys')
+testWithWorkers('the key check decrypts a recovery point of every source, and fails if it cannot', async () => {
+  const checked = await runWorkflow(workerWith({ recipients: [next], identityFile: old.file }), 'checkKeys')
   expect(checked).toMatchObject({
     outcome: 'success',
     sources: [{ source: 'plans' }, { source: 'settings', point: id, looked: 'whole' }],
   })
 
   const lost = workerWith({ recipients: [next], identityFile: next.file })
-  expect(await refusal(lost, 'checkKeys')).toMatchObject({
+  expect(await runUntilFailure(lost, 'checkKeys')).toMatchObject({
     code: 'KEY_WRONG',
     outcome: 'failed',
     message: expect.stringMatching(/Cannot decrypt .*plans.*; .*settings/),
   })
-  expect(await refusal(workerWith({ recipients: [old] }), 'checkKeys', { source: 'settings' })).toMatchObject({ code: 'KEY_MISSING' })
+  expect(await runUntilFailure(workerWith({ recipients: [old] }), 'checkKeys', { source: 'settings' })).toMatchObject({
+    code: 'KEY_MISSING',
+  })
 
-  await play(workerWith({ recipients: [next], identityFile: old.file }), 'rotateKeys')
-  expect(await play(lost, 'checkKeys', { source: 'settings' })).toMatchObject({ sources: [{ point: id }] })
+  await runWorkflow(workerWith({ recipients: [next], identityFile: old.file }), 'rotateKeys')
+  expect(await runWorkflow(lost, 'checkKeys', { source: 'settings' })).toMatchObject({ sources: [{ point: id }] })
 })
 
 async function statusText(): Promise<string> {
@@ -250,7 +252,7 @@ async function statusText(): Promise<string> {
   return streams.stdout
 }
 
-onStage('a look that failed stays in sight until one at all sources ends well', async () => {
+testWithWorkers('status shows a failed key check until a check of all sources succeeds', async () => {
   const seen = async (ended: string) => {
     const found = () => findLastKeyCheck(stage.client)
     return until(async () => ((await found())?.workflowId === ended ? found() : undefined), {
@@ -280,7 +282,7 @@ onStage('a look that failed stays in sight until one at all sources ends well', 
   expect(await statusText()).not.toContain('could not decrypt')
 })
 
-onStage('no key and nothing of an identity file stands in a history', async () => {
+testWithWorkers('the workflow history of a rotation contains no private or wrapped key', async () => {
   const worker = workerWith({ recipients: [next], identityFile: old.file })
   const run = await start(worker, 'rotateKeys', {})
   await run.result()

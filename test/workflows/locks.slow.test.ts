@@ -1,11 +1,11 @@
-/** How runs exclude and pre-empt each other. */
+/** Tests mutual exclusion and preemption between runs. */
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { lockQuery, type LockView, type RunView, viewQuery } from '../../src/contract/messages.ts'
 import { PRIORITY } from '../../src/contract/constants.ts'
 import { until } from '../../src/process/wait.ts'
-import { pairFakes, PLAN } from '../support/workflows/pair.ts'
-import { createGate, endOf, FINGERPRINT, refused, sourceFakes } from '../support/workflows/source.ts'
+import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
+import { createGate, awaitFailureDetails, FINGERPRINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -16,24 +16,24 @@ afterAll(async () => stage?.close())
 let count = 0
 
 describe('locks', () => {
-  /** Workflow ids are new in each test, and so are sources: what one test leaves running stands in nobody's way. */
+  /** Each test uses new workflow IDs and sources, so that runs left by one test cannot block another. */
   const start = (type: string, input: object): Promise<WorkflowHandle> =>
     stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [input] })
   const restoreInput = (source: string) => ({ source, recoveryPoint: 'latest', requestedBy: 'ana' })
   const lockOf = async (resource: string): Promise<LockView> => stage.client.workflow.getHandle(`lock/${resource}`).query(lockQuery)
-  const waitsFor = (resource: string, waiting: string[]) =>
+  const waitForQueue = (resource: string, waiting: string[]) =>
     until(async () => expect.objectContaining({ waiting }).asymmetricMatch(await lockOf(resource)), {
       timeoutMs: 60_000,
       everyMs: 200,
       what: `${waiting} before ${resource}`,
     })
-  const isFree = (resource: string) =>
+  const waitUntilFree = (resource: string) =>
     until(async () => (await stage.client.workflow.getHandle(`lock/${resource}`).describe()).status.name === 'COMPLETED', {
       timeoutMs: 60_000,
       what: `${resource} free`,
     })
   const failoverOf = (source: string, own: Fakes = {}, others: string[] = []): Fakes =>
-    pairFakes(
+    failoverGroupFakes(
       { source, approvals: { count: 0, withinMs: 1 } },
       {
         describeGroup: async () => ({
@@ -48,8 +48,11 @@ describe('locks', () => {
     )
   const secondsOf = (time?: { seconds?: unknown; nanos?: number | null } | null): number =>
     Number(time?.seconds ?? 0) + (time?.nanos ?? 0) / 1e9
-  /** How long the holder of a lock was given to let go, by the server's clock, and how long the lock meant to wait for it. */
-  const graceOf = async (resource: string): Promise<{ given: number; meant: number }> => {
+  /**
+   * Reads the grace period of a preempted lock holder from the history, in seconds: `given` by the server's clock, and `meant` by the
+   * lock's timers.
+   */
+  const readGracePeriod = async (resource: string): Promise<{ given: number; meant: number }> => {
     const { events } = await stage.client.workflow.getHandle(`lock/${resource}`).fetchHistory()
     const all = events ?? []
     const signalled = (from: number, name?: string) =>
@@ -66,13 +69,13 @@ describe('locks', () => {
   }
   const failover = (group: string) => start('failover', { group, mode: 'unplanned', reason: 'east is down', requestedBy: 'ana' })
 
-  test('a second backup of a source is refused at once, naming the holder and how to go on', async () => {
+  test('refuses a second backup of a source with BUSY, and names the lock holder', async () => {
     const gate = createGate()
     await stage.play(sourceFakes({ dump: gate.wait(sourceFakes()['dump'] as never) }), async () => {
       const first = await start('backup', { source: 'orders' })
       await gate.reached()
       const second = await start('backup', { source: 'orders' })
-      const end = await endOf(second.result())
+      const end = await awaitFailureDetails(second.result())
       expect(end).toMatchObject({ code: 'BUSY', object: 'source/orders', next: expect.stringContaining(first.workflowId) })
       expect(end.message).toContain(`backup of orders (${first.workflowId})`)
       gate.open()
@@ -80,7 +83,7 @@ describe('locks', () => {
     })
   })
 
-  test('backups of two sources run beside each other', async () => {
+  test('backups of different sources run concurrently', async () => {
     const gate = createGate()
     const dump = sourceFakes()['dump'] as never
     await stage.play(
@@ -99,7 +102,7 @@ describe('locks', () => {
     )
   })
 
-  test('a restore waits for the proof that runs, and goes on when it ends', async () => {
+  test('a restore waits for a running verification to finish', async () => {
     const gate = createGate()
     const proof = sourceFakes()['proveRestore'] as (input: { depth: string }) => Promise<unknown>
     await stage.play(
@@ -108,7 +111,7 @@ describe('locks', () => {
         const held = await start('verifyRestore', { source: 'waits', depth: 'full' })
         await gate.reached()
         const restore = await start('restore', restoreInput('waits'))
-        await waitsFor('points/waits', ['restore of waits'])
+        await waitForQueue('points/waits', ['restore of waits'])
         expect(stage.ran).not.toContain('restoreAside')
         gate.open()
         await held.result()
@@ -117,25 +120,25 @@ describe('locks', () => {
     )
   })
 
-  test('a restore over a live database waits for its running backup, and takes its safety backup under its own lock', async () => {
+  test('a restore in place waits for a running backup, and takes its safety backup under its own lock', async () => {
     const gate = createGate()
     const dump = sourceFakes()['dump'] as never
     await stage.play(sourceFakes({ dump: gate.wait(dump) }), async () => {
       const held = await start('backup', { source: 'live' })
       await gate.reached()
       const restore = await start('restore', { ...restoreInput('live'), target: 'live', confirm: FINGERPRINT })
-      await waitsFor('source/live', ['restore of live'])
+      await waitForQueue('source/live', ['restore of live'])
       expect(stage.ran).not.toContain('checkRestore')
       const waiting = async () => ((await restore.query(viewQuery)) as RunView).waitsFor
       await until(async () => (await waiting()) === `backup of live (${held.workflowId})`, { timeoutMs: 60_000, what: 'whom it waits for' })
       gate.open()
       await held.result()
       expect(await restore.result()).toMatchObject({ target: 'live', keptAs: 'shop_pre_restore', safetyBackup: expect.any(String) })
-      await isFree('source/live')
+      await waitUntilFree('source/live')
     })
   })
 
-  test('a failover takes the source from a running backup, which ends as PREEMPTED with what it had stored removed', async () => {
+  test('a failover preempts a running backup, which discards its data and fails with PREEMPTED', async () => {
     const gate = createGate()
     const dump = sourceFakes()['dump'] as never
     await stage.play({ ...sourceFakes({ dump: gate.wait(dump) }), ...failoverOf('taken') }, async () => {
@@ -143,7 +146,7 @@ describe('locks', () => {
       await gate.reached()
       const takes = await failover('taken')
       await until(() => stage.ran.includes('inspect'), { timeoutMs: 60_000, what: 'the failover at work' })
-      expect(await endOf(backup.result())).toMatchObject({
+      expect(await awaitFailureDetails(backup.result())).toMatchObject({
         code: 'PREEMPTED',
         object: 'failover of taken',
         next: 'start it again when the failover has finished',
@@ -155,7 +158,7 @@ describe('locks', () => {
     })
   })
 
-  test('a failover goes on although what it pre-empted does not let go', async () => {
+  test('a failover continues after the grace period if the preempted run does not release the lock', async () => {
     const gate = createGate()
     const deaf = createGate()
     const fakes = sourceFakes({
@@ -170,17 +173,17 @@ describe('locks', () => {
         expect(await takes.result()).toMatchObject({ outcome: 'success' })
         expect((await backup.describe()).status.name).toBe('RUNNING')
       } finally {
-        // Else the worker of a test that fails waits for it for ever.
+        // Otherwise the worker would wait for this activity forever if the test fails.
         deaf.open()
       }
-      expect((await endOf(backup.result())).code).toBe('PREEMPTED')
-      const { given, meant } = await graceOf('source/deaf')
+      expect((await awaitFailureDetails(backup.result())).code).toBe('PREEMPTED')
+      const { given, meant } = await readGracePeriod('source/deaf')
       expect(given).toBeGreaterThanOrEqual(8)
       expect(meant).toBeLessThanOrEqual(8.1)
     })
   })
 
-  test('a failover asks for all that it takes at once: their holders let go side by side', async () => {
+  test('a failover requests all its source locks at once, so that their holders are preempted concurrently', async () => {
     const gate = createGate()
     const deaf = createGate()
     const fakes = sourceFakes({
@@ -199,11 +202,14 @@ describe('locks', () => {
         .filter(({ input }) => /"resource":"source\/(left|right)"/.test(String(input?.payloads?.[0]?.data)))
         .map(({ workflowTaskCompletedEventId }) => String(workflowTaskCompletedEventId))
       expect(requests).toEqual([expect.any(String), requests[0]])
-      expect((await Promise.all(backups.map((run) => endOf(run.result())))).map(({ code }) => code)).toEqual(['PREEMPTED', 'PREEMPTED'])
+      expect((await Promise.all(backups.map((run) => awaitFailureDetails(run.result())))).map(({ code }) => code)).toEqual([
+        'PREEMPTED',
+        'PREEMPTED',
+      ])
     })
   })
 
-  test('a restore that waits for its pair lets go of the source at once when a failover takes that', async () => {
+  test('a failover preempts a restore that holds the source lock while it waits for the group lock', async () => {
     const [planning, fencing] = [createGate(), createGate()]
     const { planSwitch, fenceOldPrimary } = failoverOf('nested')
     const own = { planSwitch: planning.wait(planSwitch as never), fenceOldPrimary: fencing.wait(fenceOldPrimary as never) }
@@ -212,23 +218,23 @@ describe('locks', () => {
       const takes = await failover('nested')
       await planning.reached()
       const restore = await start('restore', { ...restoreInput('nested'), target: 'live', confirm: FINGERPRINT })
-      await waitsFor('group/nested', ['restore of nested'])
+      await waitForQueue('group/nested', ['restore of nested'])
       planning.open()
-      // The failover still has the pair that the restore waits for.
-      expect(await endOf(restore.result())).toMatchObject({ code: 'PREEMPTED', object: 'failover of nested' })
+      // The failover still holds the group lock that the restore waits for.
+      expect(await awaitFailureDetails(restore.result())).toMatchObject({ code: 'PREEMPTED', object: 'failover of nested' })
       fencing.open()
       expect(await takes.result()).toMatchObject({ outcome: 'success' })
     })
   })
 
-  test('a second failover of a pair is refused at once, and takes nothing from anybody', async () => {
+  test('refuses a second failover of a group with BUSY, before it requests the source lock', async () => {
     const gate = createGate()
-    const fenceOldPrimary = pairFakes()['fenceOldPrimary'] as never
+    const fenceOldPrimary = failoverGroupFakes()['fenceOldPrimary'] as never
     await stage.play({ ...sourceFakes(), ...failoverOf('twice', { fenceOldPrimary: gate.wait(fenceOldPrimary) }) }, async () => {
       const first = await failover('twice')
       await gate.reached()
       const second = await failover('twice')
-      expect(await endOf(second.result())).toMatchObject({
+      expect(await awaitFailureDetails(second.result())).toMatchObject({
         code: 'BUSY',
         object: 'group/twice',
         next: expect.stringContaining(first.workflowId),
@@ -239,7 +245,7 @@ describe('locks', () => {
     })
   })
 
-  test('a failover that is not ready has taken nothing: the backup under way goes on', async () => {
+  test('a failover that fails with NOT_READY does not preempt a running backup', async () => {
     const gate = createGate()
     const dump = gate.wait(sourceFakes()['dump'] as never)
     const planSwitch = async () => ({
@@ -250,14 +256,14 @@ describe('locks', () => {
     await stage.play({ ...sourceFakes({ dump }), ...failoverOf('unready', { planSwitch }) }, async () => {
       const backup = await start('backup', { source: 'unready' })
       await gate.reached()
-      expect(await endOf((await failover('unready')).result())).toMatchObject({ code: 'NOT_READY' })
+      expect(await awaitFailureDetails((await failover('unready')).result())).toMatchObject({ code: 'NOT_READY' })
       gate.open()
       expect(await backup.result()).toMatchObject({ outcome: 'success' })
       expect(gate.cancelled).toBe(0)
     })
   })
 
-  test('a holder that was terminated blocks nobody, neither who comes later nor who waits already', async () => {
+  test('a terminated lock holder blocks neither waiting nor later runs', async () => {
     const gate = createGate()
     const dump = sourceFakes()['dump'] as never
     let held = true
@@ -267,14 +273,14 @@ describe('locks', () => {
         const first = await start('backup', { source: 'gone' })
         await gate.reached()
         const restore = await start('restore', { ...restoreInput('gone'), target: 'live', confirm: FINGERPRINT })
-        await waitsFor('source/gone', ['restore of gone'])
+        await waitForQueue('source/gone', ['restore of gone'])
         held = false
         await first.terminate()
         await restore.result()
 
         held = true
         const second = await start('backup', { source: 'later' })
-        // By now the first may know that its run has ended.
+        // The first backup's activity may have been cancelled by now, so both states are counted.
         await until(() => gate.waiting + gate.cancelled > 1, { timeoutMs: 60_000, what: 'the second backup' })
         held = false
         await second.terminate()
@@ -284,7 +290,7 @@ describe('locks', () => {
     )
   })
 
-  test('of eight that wait for one source, no two are at work at once', async () => {
+  test('eight verifications of one source run one at a time', async () => {
     let now = 0
     let most = 0
     const proof = sourceFakes()['proveRestore'] as Fakes[string]
@@ -301,11 +307,11 @@ describe('locks', () => {
       const results = await Promise.all(runs.map((run) => run.result()))
       expect(results.map((result) => result.ok)).toEqual(Array.from({ length: 8 }, () => true))
       expect(most).toBe(1)
-      await isFree('points/crowd')
+      await waitUntilFree('points/crowd')
     })
   })
 
-  test('the lock shows its holder, how long it has it, and who may take it', async () => {
+  test('the lock query returns the holder, its age, and the kinds of run that may preempt it', async () => {
     const gate = createGate()
     await stage.play(sourceFakes({ dump: gate.wait(sourceFakes()['dump'] as never) }), async () => {
       const run = await start('backup', { source: 'shown' })
@@ -321,11 +327,11 @@ describe('locks', () => {
       })
       gate.open()
       await run.result()
-      await isFree('source/shown')
+      await waitUntilFree('source/shown')
     })
   })
 
-  test('who waits longest is not served first: restore before verify', async () => {
+  test('serves waiting runs by priority, so a restore overtakes an earlier verification', async () => {
     const gate = createGate()
     const order: string[] = []
     const proof = sourceFakes()['proveRestore'] as (input: { depth: string; runId: string }) => Promise<unknown>
@@ -340,9 +346,9 @@ describe('locks', () => {
       const held = await start('verifyRestore', { source: 'order', depth: 'full' })
       await gate.reached()
       const verify = await start('verifyRestore', { source: 'order', depth: 'read' })
-      await waitsFor('points/order', ['verification of order'])
+      await waitForQueue('points/order', ['verification of order'])
       const restore = await start('restore', restoreInput('order'))
-      await waitsFor('points/order', ['restore of order', 'verification of order'])
+      await waitForQueue('points/order', ['restore of order', 'verification of order'])
       gate.open()
       await Promise.all([held, verify, restore].map((run) => run.result()))
       expect(order).toEqual(['list', 'read'])
@@ -350,26 +356,26 @@ describe('locks', () => {
     })
   })
 
-  test('the lock is free again after a failure and after a cancel', async () => {
+  test('releases the lock after a failure and after a cancellation', async () => {
     const gate = createGate()
     let dump: Fakes[string] = async () => {
-      throw refused('PROCESS_FAILED', 'pg_dump exited with 1')
+      throw nonRetryableFailure('PROCESS_FAILED', 'pg_dump exited with 1')
     }
     await stage.play(sourceFakes({ dump: (input) => dump(input) }), async () => {
-      expect((await endOf((await start('backup', { source: 'freed' })).result())).code).toBe('PROCESS_FAILED')
-      await isFree('source/freed')
+      expect((await awaitFailureDetails((await start('backup', { source: 'freed' })).result())).code).toBe('PROCESS_FAILED')
+      await waitUntilFree('source/freed')
       dump = gate.wait(sourceFakes()['dump'] as never)
       const run = await start('backup', { source: 'freed' })
       await gate.reached()
       await run.cancel()
-      expect((await endOf(run.result())).code).toBe('CancelledFailure')
-      await isFree('source/freed')
+      expect((await awaitFailureDetails(run.result())).code).toBe('CancelledFailure')
+      await waitUntilFree('source/freed')
       dump = sourceFakes()['dump'] as Fakes[string]
       expect(await (await start('backup', { source: 'freed' })).result()).toMatchObject({ outcome: 'success' })
     })
   })
 
-  test('a lock that cannot ask after its holder keeps it: nobody gets in beside it', async () => {
+  test('the lock workflow keeps running if it cannot check whether the holder is still open', async () => {
     const gate = createGate()
     let asked = 0
     const fakes = sourceFakes({

@@ -1,7 +1,7 @@
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
-import { refused, sourceFakes } from '../support/workflows/source.ts'
+import { nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -20,7 +20,7 @@ const start = (input: object = {}): Promise<WorkflowHandle> =>
 const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const copyTargets = async () => ({ targets: [{ to: 'dr', verify: 'read', log: true }] })
 
-test('the log of a source goes where its points went, after these', async () => {
+test('replicates the WAL after the recovery points, to the same repository', async () => {
   const asked: unknown[] = []
   const copyLogs = async (request: unknown) => {
     asked.push(request)
@@ -38,9 +38,9 @@ test('the log of a source goes where its points went, after these', async () => 
   })
 })
 
-test('a log that cannot be copied keeps no point from its copy, and is no success', async () => {
+test('still replicates recovery points if WAL replication fails, and ends as degraded', async () => {
   const copyLogs = async () => {
-    throw refused('STORE_DENIED', 'no access to the log')
+    throw nonRetryableFailure('STORE_DENIED', 'no access to the log')
   }
   await stage.play(sourceFakes({ copyTargets, copyLogs }), async () => {
     const run = await start()
@@ -52,7 +52,7 @@ test('a log that cannot be copied keeps no point from its copy, and is no succes
   })
 })
 
-test('what the copy of a log lacks is named by the run, which is no success', async () => {
+test('reports gaps in the replicated WAL, and ends as degraded', async () => {
   const lacking = 'entries 11 to 20 of pages-2 are missing: later moments cannot be recovered from 20250101_120000_full'
   const copyLogs = async () => [{ archive: 'pages-2', segments: 2, bytes: 64, problems: [lacking] }]
   await stage.play(sourceFakes({ copyTargets, copyLogs }), async () => {
@@ -65,7 +65,7 @@ test('what the copy of a log lacks is named by the run, which is no success', as
   })
 })
 
-test('of a source without a log nothing is asked', async () => {
+test('skips WAL replication for a source without WAL', async () => {
   await stage.play(sourceFakes(), async () => {
     expect(await (await start()).result()).toMatchObject({ outcome: 'success' })
     expect(stage.ran).not.toContain('copyLogs')

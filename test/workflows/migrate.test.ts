@@ -1,7 +1,7 @@
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
-import { endOf, FINGERPRINT, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
+import { awaitFailureDetails, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -17,12 +17,16 @@ const migrate = (input: object = {}) => start('migrate', { schemaVersion: 3, run
 const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const order = (...names: string[]) => stage.ran.filter((name) => names.includes(name))
 const fail = async () => {
-  throw refused('PROCESS_FAILED', 'migrate.sh exited with 1: no such column', 'read what the program printed: it is in the message')
+  throw nonRetryableFailure(
+    'PROCESS_FAILED',
+    'migrate.sh exited with 1: no such column',
+    'read what the program printed: it is in the message',
+  )
 }
-const WAY_BACK = ['endMigration', 'liveFingerprint', 'restoreAside', 'swapIn']
+const ROLLBACK_STEPS = ['endMigration', 'liveFingerprint', 'restoreAside', 'swapIn']
 
 describe('a migration', () => {
-  test('takes a recovery point of its own kind first, then runs, then is checked', async () => {
+  test('publishes a pre_migration recovery point, then runs, then is checked', async () => {
     const published: unknown[] = []
     const asked: unknown[] = []
     const fakes = sourceFakes({
@@ -44,7 +48,7 @@ describe('a migration', () => {
       })
       expect(published).toMatchObject([{ kind: 'pre_migration', description: 'Pre-migration to v3', schemaVersion: 2 }])
       expect(asked).toEqual([{ source: 'orders', run: 'default', schemaVersion: 3 }])
-      expect(order('planMigration', 'publish', 'runMigration', 'checkMigration', ...WAY_BACK)).toEqual([
+      expect(order('planMigration', 'publish', 'runMigration', 'checkMigration', ...ROLLBACK_STEPS)).toEqual([
         'planMigration',
         'publish',
         'runMigration',
@@ -57,7 +61,7 @@ describe('a migration', () => {
   test.each([
     ['runMigration', { runMigration: fail }],
     ['checkMigration', { checkMigration: fail }],
-  ])('whose %s fails is ended and the source restored from its point, with the fingerprint of this moment', async (_, fakes) => {
+  ])('is rolled back to its recovery point with the current fingerprint if %s fails', async (_, fakes) => {
     const swapped: { confirm: string; id: string }[] = []
     const swapIn = async (input: { confirm: string; id: string }) => {
       swapped.push(input)
@@ -65,11 +69,11 @@ describe('a migration', () => {
     }
     await stage.play(sourceFakes({ ...fakes, swapIn }), async () => {
       const run = await migrate()
-      const end = await endOf(run.result())
+      const end = await awaitFailureDetails(run.result())
       expect(end).toMatchObject({ code: 'MIGRATION_FAILED', object: 'default' })
       expect(end.message).toContain(`no such column. orders was restored from ${POINT}`)
       expect(swapped).toMatchObject([{ confirm: FINGERPRINT, id: POINT }])
-      expect(order(...WAY_BACK)).toEqual(WAY_BACK)
+      expect(order(...ROLLBACK_STEPS)).toEqual(ROLLBACK_STEPS)
       expect(await outcomeOf(run)).toBe('failed')
     })
   })

@@ -1,4 +1,4 @@
-/** The watch as a schedule runs it: real state, real receivers, a real Temporal. */
+/** Tests the scheduled notify workflow with real activities, real receivers and a real Temporal server. */
 import { Context } from '@temporalio/activity'
 import type { Client, ScheduleHandle } from '@temporalio/client'
 import { afterAll, afterEach, beforeAll, beforeEach, expect, test } from 'vitest'
@@ -10,9 +10,9 @@ import type { WorkflowResult } from '../../src/contract/results.ts'
 import { until } from '../../src/process/wait.ts'
 import { createMemoryStore } from '../../src/repository/stores/memory.ts'
 import { reconcileSchedules } from '../../src/temporal/reconcile-schedules.ts'
-import { addPoint, catalogOn, proofOf } from '../support/catalog.ts'
+import { addPoint, catalogOn, buildTestVerificationRecord } from '../support/catalog.ts'
 import { type HttpReceiver, headerOf, type MailServer, startHttpReceiver, startMailServer } from '../support/receivers.ts'
-import { failing } from '../support/workflows/failing.ts'
+import { withFailureConversion } from '../support/workflows/failing.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
 const WAIT = { timeoutMs: 60_000 }
@@ -37,8 +37,8 @@ afterEach(async () => {
   await mail.close()
 })
 
-/** A run goes on from the last one, but no test from the one before it. */
-function withoutPast({ workflow }: Client): Client {
+/** Hides runs that started before now. Each run continues from the state of the previous run, which must not leak between tests. */
+function hideEarlierRuns({ workflow }: Client): Client {
   const begun = new Date().toISOString()
   const list = (options: { query: string }) => workflow.list({ ...options, query: `${options.query} AND StartTime > '${begun}'` })
   return Object.create(stage.client, { workflow: { value: Object.create(workflow, { list: { value: list } }) } })
@@ -61,19 +61,19 @@ ${more}`,
     'holdfast.yaml',
   )
 
-/** The real activities, on a repository in memory. */
+/** Returns the real activities, on an in-memory repository. */
 function activitiesOf(config: Config): Fakes {
   const repositoryDriver = async () => ({}) as RepositoryDriver
   const services = {
     config,
-    client: withoutPast(stage.client),
+    client: hideEarlierRuns(stage.client),
     catalog: async () => catalogOn(store),
     repositoryDriver,
   } as Partial<Services> as Services
-  return failing(createNotifyActivities(services) as unknown as Fakes)
+  return withFailureConversion(createNotifyActivities(services) as unknown as Fakes)
 }
 
-/** As `holdfast apply` makes it, but it looks only when it is told to. */
+/** Creates the schedule like `holdfast apply`, and pauses it so that it runs only when triggered. */
 async function schedule(config: Config): Promise<ScheduleHandle> {
   expect(await reconcileSchedules(stage.client, config, { dryRun: false })).toMatchObject({ create: [ID] })
   const handle = stage.client.schedule.getHandle(ID)
@@ -81,7 +81,7 @@ async function schedule(config: Config): Promise<ScheduleHandle> {
   return handle
 }
 
-/** The id of a run that the schedule starts now. */
+/** Triggers the schedule and returns the workflow ID of the new run. */
 async function start(handle: ScheduleHandle): Promise<string> {
   const started = async () => (await handle.describe()).info.recentActions.map(({ action }) => action.workflow.firstExecutionRunId)
   const before = await started()
@@ -93,37 +93,37 @@ async function start(handle: ScheduleHandle): Promise<string> {
   return runs.info.recentActions.at(-1)?.action.workflow.workflowId ?? ''
 }
 
-const look = async (handle: ScheduleHandle): Promise<WorkflowResult<'notify'>> =>
+const runOnce = async (handle: ScheduleHandle): Promise<WorkflowResult<'notify'>> =>
   stage.client.workflow.getHandle(await start(handle)).result() as Promise<WorkflowResult<'notify'>>
 
-/** The paused schedule is an incident too. */
-const sourceThreads = async (handle: ScheduleHandle) => (await look(handle)).threads.filter(({ id }) => id.startsWith('source/'))
+/** Filters for source incidents, because the paused schedule is an incident too. */
+const sourceThreads = async (handle: ScheduleHandle) => (await runOnce(handle)).threads.filter(({ id }) => id.startsWith('source/'))
 
-/** The first words of what Slack got. */
+/** The first line of each message that Slack received. */
 const posts = (): string[] => chat.received.map(({ body }) => body.text.split('\n')[0])
 const NEVER = '[P1] orders: it was never backed up'
 
 async function backUp(): Promise<void> {
   const manifest = await addPoint(store, '20260115_120000_manual')
   const { digest } = await catalogOn(store).readManifest('orders', manifest.id)
-  await catalogOn(store).appendProof(proofOf(manifest, digest))
+  await catalogOn(store).appendProof(buildTestVerificationRecord(manifest, digest))
 }
 
-test('an incident is told once on each channel, and once that it is over, however often the schedule looks', async () => {
+test('notifies each channel once when an incident opens and once when it resolves, across repeated runs', async () => {
   const config = configOf()
   await stage.play(activitiesOf(config), async () => {
     const handle = await schedule(config)
-    for (let looks = 0; looks < 3; looks++) expect(await look(handle)).toMatchObject({ outcome: 'success', unsent: [] })
+    for (let looks = 0; looks < 3; looks++) expect(await runOnce(handle)).toMatchObject({ outcome: 'success', unsent: [] })
     expect(posts()).toEqual([NEVER])
     expect(mail.mails.map((one) => headerOf(one, 'Subject'))).toEqual([NEVER])
     await backUp()
-    for (let looks = 0; looks < 2; looks++) await look(handle)
+    for (let looks = 0; looks < 2; looks++) await runOnce(handle)
     expect(posts()).toEqual([NEVER, `Over: ${NEVER}`])
     expect(mail.mails.map((one) => headerOf(one, 'Subject'))).toEqual([NEVER, `Re: ${NEVER}`])
   })
 })
 
-test('a mail server that is away keeps no other channel from being told, shows in the result, and gets its message later', async () => {
+test('an unreachable mail server degrades the run, does not block other channels, and gets its message later', async () => {
   const config = configOf()
   const port = Number(mail.server.split(':')[1])
   await mail.close()
@@ -134,29 +134,29 @@ test('a mail server that is away keeps no other channel from being told, shows i
     const result = (await stage.client.workflow.getHandle(run).result()) as WorkflowResult<'notify'>
     expect(result).toMatchObject({ outcome: 'degraded', unsent: [{ to: 'mail', code: 'RECEIVER_UNREACHABLE' }] })
     mail = await startMailServer({}, port)
-    expect(await look(handle)).toMatchObject({ outcome: 'success' })
+    expect(await runOnce(handle)).toMatchObject({ outcome: 'success' })
     expect(mail.mails).toHaveLength(1)
     expect(posts()).toEqual([NEVER])
   })
 })
 
-test('an incident that is over before its time is never told', async () => {
+test('does not notify about an incident that resolves before its delay has passed', async () => {
   const config = configOf('  severities: { P1: { after: 1h } }')
   await stage.play(activitiesOf(config), async () => {
     const handle = await schedule(config)
     expect(await sourceThreads(handle)).toHaveLength(1)
     await backUp()
-    await look(handle)
+    await runOnce(handle)
     expect(await sourceThreads(handle)).toEqual([])
     expect([posts(), mail.mails]).toEqual([[], []])
   })
 })
 
-test('a worker that ends while a message is under way tells nothing twice, and the next one goes on', async () => {
+test('sends each message once if the worker stops during a send and another worker continues', async () => {
   const slow = await startHttpReceiver()
   const config = configOf(`    slow: { type: webhook, url: "${slow.url}" }`)
   const real = activitiesOf(config)
-  // As with a server that takes a connection and says nothing: it ends with its worker.
+  // Simulates a server that accepts the connection and never responds. The activity ends when its worker stops.
   const sendMessage: Fakes[string] = async (message) =>
     message.channel === 'slow' ? Context.current().cancelled : real['sendMessage']?.(message)
   try {
@@ -167,7 +167,7 @@ test('a worker that ends while a message is under way tells nothing twice, and t
     })
     await stage.play(real, async () => {
       expect(await stage.client.workflow.getHandle(run).result()).toMatchObject({ outcome: 'success' })
-      await look(stage.client.schedule.getHandle(ID))
+      await runOnce(stage.client.schedule.getHandle(ID))
     })
     expect([posts(), mail.mails.length, slow.received.length]).toEqual([[NEVER], 1, 1])
   } finally {

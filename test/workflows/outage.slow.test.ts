@@ -1,4 +1,4 @@
-/** What is left to an operator while no side of a pair takes writes: the repository, and every promise that needs only it. */
+/** Tests the operations that need only the repository, and so must work while a failover group has no primary. */
 import { access, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
@@ -8,7 +8,7 @@ import { processesIn } from '../../src/process/find-processes.ts'
 import { withClient } from '../support/session.ts'
 import { until } from '../../src/process/wait.ts'
 import { ALL_ROLES, createPairSource, type PairSource } from '../support/pair-source.ts'
-import { endOf } from '../support/workflows/source.ts'
+import { awaitFailureDetails } from '../support/workflows/source.ts'
 
 let source: PairSource
 beforeAll(async () => {
@@ -20,7 +20,7 @@ const recover = (target: object = { latest: true }, tables = ['public.kept']) =>
   source.run<RecoveryReport & RunCompletion>('pointInTimeRecovery', { source: 'shop', target, tables })
 const discard = (instance: string, name = 'shop') => source.run<{ host?: string }>('discardInstance', { source: name, instance })
 const folderOf = ({ instance, host = '' }: { instance: string; host?: string }) => join(source.scratchDir, host, instance)
-const isThere = (path: string) =>
+const pathExists = (path: string) =>
   access(path).then(
     () => true,
     () => false,
@@ -28,7 +28,7 @@ const isThere = (path: string) =>
 const notes = (connection: string) =>
   withClient(connection, {}, async (client) => (await client.query<{ n: number }>('select count(*)::int as n from kept')).rows[0]?.n)
 
-test('four backups on the host of the primary keep no failover and no recovery from it; the fifth waits, and says for whom', async () => {
+test('four backups on the primary host block neither readiness checks nor recovery, and a fifth waits for a slot', async () => {
   await source.served(ALL_ROLES, async () => {
     await source.run('backup', { source: 'shop', kind: 'full' })
     const pending = async ({ workflowId, runId }: { workflowId: string; runId: string }) => {
@@ -55,12 +55,12 @@ test('four backups on the host of the primary keep no failover and no recovery f
   })
 })
 
-test('an instance is found and removed on the host where it was made, after the primary has moved to the other', async () => {
+test('discards an instance on the host where it was created, after the primary has moved', async () => {
   await source.served(ALL_ROLES, async () => {
     await source.run('backup', { source: 'dumps' })
     const copy = await recover()
     expect(copy.host).toBe('east')
-    expect(await isThere(folderOf(copy))).toBe(true)
+    expect(await pathExists(folderOf(copy))).toBe(true)
     expect(await notes(copy.connection)).toBe(500)
 
     await source.pair.primary.supervise('stop')
@@ -70,40 +70,40 @@ test('an instance is found and removed on the host where it was made, after the 
 
     await source.pair.standby.query('select pg_promote()')
     expect(await discard(copy.instance)).toMatchObject({ discarded: copy.instance, host: 'east' })
-    expect(await isThere(folderOf(copy))).toBe(false)
+    expect(await pathExists(folderOf(copy))).toBe(false)
     expect(await processesIn(folderOf(copy))).toEqual([])
   })
 })
 
-test('an instance that is on no host is not reported as removed', async () => {
+test('discarding an unknown instance fails with NOT_FOUND', async () => {
   await source.served(ALL_ROLES, async () => {
-    expect(await endOf(discard('pitr-000000000000'))).toMatchObject({ code: 'NOT_FOUND', object: 'pitr-000000000000' })
-    expect(await endOf(discard('restore-000000000000', 'dumps'))).toMatchObject({ code: 'NOT_FOUND' })
+    expect(await awaitFailureDetails(discard('pitr-000000000000'))).toMatchObject({ code: 'NOT_FOUND', object: 'pitr-000000000000' })
+    expect(await awaitFailureDetails(discard('restore-000000000000', 'dumps'))).toMatchObject({ code: 'NOT_FOUND' })
   })
 })
 
-test('a host that does not answer is named: the instance may still run there', async () => {
+test('a discard fails and names the host if a host that may run the instance is unreachable', async () => {
   await source.served('control,data,host:west', async () => {
-    const end = await endOf(discard('pitr-000000000000'))
+    const end = await awaitFailureDetails(discard('pitr-000000000000'))
     expect(end).toMatchObject({ code: 'SOURCE_UNREACHABLE', message: expect.stringContaining('east') })
   })
 })
 
-describe('while no side takes writes', () => {
+describe('while both sites are down', () => {
   beforeAll(async () => {
     await source.pair.standby.supervise('stop')
     const down = async () => (await processesIn(source.pair.standby.config.dataDir)).length === 0
     await until(down, { timeoutMs: 60_000, everyMs: 250, what: 'both sides to be down' })
   })
 
-  test('physical and logical points are proved', async () => {
+  test('verifies physical and logical recovery points', async () => {
     await source.served(ALL_ROLES, async () => {
       for (const name of ['shop', 'dumps'])
         expect(await source.run('verifyRestore', { source: name, depth: 'full' })).toMatchObject({ ok: true, source: name })
     })
   })
 
-  test('a moment is recovered from what was archived, and says that the live side could not end its segment; a missing table is named', async () => {
+  test('a point-in-time recovery uses the archived WAL, and reports the skipped WAL switch and a missing table', async () => {
     await source.served(ALL_ROLES, async () => {
       const copy = await recover({ latest: true }, ['nope', 'public.kept'])
       expect(copy).toMatchObject({ walSwitched: false, host: 'east', tables: [{ name: 'public.kept', rows: 500 }] })
@@ -111,36 +111,36 @@ describe('while no side takes writes', () => {
       expect(await notes(copy.connection)).toBe(500)
       expect(copy.tables[0]?.changes).toEqual([expect.stringContaining('Cannot compare it with the live table')])
       expect(await discard(copy.instance)).toMatchObject({ host: 'east' })
-      expect(await isThere(folderOf(copy))).toBe(false)
+      expect(await pathExists(folderOf(copy))).toBe(false)
     })
   })
 
-  test('a point of either source is restored beside', async () => {
+  test('restores physical and logical recovery points to a new instance', async () => {
     await source.served(ALL_ROLES, async () => {
       for (const name of ['shop', 'dumps']) {
         const restored = await source.run<RestoreReport>('restore', { source: name, recoveryPoint: 'latest', requestedBy: 'ana' })
         expect(await notes(String(restored.connection))).toBe(500)
         await discard(restored.instance, name)
-        expect(await isThere(folderOf(restored))).toBe(false)
+        expect(await pathExists(folderOf(restored))).toBe(false)
       }
     })
   })
 
-  test('a recovery that fails leaves no instance behind', async () => {
+  test('a failed recovery leaves no instance running', async () => {
     await source.served(ALL_ROLES, async () => {
-      expect(await endOf(recover({ name: 'never' }))).toMatchObject({ code: 'TARGET_NOT_REACHED' })
+      expect(await awaitFailureDetails(recover({ name: 'never' }))).toMatchObject({ code: 'TARGET_NOT_REACHED' })
       expect(await processesIn(source.scratchDir)).toEqual([])
     })
   })
 
-  test('a backup is refused: it needs the side that takes writes', async () => {
+  test('a backup fails with SOURCE_UNREACHABLE', async () => {
     await source.served(ALL_ROLES, async () => {
-      expect(await endOf(source.run('backup', { source: 'shop' }))).toMatchObject({ code: 'SOURCE_UNREACHABLE' })
+      expect(await awaitFailureDetails(source.run('backup', { source: 'shop' }))).toMatchObject({ code: 'SOURCE_UNREACHABLE' })
     })
   })
 })
 
-test('while both sides take writes a point is proved all the same', async () => {
+test('while both sites accept writes, a backup fails but verification still works', async () => {
   for (const site of [source.pair.primary, source.pair.standby]) {
     await site.supervise('start')
     const writes = () =>
@@ -151,7 +151,7 @@ test('while both sides take writes a point is proved all the same', async () => 
     await until(writes, { timeoutMs: 60_000, what: `${site.name} to take writes` })
   }
   await source.served(ALL_ROLES, async () => {
-    expect(await endOf(source.run('backup', { source: 'shop' }))).toMatchObject({
+    expect(await awaitFailureDetails(source.run('backup', { source: 'shop' }))).toMatchObject({
       message: expect.stringContaining('both sites take writes'),
     })
     expect(await source.run('verifyRestore', { source: 'shop', depth: 'restore' })).toMatchObject({ ok: true })

@@ -1,11 +1,11 @@
-/** Points in time from copies: the base of a recovery where its repository is gone, damaged or too young, by the real activities on folders. */
+/** Tests how point-in-time recovery uses replicas if the base backup is missing or corrupt, with real activities on folder repositories. */
 import { rename } from 'node:fs/promises'
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, afterEach, beforeAll, describe, expect, test } from 'vitest'
 import { formatPointId } from '../../src/core/ids.ts'
 import { createFolderStore } from '../../src/repository/stores/folder.ts'
 import { type CopiedSource, copiedSource } from '../support/workflows/copied.ts'
-import { endOf, refused } from '../support/workflows/source.ts'
+import { awaitFailureDetails, nonRetryableFailure } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -25,7 +25,7 @@ const daysAgo = (days: number) => new Date(Date.now() - days * 86_400_000)
 const idOf = (days: number) => formatPointId(daysAgo(days), 'scheduled')
 const recover = (days: number, more = {}) => run('pointInTimeRecovery', { target: { time: daysAgo(days).toISOString() }, ...more })
 
-/** A point of five days ago and one of yesterday, both with their copies in dr. */
+/** Creates recovery points from five days ago and from yesterday, and replicates both to `dr`. */
 async function withCopies(): Promise<{ old: string; young: string; key: string }> {
   orders = await copiedSource('copies: [dr]')
   const [old, young] = [idOf(5), idOf(1)]
@@ -36,8 +36,8 @@ async function withCopies(): Promise<{ old: string; young: string; key: string }
   return { old, young, key: artifacts[0]?.key ?? '' }
 }
 
-describe('a recovery to a point in time', () => {
-  test('prefers the repository of the source, and says nothing of copies', async () => {
+describe('a point-in-time recovery', () => {
+  test('prefers the source repository, and does not mention replicas', async () => {
     const { old } = await withCopies()
     await orders.damage('dr', `holdfast/v1/orders/${old}/manifest.json`)
     await stage.play(orders.fakes, async () => {
@@ -48,7 +48,7 @@ describe('a recovery to a point in time', () => {
     })
   })
 
-  test('takes the copy of its base where that repository is gone', async () => {
+  test('falls back to the replica of the base backup if the source repository is missing', async () => {
     const { old } = await withCopies()
     await rename(orders.pathOf('hot'), `${orders.pathOf('hot')}-gone`)
     await stage.play(orders.fakes, async () => {
@@ -59,7 +59,7 @@ describe('a recovery to a point in time', () => {
     })
   })
 
-  test('takes the copy where the base is damaged, whose failed proof stands where it was found', async () => {
+  test('falls back to the replica if the base backup is corrupt, and records a failed verification of the original', async () => {
     const { old, key } = await withCopies()
     await orders.damage('hot', key)
     await stage.play(orders.fakes, async () => {
@@ -73,19 +73,19 @@ describe('a recovery to a point in time', () => {
     })
   })
 
-  test('marks a damaged base as failed although no replica is used', async () => {
+  test('marks a corrupt base backup as failed even if no replica is used', async () => {
     const { old, key } = await withCopies()
     await orders.damage('hot', key)
     await stage.play(orders.fakes, async () => {
-      expect(await endOf(recover(3, { repository: 'hot' }))).toMatchObject({ code: 'INTEGRITY' })
+      expect(await awaitFailureDetails(recover(3, { repository: 'hot' }))).toMatchObject({ code: 'INTEGRITY' })
       expect(await (await orders.catalog('hot')).proofsOf('orders', old)).toMatchObject([{ depth: 'read', ok: false }])
     })
   })
 
-  test('does not mark the base as failed for an INTEGRITY error of the WAL', async () => {
+  test('does not mark the base backup as failed for an INTEGRITY error of the WAL', async () => {
     const { old } = await withCopies()
     const recoverToPoint = async (input: { repository?: string }) => {
-      if (input.repository === undefined) throw refused('INTEGRITY', 'a WAL segment is damaged')
+      if (input.repository === undefined) throw nonRetryableFailure('INTEGRITY', 'a WAL segment is damaged')
       return orders.fakes['recoverToPoint']?.(input)
     }
     await stage.play({ ...orders.fakes, recoverToPoint }, async () => {
@@ -94,7 +94,7 @@ describe('a recovery to a point in time', () => {
     })
   })
 
-  test('takes the copy of a base that is kept off-site only, which is nothing to warn of', async () => {
+  test('uses the replica without a warning if the base backup exists only off-site', async () => {
     const { old } = await withCopies()
     await (await orders.catalog('hot')).deletePoint('orders', old)
     await stage.play(orders.fakes, async () => {
@@ -102,7 +102,7 @@ describe('a recovery to a point in time', () => {
     })
   })
 
-  test('leaves out what cannot be trusted, and says so', async () => {
+  test('ignores an untrusted recovery point with a warning', async () => {
     const { old, young } = await withCopies()
     await orders.damage('hot', `holdfast/v1/orders/${young}/manifest.json`)
     await stage.play(orders.fakes, async () => {
@@ -112,44 +112,44 @@ describe('a recovery to a point in time', () => {
     })
   })
 
-  test('from a repository that was named asks no other', async () => {
+  test('does not fall back if a repository was specified', async () => {
     const { old, key } = await withCopies()
     await orders.damage('dr', key)
     await stage.play(orders.fakes, async () => {
-      expect(await endOf(recover(3, { repository: 'dr' }))).toMatchObject({ code: 'INTEGRITY' })
+      expect(await awaitFailureDetails(recover(3, { repository: 'dr' }))).toMatchObject({ code: 'INTEGRITY' })
       await orders.damage('dr', key)
       // Degraded, because the first run marked the base as failed.
       expect(await recover(3, { repository: 'dr' })).toMatchObject({ outcome: 'degraded', base: old, repository: 'dr' })
-      expect(await endOf(recover(3, { repository: 'offsite' }))).toMatchObject({ code: 'NOT_FOUND', object: 'offsite' })
+      expect(await awaitFailureDetails(recover(3, { repository: 'offsite' }))).toMatchObject({ code: 'NOT_FOUND', object: 'offsite' })
     })
   })
 
-  test('ends as without copies where none of them is whole, and leaves nothing behind', async () => {
+  test('fails with INTEGRITY and discards both instances if the original and the replica are corrupt', async () => {
     const { key } = await withCopies()
     for (const repository of ['hot', 'dr'] as const) await orders.damage(repository, key)
     await stage.play(orders.fakes, async () => {
-      expect(await endOf(recover(3))).toMatchObject({ code: 'INTEGRITY', object: key })
+      expect(await awaitFailureDetails(recover(3))).toMatchObject({ code: 'INTEGRITY', object: key })
       expect(orders.restored).toEqual([])
       expect(stage.ran.filter((name) => name === 'discardInstance')).toHaveLength(2)
     })
   })
 
-  test('says of each repository why nothing of it leads there', async () => {
+  test('explains for each repository why it cannot reach the target', async () => {
     await withCopies()
     await rename(orders.pathOf('hot'), `${orders.pathOf('hot')}-gone`)
     await stage.play(orders.fakes, async () => {
-      const { code, message } = await endOf(recover(9))
+      const { code, message } = await awaitFailureDetails(recover(9))
       expect(code).toBe('NOT_FOUND')
       expect(message).toMatch(/hot.*; in dr: no point is as old as /)
     })
   })
 
-  test('is refused before anything is restored where the log is gone with its repository, and says what can be had', async () => {
+  test('fails before restoring if no repository has the WAL, and suggests restoring the base backup', async () => {
     const { old } = await withCopies()
     await rename(orders.pathOf('hot'), `${orders.pathOf('hot')}-gone`)
     orders.log.there = false
     await stage.play(orders.fakes, async () => {
-      expect(await endOf(recover(3))).toMatchObject({
+      expect(await awaitFailureDetails(recover(3))).toMatchObject({
         code: 'NOT_FOUND',
         message: expect.stringContaining('Cannot read the log of orders, and no copy has it: there is no folder /srv/log'),
         next: expect.stringContaining(`holdfast restore orders ${old} --repository dr`),

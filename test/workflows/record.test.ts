@@ -1,9 +1,17 @@
-/** Every run leaves a record, whichever way it ends; a run that cannot says so. */
+/** Tests that runs write an audit record for every outcome, and report it if they cannot. */
 import type { WorkflowHandle } from '@temporalio/client'
 import { ApplicationFailure } from '@temporalio/common'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
-import { CONFIRMED, createGate, endOf, FINGERPRINT, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
+import {
+  CONFIRMED,
+  createGate,
+  awaitFailureDetails,
+  FINGERPRINT,
+  POINT,
+  nonRetryableFailure,
+  sourceFakes,
+} from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 interface Evidence {
@@ -22,7 +30,7 @@ const start = (type: string, input: object): Promise<WorkflowHandle> =>
   stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `record-${crypto.randomUUID()}`, args: [input] })
 const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 
-/** Plays with what `writeEvidence` was given. */
+/** Runs `play` with the list of records that were passed to `writeEvidence`. */
 async function recording(fakes: Parameters<typeof sourceFakes>[0], play: (told: Evidence[]) => Promise<void>): Promise<void> {
   const told: Evidence[] = []
   const writeEvidence = async (evidence: Evidence) => {
@@ -32,7 +40,7 @@ async function recording(fakes: Parameters<typeof sourceFakes>[0], play: (told: 
   await stage.play(sourceFakes({ writeEvidence, ...fakes }), () => play(told))
 }
 const fail = async () => {
-  throw refused('SPACE_SHORT', 'the disk is full')
+  throw nonRetryableFailure('SPACE_SHORT', 'the disk is full')
 }
 
 test.each([
@@ -41,9 +49,9 @@ test.each([
   ['pointInTimeRecovery', { recoverToPoint: fail }, { source: 'orders', target: { latest: true } }],
   ['verifyRestore', { proveRestore: fail }, { source: 'orders' }],
   ['deleteRecoveryPoint', { deletePoints: fail }, { source: 'orders', recoveryPoint: POINT, confirm: POINT, requestedBy: 'ana' }],
-])('a %s that fails is recorded with its error and the steps until then', async (workflow, fakes, input) => {
+])('records a failed %s with its error and steps', async (workflow, fakes, input) => {
   await recording(fakes, async (told) => {
-    await endOf((await start(workflow, input)).result())
+    await awaitFailureDetails((await start(workflow, input)).result())
     expect(told).toMatchObject([
       {
         workflow,
@@ -57,22 +65,22 @@ test.each([
   })
 })
 
-test('a backup that is cancelled is recorded as aborted, after what it made was removed', async () => {
+test('records a cancelled backup as aborted, after discarding its data', async () => {
   const gate = createGate()
   const dump = gate.wait(async () => ({}))
   await recording({ dump }, async (told) => {
     const run = await start('backup', { source: 'orders' })
     await gate.reached()
     await run.cancel()
-    await endOf(run.result())
+    await awaitFailureDetails(run.result())
     expect(told).toMatchObject([{ workflow: 'backup', outcome: 'aborted' }])
     expect(stage.ran.indexOf('discard')).toBeLessThan(stage.ran.indexOf('writeEvidence'))
   })
 })
 
-test('a backup that cannot be recorded is kept, and is degraded: the result says why', async () => {
+test('keeps a backup whose audit record cannot be written, and ends as degraded with the reason', async () => {
   const writeEvidence = async () => {
-    throw refused('STORE_DENIED', 'no right to write')
+    throw nonRetryableFailure('STORE_DENIED', 'no right to write')
   }
   await stage.play(sourceFakes({ writeEvidence }), async () => {
     const run = await start('backup', { source: 'orders' })
@@ -105,7 +113,7 @@ test.each([
 test('a restore in place asks for --no-safety-backup before it stops anything, if the repository rejects writes', async () => {
   await stage.play(sourceFakes({ proveRestore }), async () => {
     const input = { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana', target: 'live', confirm: FINGERPRINT }
-    const end = await endOf((await start('restore', input)).result())
+    const end = await awaitFailureDetails((await start('restore', input)).result())
     expect(end).toMatchObject({ code: 'SPACE_SHORT', next: expect.stringContaining(`${CONFIRMED} --no-safety-backup`) })
     expect(stage.ran.slice(-2)).toEqual(['proveRestore', 'writeEvidence'])
   })
@@ -122,7 +130,7 @@ test('a restore does not retry its audit record after the store has given up', a
   })
 })
 
-test('what retention deleted is recorded, one that deleted nothing is not', async () => {
+test('records a retention run only if it deleted something', async () => {
   await recording({}, async (told) => {
     await (await start('retention', { source: 'orders' })).result()
     expect(told).toEqual([])

@@ -1,7 +1,7 @@
-/** A whole set brought back, with restores that play their part. */
+/** Tests the recovery of a whole backup set, with fake restore activities. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { NEW_INSTANCE_FINGERPRINT, type SetMember } from '../../src/core/sets.ts'
-import { endOf, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
+import { awaitFailureDetails, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -29,7 +29,7 @@ function siteFakes(members: SetMember[], restored: string[], own: Fakes = {}): F
     fingerprintOf: async ({ source }) => `fp-${source}`,
     confirmationOf: async () => ({ digest: DIGEST }),
     checkRestore: async ({ source, confirm }) => {
-      if (confirm !== `fp-${source}`) throw refused('CONFIRM_MISMATCH', `confirm is ${confirm}`)
+      if (confirm !== `fp-${source}`) throw nonRetryableFailure('CONFIRM_MISMATCH', `confirm is ${confirm}`)
       return { fingerprint: confirm }
     },
     swapIn: async ({ source }) => {
@@ -48,12 +48,12 @@ const start = (input: object = { confirm: DIGEST }) =>
   })
 const failingFor = (name: string): Fakes => ({
   restoreAside: async (input) => {
-    if (input.source === name) throw refused('SPACE_SHORT', `no room for ${name}`)
+    if (input.source === name) throw nonRetryableFailure('SPACE_SHORT', `no room for ${name}`)
     return sourceFakes()['restoreAside']?.(input)
   },
 })
 
-test('members come back one after the other in their order, each over the very system that was confirmed, with no safety backup', async () => {
+test('restores members in place in order, each with its confirmed fingerprint and without a safety backup', async () => {
   const restored: string[] = []
   await stage.play(siteFakes([member('db'), member('graph', { after: ['db'] }), member('files')], restored), async () => {
     const result = await (await start()).result()
@@ -67,7 +67,7 @@ test('members come back one after the other in their order, each over the very s
   })
 })
 
-test('a member whose points go over no live system is brought back beside, in its place in the order, and a person is told to go on', async () => {
+test('uses a new instance for a member that cannot be restored in place, and warns about the manual step', async () => {
   const restored: string[] = []
   const fingerprintOf = async ({ source }: { source: string }) => (source === 'db' ? NEW_INSTANCE_FINGERPRINT : `fp-${source}`)
   const asked: unknown[] = []
@@ -93,7 +93,7 @@ test('a member whose points go over no live system is brought back beside, in it
   })
 })
 
-test('a member with an archive is brought to the end of it, the others to what their points have', async () => {
+test('recovers a member with a WAL archive to the end of the WAL, and other members to their recovery points', async () => {
   const asked: unknown[] = []
   const own: Fakes = {
     planSet: async () => ({
@@ -117,38 +117,38 @@ test('a member with an archive is brought to the end of it, the others to what t
   })
 })
 
-test('without the digest of all targets nothing is touched, and the refusal names each', async () => {
+test('starts no restore without the confirmation digest, and lists every target in the error', async () => {
   const restored: string[] = []
   await stage.play(siteFakes([member('db'), member('graph')], restored), async () => {
-    const end = await endOf((await start({})).result())
+    const end = await awaitFailureDetails((await start({})).result())
     expect(end).toMatchObject({ code: 'CONFIRM_MISMATCH', object: DIGEST })
     expect(end.message).toContain('db: fp-db; graph: fp-graph')
     expect(stage.ran).not.toContain('checkRestore')
   })
 })
 
-test('that a newer set may be in a repository that was not read is told before the confirmation, and after the recovery', async () => {
+test('warns about an unreadable repository that may have a newer set, before confirmation and in the result', async () => {
   const unread = ['Cannot read the repository hot, which may have a newer recovery set: it hangs']
   const findSet = async () => ({ id: SET, members: [member('db')], unread })
   await stage.play(siteFakes([member('db')], [], { findSet }), async () => {
-    expect((await endOf((await start({})).result())).message).toContain(unread[0])
+    expect((await awaitFailureDetails((await start({})).result())).message).toContain(unread[0])
     expect(await (await start()).result()).toMatchObject({ outcome: 'degraded', warnings: unread })
   })
 })
 
-test('a target that does not answer is found out before the first member is restored', async () => {
+test('fails before restoring any member if a target is unreachable', async () => {
   const restored: string[] = []
   const fingerprintOf = async ({ source }: { source: string }) => {
-    if (source === 'graph') throw refused('SOURCE_UNREACHABLE', 'no graph at its new address')
+    if (source === 'graph') throw nonRetryableFailure('SOURCE_UNREACHABLE', 'no graph at its new address')
     return `fp-${source}`
   }
   await stage.play(siteFakes([member('db'), member('graph')], restored, { fingerprintOf }), async () => {
-    expect((await endOf((await start()).result())).code).toBe('SOURCE_UNREACHABLE')
+    expect((await awaitFailureDetails((await start()).result())).code).toBe('SOURCE_UNREACHABLE')
     expect(restored).toEqual([])
   })
 })
 
-test('an optional member that fails degrades the recovery; what comes after it is not begun, the rest is', async () => {
+test('if an optional member fails, skips its dependents, restores the rest and ends as degraded', async () => {
   const restored: string[] = []
   const members = [member('graph', { required: false }), member('views', { required: false, after: ['graph'] }), member('db')]
   await stage.play(siteFakes(members, restored, failingFor('graph')), async () => {
@@ -160,10 +160,10 @@ test('an optional member that fails degrades the recovery; what comes after it i
   })
 })
 
-test('a required member that fails fails the recovery, after the others were brought back', async () => {
+test('fails if a required member fails, after restoring the other members', async () => {
   const restored: string[] = []
   await stage.play(siteFakes([member('db'), member('files')], restored, failingFor('db')), async () => {
-    const end = await endOf((await start()).result())
+    const end = await awaitFailureDetails((await start()).result())
     expect(end).toMatchObject({ code: 'SET_INCOMPLETE', object: SET })
     expect(end.message).toContain('restore only that one: docs/total-loss.md; do not back up the set before that')
     expect(restored).toEqual(['files'])

@@ -4,8 +4,16 @@ import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { type RunCompletion, lockQuery, type LockView } from '../../src/contract/messages.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
-import { pairFakes, PLAN } from '../support/workflows/pair.ts'
-import { CONFIRMED, createGate, endOf, FINGERPRINT, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
+import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
+import {
+  CONFIRMED,
+  createGate,
+  awaitFailureDetails,
+  FINGERPRINT,
+  POINT,
+  nonRetryableFailure,
+  sourceFakes,
+} from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -22,16 +30,16 @@ const LIVE = { target: 'live', confirm: FINGERPRINT }
 const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const steps = () => stage.ran.filter((name) => !['acquireLock', 'isRunOpen', 'resolveSource'].includes(name))
 const fail = async () => {
-  throw refused('SPACE_SHORT', 'the disk is full')
+  throw nonRetryableFailure('SPACE_SHORT', 'the disk is full')
 }
 
 test.each([
   ['without its confirm', { target: 'live' }],
   ['with another confirm', { target: 'live', confirm: 'shop@elsewhere' }],
-])('a restore over a live database %s touches nothing', async (_, input) => {
+])('a restore in place %s changes nothing', async (_, input) => {
   await stage.play(sourceFakes(), async () => {
     const run = await restore(input)
-    const end = await endOf(run.result())
+    const end = await awaitFailureDetails(run.result())
     expect(end.code).toBe('CONFIRM_MISMATCH')
     expect(end.message).toContain(FINGERPRINT)
     expect(steps()).toEqual(['resolvePoint', 'checkRestore', 'writeEvidence'])
@@ -39,7 +47,7 @@ test.each([
   })
 })
 
-test('the safety backup says what it is for', async () => {
+test('the description of the safety backup names the recovery point and the requester', async () => {
   const published: unknown[] = []
   await stage.play(sourceFakes({ publish: async (input) => published.push(input) }), async () => {
     await (await restore(LIVE)).result()
@@ -47,7 +55,7 @@ test('the safety backup says what it is for', async () => {
   })
 })
 
-test('where nothing is left to save, the restore goes on without a safety backup', async () => {
+test('skips the safety backup if safetyBackup is false', async () => {
   await stage.play(sourceFakes({ dump: fail }), async () => {
     const result = await (await restore({ ...LIVE, safetyBackup: false })).result()
     expect(result).toMatchObject({ keptAs: 'shop_pre_restore' })
@@ -56,7 +64,7 @@ test('where nothing is left to save, the restore goes on without a safety backup
   })
 })
 
-test('what was chosen of a point reaches every step of its restore; where nothing was, nothing does', async () => {
+test('passes the restore options to every restore activity, or undefined if none were given', async () => {
   const choices: unknown[] = []
   const watched = Object.fromEntries(
     ['checkRestore', 'restoreAside', 'swapIn'].map((name) => [
@@ -75,10 +83,10 @@ test('what was chosen of a point reaches every step of its restore; where nothin
   })
 })
 
-const AROUND = { applications: [{ name: 'api' }, { name: 'jobs' }], projections: [{ name: 'graph' }] }
-const surrounded = (did: string[], own: Parameters<typeof sourceFakes>[0] = {}) =>
+const DEPENDENTS = { applications: [{ name: 'api' }, { name: 'jobs' }], projections: [{ name: 'graph' }] }
+const fakesWithDependents = (did: string[], own: Parameters<typeof sourceFakes>[0] = {}) =>
   sourceFakes({
-    checkRestore: async () => ({ fingerprint: FINGERPRINT, around: AROUND }),
+    checkRestore: async () => ({ fingerprint: FINGERPRINT, around: DEPENDENTS }),
     inspectApplication: async ({ application }) => ({ running: true, replicas: application === 'api' ? 5 : 1 }),
     stopApplication: async ({ application }) => void did.push(`stop ${application}`),
     startApplication: async ({ application, state }) => void did.push(`start ${application} ${state.replicas}`),
@@ -94,33 +102,33 @@ const surrounded = (did: string[], own: Parameters<typeof sourceFakes>[0] = {}) 
     ...own,
   })
 
-test('applications are down while their source is replaced, and back as they were; then projections are built anew', async () => {
+test('stops dependent applications for the restore, restarts them as they were, then rebuilds projections', async () => {
   const did: string[] = []
-  await stage.play(surrounded(did), async () => {
+  await stage.play(fakesWithDependents(did), async () => {
     expect(await (await restore(LIVE)).result()).toMatchObject({ outcome: 'success' })
     const back = ['start jobs 1', 'start api 5', 'rebuild graph']
     expect(did).toEqual(['stop api', 'stop jobs', 'safety backup', 'swap', ...back])
   })
 })
 
-test.each(['stopApplication', 'restoreAside', 'swapIn'])('a %s that fails brings the applications back as they were', async (name) => {
+test.each(['stopApplication', 'restoreAside', 'swapIn'])('restarts the dependent applications if %s fails', async (name) => {
   const did: string[] = []
   const failing = async (input: { application?: string }) => {
     if (input.application !== 'api') return fail()
   }
-  await stage.play(surrounded(did, { [name]: failing }), async () => {
-    expect((await endOf((await restore(LIVE)).result())).code).toBe('SPACE_SHORT')
+  await stage.play(fakesWithDependents(did, { [name]: failing }), async () => {
+    expect((await awaitFailureDetails((await restore(LIVE)).result())).code).toBe('SPACE_SHORT')
     expect(did.filter((word) => word.startsWith('start'))).toEqual(['start jobs 1', 'start api 5'])
   })
 })
 
-test('what was restored stands where an application does not start or a projection fails: degraded, and told', async () => {
-  const fakes = surrounded([], {
+test('keeps the restored data and ends as degraded if an application start or a projection rebuild fails', async () => {
+  const fakes = fakesWithDependents([], {
     startApplication: async () => {
-      throw refused('CHECK_FAILED', 'the image is gone')
+      throw nonRetryableFailure('CHECK_FAILED', 'the image is gone')
     },
     rebuildProjection: async () => {
-      throw refused('CHECK_FAILED', 'event 7 cannot be replayed')
+      throw nonRetryableFailure('CHECK_FAILED', 'event 7 cannot be replayed')
     },
   })
   await stage.play(fakes, async () => {
@@ -136,14 +144,14 @@ test('what was restored stands where an application does not start or a projecti
   })
 })
 
-test('a point that has lost an object is not restored; its bytes are read once, by the restore itself', async () => {
+test('checks the recovery point at depth list first, and does not restore it if the check fails', async () => {
   const depths: string[] = []
   const proveRestore = async ({ depth }: { depth: string }) => {
     depths.push(depth)
     return { ok: false, failures: ['read database: expected aa, found bb'] }
   }
   await stage.play(sourceFakes({ proveRestore }), async () => {
-    const end = await endOf((await restore(LIVE)).result())
+    const end = await awaitFailureDetails((await restore(LIVE)).result())
     expect(end).toMatchObject({ code: 'INTEGRITY', object: POINT })
     expect(end.message).toContain('expected aa, found bb')
     expect(steps()).toEqual(['resolvePoint', 'checkRestore', 'proveRestore', 'otherPlace', 'writeEvidence'])
@@ -151,12 +159,12 @@ test('a point that has lost an object is not restored; its bytes are read once, 
   })
 })
 
-test('restores a replica if the restore finds damage', async () => {
+test('restores from a replica if the restore finds corrupt data', async () => {
   const names: string[] = []
   const removed: string[] = []
   const restoreAside = async (input: { repository?: string; instance: string }) => {
     names.push(input.instance)
-    if (input.repository === undefined) throw refused('INTEGRITY', 'part-3 has another digest')
+    if (input.repository === undefined) throw nonRetryableFailure('INTEGRITY', 'part-3 has another digest')
     return sourceFakes()['restoreAside']?.(input)
   }
   const fakes = sourceFakes({
@@ -176,9 +184,9 @@ test('restores a replica if the restore finds damage', async () => {
   })
 })
 
-describe('a point that is damaged, and whose copy is in an archive,', () => {
+describe('a corrupt recovery point whose replica is in an archive storage class', () => {
   const proveRestore = async ({ repository }: { repository?: string }) => {
-    if (repository === 'cold') throw refused('POINT_ARCHIVED', 'cold has it in GLACIER')
+    if (repository === 'cold') throw nonRetryableFailure('POINT_ARCHIVED', 'cold has it in GLACIER')
     return repository === 'far' ? { ok: true, failures: [] } : { ok: false, failures: ['read database: expected aa, found bb'] }
   }
   const nextOf =
@@ -188,15 +196,15 @@ describe('a point that is damaged, and whose copy is in an archive,', () => {
       return repository === undefined ? {} : { repository }
     }
 
-  test('is taken from a third repository where it can be read', async () => {
+  test('is restored from a third repository with a readable replica', async () => {
     await stage.play(sourceFakes({ proveRestore, otherPlace: nextOf('cold', 'far') }), async () => {
       expect(await (await restore({})).result()).toMatchObject({ id: POINT, repository: 'far' })
     })
   })
 
-  test('is restored from there by whoever names it, which the refusal says, where no other has it', async () => {
+  test('fails with POINT_ARCHIVED and suggests --repository if there is no other replica', async () => {
     await stage.play(sourceFakes({ proveRestore, otherPlace: nextOf('cold') }), async () => {
-      expect(await endOf((await restore({})).result())).toMatchObject({
+      expect(await awaitFailureDetails((await restore({})).result())).toMatchObject({
         code: 'POINT_ARCHIVED',
         object: POINT,
         message: expect.stringMatching(/expected aa, found bb; the copy of .* in cold is in an archive/),
@@ -210,36 +218,36 @@ test.each([
   ['restoreAside', LIVE, 'removeAside'],
   ['swapIn', LIVE, 'removeAside'],
   ['restoreAside', {}, 'discardInstance'],
-])('a %s that fails ends with what it made removed', async (name, input, undo) => {
+])('cleans up the restored data if %s fails', async (name, input, undo) => {
   await stage.play(sourceFakes({ [name]: fail }), async () => {
     const run = await restore(input)
-    expect(await endOf(run.result())).toMatchObject({ code: 'SPACE_SHORT', object: 'shop', next: 'look' })
+    expect(await awaitFailureDetails(run.result())).toMatchObject({ code: 'SPACE_SHORT', object: 'shop', next: 'look' })
     expect(steps().slice(-2)).toEqual([undo, 'writeEvidence'])
     expect(await outcomeOf(run)).toBe('failed')
   })
 })
 
-test('what a restore could not remove is named in its failure', async () => {
+test('the error of a failed restore includes the cleanup steps that failed', async () => {
   const removeAside = async () => {
-    throw refused('SOURCE_UNREACHABLE', 'no route to the server')
+    throw nonRetryableFailure('SOURCE_UNREACHABLE', 'no route to the server')
   }
   await stage.play(sourceFakes({ swapIn: fail, removeAside }), async () => {
-    const end = await endOf((await restore(LIVE)).result())
+    const end = await awaitFailureDetails((await restore(LIVE)).result())
     expect(end.message).toContain('the disk is full. Some steps could not be undone: removeAside: no route to the server')
     expect(end).toMatchObject({ object: 'shop', next: 'look' })
   })
   const swapIn = async () => {
     const confirms = { recoveryPoint: POINT, meaning: 'so' }
-    throw refused('CONFIRM_MISMATCH', 'it is another one by now', 'look', { fingerprint: FINGERPRINT, confirms })
+    throw nonRetryableFailure('CONFIRM_MISMATCH', 'it is another one by now', 'look', { fingerprint: FINGERPRINT, confirms })
   }
   await stage.play(sourceFakes({ swapIn, removeAside }), async () => {
-    const end = await endOf((await restore({ ...LIVE, to: 'latest' })).result())
+    const end = await awaitFailureDetails((await restore({ ...LIVE, to: 'latest' })).result())
     expect(end.message).toContain('it is another one by now. Some steps could not be undone: removeAside: no route to the server')
     expect(end.next).toBe(`if so: ${CONFIRMED} --to latest`)
   })
 })
 
-test('a cancel in the middle removes what was restored aside before another restore of the source begins', async () => {
+test('a cancelled restore holds the lock until its cleanup has finished', async () => {
   const gate = createGate()
   const removing = createGate()
   const restoreAside = sourceFakes()['restoreAside'] as never
@@ -253,19 +261,19 @@ test('a cancel in the middle removes what was restored aside before another rest
     const second = await restore({})
     await first.cancel()
     await removing.reached()
-    // The first is still removing, and still holds the source.
+    // The first restore is still cleaning up, so it still holds the lock.
     const lock = (): Promise<LockView> => stage.client.workflow.getHandle('lock/points/orders').query(lockQuery)
     await expect.poll(lock, { interval: 200 }).toMatchObject({ holder: { workflowId: first.workflowId }, waiting: ['restore of orders'] })
     expect(stage.ran.filter((name) => name === 'checkRestore')).toHaveLength(1)
     removing.open()
-    expect((await endOf(first.result())).code).toBe('CancelledFailure')
+    expect((await awaitFailureDetails(first.result())).code).toBe('CancelledFailure')
     expect(await outcomeOf(first)).toBe('aborted')
     gate.open()
     expect(await second.result()).toMatchObject({ target: 'beside' })
   })
 })
 
-test('a recovery without a table that was asked for is done, and lacks something', async () => {
+test('a point-in-time recovery keeps its instance and ends as degraded if a requested table is missing', async () => {
   const warnings = ['there was no table nope at that time']
   const recoverToPoint = async () => ({ stoppedAt: { time: '2026-01-15T12:00:00Z' }, tables: [], warnings })
   await stage.play(sourceFakes({ recoverToPoint }), async () => {
@@ -276,17 +284,17 @@ test('a recovery without a table that was asked for is done, and lacks something
   })
 })
 
-test('a failed verification names the objects that did not come back, and the instance that it was told to keep', async () => {
+test('a failed verification names the missing objects and the kept instance', async () => {
   const red = { ok: false, id: POINT, depth: 'full', failures: ['definitions'], notes: ['missing: extension postgis'] }
   await stage.play(sourceFakes({ proveRestore: async () => ({ ...red, kept: 'host=/scratch', instance: 'proof-1' }) }), async () => {
-    const end = await endOf((await start('verifyRestore', { keep: true })).result())
+    const end = await awaitFailureDetails((await start('verifyRestore', { keep: true })).result())
     expect(end.message).toContain('missing: extension postgis')
     expect(end.next).toMatch(/"host=\/scratch".*holdfast discard \w+ proof-1$/)
   })
 })
 
-// What a restore over a side of a pair does with the other one, in which order, and what it takes back.
-describe('a restore over a pair', () => {
+// Tests the order and the rollback of the steps that a restore in place performs on the standby site.
+describe('a restore in a failover group', () => {
   const side = (role: 'primary' | 'standby' | 'down', more: object = {}) => ({
     reachable: true,
     running: role !== 'down',
@@ -299,7 +307,7 @@ describe('a restore over a pair', () => {
   })
   const fakes = (own: Fakes = {}, west: object = side('standby')): Fakes => ({
     ...sourceFakes(),
-    ...pairFakes(),
+    ...failoverGroupFakes(),
     resolveSource: async ({ live }) => ({ driver: 'postgres-physical', host: 'db1', ...(live && { pair: 'shop' }) }),
     inspect: async ({ site }) => (site === 'east' ? side('primary') : west),
     planSwitch: async () => ({ ...PLAN, findings: [{ name: 'standby streams', ok: false, blocks: true, detail: 'it does not' }] }),
@@ -312,7 +320,7 @@ describe('a restore over a pair', () => {
     ...own,
   })
   const fail = async () => {
-    throw refused('SPACE_SHORT', 'the disk is full')
+    throw nonRetryableFailure('SPACE_SHORT', 'the disk is full')
   }
   const OF_INTEREST = ['restoreAside', 'retireStandby', 'swapIn', 'rewindOldPrimary', 'awaitStreaming', 'removeAside', 'isApart', 'unfence']
   const steps = () => stage.ran.filter((name) => OF_INTEREST.includes(name))
@@ -324,9 +332,9 @@ describe('a restore over a pair', () => {
       args: [{ source: 'shop', recoveryPoint: POINT, requestedBy: 'ana', target: 'live', confirm: FINGERPRINT, safetyBackup: false }],
     })
   const done = async () => (await (await restore()).result()) as RestoreReport & RunCompletion
-  const failed = async () => endOf((await restore()).result())
+  const failed = async () => awaitFailureDetails((await restore()).result())
 
-  test('the other side serves until the copy is whole, is fenced before the data change, and follows once they have', async () => {
+  test('fences the standby after staging and before the commit, then rewinds it', async () => {
     const epochs: unknown[] = []
     const retireStandby = async ({ epoch }: { epoch: number }) => {
       epochs.push(epoch)
@@ -338,7 +346,7 @@ describe('a restore over a pair', () => {
     })
   })
 
-  test('a side that does not follow degrades the restore, which stays done, and the warning has the command', async () => {
+  test('keeps the restored data and suggests rebuild-standby if the standby cannot be rewound', async () => {
     await stage.play(fakes({ rewindOldPrimary: fail }), async () => {
       const { outcome, warnings, keptAs } = await done()
       expect({ outcome, keptAs }).toEqual({ outcome: 'degraded', keptAs: 'shop_pre_restore' })
@@ -347,14 +355,14 @@ describe('a restore over a pair', () => {
     })
   })
 
-  test('a swap that fails is taken back first, and then the fence', async () => {
+  test('rolls back the restore before unfencing the standby if the commit fails', async () => {
     await stage.play(fakes({ swapIn: fail }), async () => {
       expect((await failed()).code).toBe('SPACE_SHORT')
       expect(steps()).toEqual(['restoreAside', 'retireStandby', 'swapIn', 'removeAside', 'isApart', 'unfence'])
     })
   })
 
-  test('where the data have changed all the same, the other side stays fenced: it would bring back what was replaced', async () => {
+  test('keeps the standby fenced if the primary data changed despite a failed commit', async () => {
     await stage.play(fakes({ swapIn: fail, isApart: async () => ({ apart: true }) }), async () => {
       expect((await failed()).message).toMatch(/Cannot start west again.*holdfast rebuild-standby shop/)
       expect(stage.ran).not.toContain('unfence')
@@ -364,7 +372,7 @@ describe('a restore over a pair', () => {
   test.each([
     ['nothing was fenced', fakes({ restoreAside: fail })],
     ['it was down before, and may be a primary of before', fakes({ swapIn: fail }, side('down', { pinned: true }))],
-  ])('a side is never started by an undo where %s', async (_, played) => {
+  ])('a rollback does not start the standby if %s', async (_, played) => {
     await stage.play(played, async () => {
       expect((await failed()).code).toBe('SPACE_SHORT')
       expect(stage.ran).toContain('removeAside')
@@ -372,9 +380,9 @@ describe('a restore over a pair', () => {
     })
   })
 
-  test('where nobody can tell whether they have, it stays fenced as well, and the message has the way out', async () => {
+  test('keeps the standby fenced and links the docs if it is unknown whether the primary data changed', async () => {
     const isApart = async () => {
-      throw refused('SOURCE_UNREACHABLE', 'connection refused')
+      throw nonRetryableFailure('SOURCE_UNREACHABLE', 'connection refused')
     }
     await stage.play(fakes({ swapIn: fail, isApart }), async () => {
       expect((await failed()).message).toMatch(/Cannot start west again.*connection refused.*docs\/pair\.md/)
@@ -382,14 +390,14 @@ describe('a restore over a pair', () => {
     })
   })
 
-  test('a fence that fails is taken back without a look at the primary, whose data nobody has touched', async () => {
+  test('rolls back a failed fence without inspecting the primary', async () => {
     await stage.play(fakes({ retireStandby: fail }), async () => {
       expect((await failed()).code).toBe('SPACE_SHORT')
       expect(steps()).toEqual(['restoreAside', 'retireStandby', 'removeAside', 'unfence'])
     })
   })
 
-  test('what only the other side had, as a primary of before, is said', async () => {
+  test('warns about transactions that existed only on a former primary', async () => {
     const exportLostWrites = async () => ({ known: true, transactions: 3, tables: [], exported: ['lost.csv'], bytes: 1 })
     await stage.play(fakes({ exportLostWrites }, side('down', { pinned: true })), async () => {
       expect(await done()).toMatchObject({ outcome: 'degraded', warnings: ['3 transactions existed only on west: lost.csv'] })
@@ -399,7 +407,7 @@ describe('a restore over a pair', () => {
   test.each([
     ['that streams is known to have nothing of its own', true],
     ['that does not stream is looked through for what only it has', false],
-  ])('a standby %s', async (_, streaming) => {
+  ])('exports lost writes only if needed: a standby %s', async (_, streaming) => {
     let looks = 0
     const planSwitch = async () => ({
       ...PLAN,
@@ -414,7 +422,7 @@ describe('a restore over a pair', () => {
   test.each([
     ['does not answer', side('down', { reachable: false, why: 'no worker' }), 'host:db2'],
     ['takes writes as well', side('primary'), 'stop the other one now'],
-  ])('another side that %s refuses the restore before anything is touched', async (_, west, next) => {
+  ])('fails with NOT_READY before any change if the other site %s', async (_, west, next) => {
     await stage.play(fakes({}, west), async () => {
       const end = await failed()
       expect(end.code).toBe('NOT_READY')
@@ -426,7 +434,7 @@ describe('a restore over a pair', () => {
   test.each([
     ['a standby that may have what no archive has', side('standby')],
     ['data that a stopped server has left', side('down')],
-  ])('without a primary, %s is failed over to, and not restored over', async (_, west) => {
+  ])('without a primary, refuses the restore and suggests a failover to %s', async (_, west) => {
     const inspect = async ({ site }: { site: string }) => (site === 'east' ? side('down', { walReadable: false }) : west)
     await stage.play(fakes({ inspect }), async () => {
       const end = await failed()
@@ -436,7 +444,7 @@ describe('a restore over a pair', () => {
     })
   })
 
-  test('beside it, a pair is like any other source', async () => {
+  test('a restore to a new instance ignores the failover group', async () => {
     await stage.play(fakes(), async () => {
       const input = { source: 'shop', recoveryPoint: POINT, requestedBy: 'ana' }
       const run = await stage.client.workflow.start('restore', { taskQueue: 'holdfast', workflowId: `beside-${++count}`, args: [input] })

@@ -1,6 +1,6 @@
 /**
- * A restore over a real pair: the side that takes writes is replaced, the other one follows it, and none brings back what was.
- * The same pair first takes backups that are given up.
+ * Tests a restore in place on a real failover group: the primary is replaced, and the standby follows it.
+ * The same group is first used to test abandoned backups.
  */
 import { readdir, rm } from 'node:fs/promises'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
@@ -15,7 +15,7 @@ import { stopProcessesIn } from '../../src/process/find-processes.ts'
 import { until } from '../../src/process/wait.ts'
 import { ownSettings } from '../support/failback.ts'
 import { ALL_ROLES, createPairSource, type PairSource } from '../support/pair-source.ts'
-import { endOf } from '../support/workflows/source.ts'
+import { awaitFailureDetails } from '../support/workflows/source.ts'
 
 let source: PairSource
 let east: PairSite
@@ -33,14 +33,15 @@ beforeAll(async () => {
 }, 240_000)
 afterAll(() => source?.destroy())
 
-// A backup that fails after the engine is done leaves nothing there, and no point goes whose backup the engine still needs.
-describe('backups that are given up', () => {
+// A backup that fails after pgBackRest has finished must leave no backup there. A recovery point is not deleted while another pgBackRest
+// backup depends on it.
+describe('abandoned backups', () => {
   const engine = () => createPgbackrest({ configFile: source.configFile, stanza: 'shop', osUser: OS_USER })
   const labels = async () => (await engine().info()).backups.map(({ label }) => label)
   const points = async () => (await source.services.catalog('hot')).listPoints('shop')
   const backup = (kind: string) => source.run<BackupResult>('backup', { source: 'shop', kind })
 
-  it('a point stays whole while a backup that is of no point needs it, and the run says which', async () => {
+  it('keeps a recovery point that an uncataloged backup depends on, and names that backup', async () => {
     await source.served(ALL_ROLES, async () => {
       const id = point
       const { label } = (await points()).find((one) => one.id === id) ?? {}
@@ -61,7 +62,7 @@ describe('backups that are given up', () => {
     })
   })
 
-  it('the next incremental does not build on what is of no point', async () => {
+  it('takes a full backup instead of basing an incremental backup on an uncataloged one', async () => {
     await source.served(ALL_ROLES, async () => {
       const taken = await backup('incremental')
       expect(taken.warnings.join()).toMatch(/full backup was taken/)
@@ -70,7 +71,7 @@ describe('backups that are given up', () => {
     })
   })
 
-  it('a backup that cannot be published is no recovery point, and the engine keeps nothing of it', async () => {
+  it('a backup that cannot be published leaves no recovery point and no pgBackRest backup', async () => {
     await source.served(ALL_ROLES, async () => {
       const before = { labels: await labels(), points: await points() }
       // Publishing is the first step that reads this setting, and it runs after pgBackRest has finished.
@@ -79,7 +80,7 @@ describe('backups that are given up', () => {
         throw new HoldfastError('INTEGRITY', 'cannot publish')
       }
       Object.defineProperty(shop, 'shrinkThreshold', { get: refuse, enumerable: false })
-      const end = await endOf(backup('full')).finally(() =>
+      const end = await awaitFailureDetails(backup('full')).finally(() =>
         Object.defineProperty(shop, 'shrinkThreshold', { value: '50%', enumerable: true }),
       )
       expect(end).toMatchObject({ code: 'INTEGRITY' })
@@ -89,7 +90,7 @@ describe('backups that are given up', () => {
   })
 })
 
-const restored = (input: object) =>
+const restoreInPlace = (input: object) =>
   source.served(ALL_ROLES, () =>
     source.run<RestoreReport & RunCompletion>('restore', {
       source: 'shop',
@@ -101,46 +102,46 @@ const restored = (input: object) =>
     }),
   )
 const notes = async (site: PairSite) => (await site.query('select note from notes order by 1')).map(({ note }) => String(note))
-const follows = (wanted: string[]) =>
+const waitForStandbyNotes = (wanted: string[]) =>
   until(async () => (await notes(west).catch(() => [])).join() === wanted.join(), {
     timeoutMs: 60_000,
     everyMs: 250,
     what: 'the standby to have it',
   })
-const beside = async ({ dir }: PairSite) => (await readdir(dir)).filter((name) => /^data\..*(rewind|rebuild)/.test(name))
+const listLeftoverDataDirs = async ({ dir }: PairSite) => (await readdir(dir)).filter((name) => /^data\..*(rewind|rebuild)/.test(name))
 
-it('goes back to the point on both sides, which stream again, and nobody has to be told where the primary is', async () => {
+it('restores both sites to the recovery point, and replication resumes', async () => {
   await east.query("insert into notes values ('after')")
-  await follows(['after', 'before'])
+  await waitForStandbyNotes(['after', 'before'])
   const confirm = `east:${east.config.dataDir}:${systemId}`
-  const report = await restored({ confirm })
+  const report = await restoreInPlace({ confirm })
   expect(report.notes?.join()).toContain('west streams from east again')
   expect(report).toMatchObject({ outcome: 'success', keptAs: `${east.config.dataDir}.before-${point}` })
   expect(await notes(east)).toEqual(['before'])
-  await follows(['before'])
+  await waitForStandbyNotes(['before'])
   await east.query("insert into notes values ('since')")
-  await follows(['before', 'since'])
-  expect(await beside(west)).toEqual([])
+  await waitForStandbyNotes(['before', 'since'])
+  expect(await listLeftoverDataDirs(west)).toEqual([])
 }, 240_000)
 
-const lose = async (site: PairSite) => {
+const destroySiteData = async (site: PairSite) => {
   await site.supervise('stop')
   await stopProcessesIn(site.config.dataDir)
   await rm(site.config.dataDir, { recursive: true })
 }
 
-it('is refused where only the standby is left, which may have what no archive has; and brings both back where both have lost everything', async () => {
+it('refuses to restore while only the standby has data, and restores both sites once both are lost', async () => {
   await source.services.driver('shop').then((driver) => driver.switchWal?.())
-  await lose(east)
-  const refusal = await restored({ to: 'latest', confirm: `east:${east.config.dataDir}:absent` }).catch((error: unknown) =>
+  await destroySiteData(east)
+  const refusal = await restoreInPlace({ to: 'latest', confirm: `east:${east.config.dataDir}:absent` }).catch((error: unknown) =>
     formatErrorChain(error),
   )
   expect(refusal).toContain('west may have data that no archive has')
   expect(await notes(west)).toEqual(['before', 'since'])
-  await lose(west)
-  const report = await restored({ to: 'latest', confirm: `east:${east.config.dataDir}:absent` })
+  await destroySiteData(west)
+  const report = await restoreInPlace({ to: 'latest', confirm: `east:${east.config.dataDir}:absent` })
   expect(report.notes?.join()).toContain('west streams from east again, by reclone')
   expect(report.outcome).toBe('success')
   expect(await notes(east)).toEqual(['before', 'since'])
-  await follows(['before', 'since'])
+  await waitForStandbyNotes(['before', 'since'])
 }, 240_000)

@@ -2,7 +2,7 @@ import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { until } from '../../src/process/wait.ts'
-import { CONFIRMED, endOf, FINGERPRINT, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
+import { CONFIRMED, awaitFailureDetails, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -19,10 +19,10 @@ const LIVE = { target: 'live', confirm: FINGERPRINT }
 const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const steps = () => stage.ran.filter((name) => !['acquireLock', 'isRunOpen', 'resolveSource'].includes(name))
 const fail = async () => {
-  throw refused('SPACE_SHORT', 'the disk is full')
+  throw nonRetryableFailure('SPACE_SHORT', 'the disk is full')
 }
 
-test('what refuses for want of a confirmation ends with the command that is right, and with all that was chosen', async () => {
+test('an unconfirmed restore in place suggests the confirming command with all given options', async () => {
   await stage.play(sourceFakes(), async () => {
     const chosen = {
       parts: ['a.txt', 'of ana'],
@@ -33,15 +33,18 @@ test('what refuses for want of a confirmation ends with the command that is righ
       repository: 'dr',
       safetyBackup: false,
     }
-    const { next, message } = await endOf((await restore({ target: 'live', ...chosen })).result())
+    const { next, message } = await awaitFailureDetails((await restore({ target: 'live', ...chosen })).result())
     const command = `${CONFIRMED} --part a.txt --part 'of ana' --into other/deep/ --mode replace --to latest --to-sequence 12 --repository dr --no-safety-backup`
     expect(next).toBe(`if so: ${command}`)
     expect(message).toBe(`confirm is "", the live target is ${FINGERPRINT}. Next: if so: ${command}`)
-    expect(await endOf((await restore({ target: 'live' })).result())).toMatchObject({ next: `if so: ${CONFIRMED}`, object: 'shop' })
+    expect(await awaitFailureDetails((await restore({ target: 'live' })).result())).toMatchObject({
+      next: `if so: ${CONFIRMED}`,
+      object: 'shop',
+    })
   })
 })
 
-test('over a live database: checked, what is replaced backed up, restored aside, swapped', async () => {
+test('a restore in place runs its checks, the safety backup, staging and the commit in order', async () => {
   await stage.play(sourceFakes(), async () => {
     const run = await restore(LIVE)
     expect(await run.result()).toMatchObject({
@@ -58,15 +61,15 @@ test('over a live database: checked, what is replaced backed up, restored aside,
   })
 })
 
-test('a safety backup that fails ends the restore before anything is restored', async () => {
+test('restores nothing if the safety backup fails', async () => {
   await stage.play(sourceFakes({ dump: fail }), async () => {
-    const end = await endOf((await restore(LIVE)).result())
+    const end = await awaitFailureDetails((await restore(LIVE)).result())
     expect(end).toMatchObject({ code: 'SPACE_SHORT', next: expect.stringContaining(`${CONFIRMED} --no-safety-backup`) })
     expect(stage.ran).not.toContain('restoreAside')
   })
 })
 
-test('beside is where a restore goes when nothing else is said', async () => {
+test('restores to a new instance by default', async () => {
   await stage.play(sourceFakes(), async () => {
     const run = await restore({})
     expect(await run.result()).toMatchObject({ target: 'beside', instance: expect.stringMatching(/^restore-/) })
@@ -74,17 +77,17 @@ test('beside is where a restore goes when nothing else is said', async () => {
   })
 })
 
-test('a recovery to a moment that fails leaves no instance; one that ends well leaves it running', async () => {
+test('a point-in-time recovery discards its instance on failure, and keeps it on success', async () => {
   const target = { target: { time: '2026-01-15T12:00:00Z' } }
   const discarded: { instance: string }[] = []
   const instances: string[] = []
   const recoverToPoint = async ({ instance }: { instance: string }) => {
     instances.push(instance)
-    throw refused('TARGET_NOT_REACHED', 'replay ended before the target')
+    throw nonRetryableFailure('TARGET_NOT_REACHED', 'replay ended before the target')
   }
   await stage.play(sourceFakes({ recoverToPoint, discardInstance: async (input) => discarded.push(input) }), async () => {
     const run = await start('pointInTimeRecovery', target)
-    expect((await endOf(run.result())).code).toBe('TARGET_NOT_REACHED')
+    expect((await awaitFailureDetails(run.result())).code).toBe('TARGET_NOT_REACHED')
     expect(discarded.map(({ instance }) => instance)).toEqual(instances)
     expect(await outcomeOf(run)).toBe('failed')
   })
@@ -94,7 +97,7 @@ test('a recovery to a moment that fails leaves no instance; one that ends well l
   })
 })
 
-test('a proof that fails fails its run, with the assertions in the message and the proof in the evidence', async () => {
+test('a failed verification fails its run, lists the failed checks, and is recorded as evidence', async () => {
   const evidence: { outcome: string }[] = []
   const fakes = sourceFakes({
     proveRestore: async ({ source, id, depth }) => ({
@@ -111,7 +114,7 @@ test('a proof that fails fails its run, with the assertions in the message and t
   })
   await stage.play(fakes, async () => {
     const run = await start('verifyRestore', {})
-    const end = await endOf(run.result())
+    const end = await awaitFailureDetails(run.result())
     expect(end).toMatchObject({ code: 'VERIFY_FAILED', object: POINT })
     expect(end.message).toContain('digest of orders: expected aa, found bb')
     expect(evidence).toMatchObject([{ outcome: 'failed', workflow: 'verifyRestore' }])

@@ -1,7 +1,7 @@
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
-import { createGate, endOf, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
+import { createGate, awaitFailureDetails, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -40,20 +40,20 @@ test('retention deletes exactly what its report lists', async () => {
   })
 })
 
-test('a dry run says what would go and deletes nothing', async () => {
+test('a dry run lists the expired recovery points and deletes nothing', async () => {
   await stage.play(sourceFakes({ planRetention }), async () => {
     expect(await (await start('retention', { source: 'orders', dryRun: true })).result()).toMatchObject([{ delete: OLD }])
     expect(stage.ran).not.toContain('deletePoints')
   })
 })
 
-test('without a source it looks at every one of the configuration, also when one of them is busy', async () => {
+test('processes every configured source if none is given, even if one is busy', async () => {
   const gate = createGate()
   await stage.play(sourceFakes({ proveRestore: gate.wait(sourceFakes()['proveRestore'] as never) }), async () => {
     const proof = await start('verifyRestore', { source: 'orders' })
     await gate.reached()
     const run = await start('retention', {})
-    const end = await endOf(run.result())
+    const end = await awaitFailureDetails(run.result())
     expect(end).toMatchObject({ code: 'BUSY', object: 'points/orders' })
     gate.open()
     await proof.result()
@@ -62,7 +62,7 @@ test('without a source it looks at every one of the configuration, also when one
   })
 })
 
-test('points that are all still locked are a normal answer, but not a success', async () => {
+test('ends as degraded if all expired recovery points are locked', async () => {
   const deletePoints = async (report: object) => ({ ...report, locked: OLD.map(({ id }) => id) })
   await stage.play(sourceFakes({ planRetention, deletePoints }), async () => {
     const run = await start('retention', { source: 'orders' })
@@ -73,7 +73,7 @@ test('points that are all still locked are a normal answer, but not a success', 
 
 const withWindow = async (request: { source: string }) => ({ ...(await planRetention(request)), pitrWindow: '7d' })
 
-test('where there is an archive, its WAL goes after the points, by the same run and into the record', async () => {
+test('prunes archived WAL after the recovery points, and writes evidence for both', async () => {
   const asked: unknown[] = []
   const expireArchive = async (request: unknown) => {
     asked.push(request)
@@ -93,7 +93,7 @@ test('where there is an archive, its WAL goes after the points, by the same run 
   })
 })
 
-test('the WAL of a point that was to go and stayed, held, locked or needed, is not taken for free', async () => {
+test('does not prune the WAL of an expired recovery point that is held, locked or still needed', async () => {
   const [first, second] = OLD.map(({ id }) => id)
   const asked: { leaving: string[] }[] = []
   const expireArchive = async (request: { leaving: string[] }) => {
@@ -109,7 +109,7 @@ test('the WAL of a point that was to go and stayed, held, locked or needed, is n
   }
 })
 
-test('a dry run says how much WAL would go, and records nothing', async () => {
+test('a dry run reports how much WAL would be pruned, and writes no evidence', async () => {
   const expireArchive = async ({ dryRun }: { dryRun: boolean }) => ({ segments: dryRun ? 3 : 0, bytes: 48 })
   await stage.play(sourceFakes({ planRetention: withWindow, expireArchive }), async () => {
     const run = await start('retention', { source: 'orders', dryRun: true })
@@ -119,7 +119,7 @@ test('a dry run says how much WAL would go, and records nothing', async () => {
   })
 })
 
-test('an archive that nothing is taken from because something is wrong is no success; one that only has to wait is', async () => {
+test('ends as degraded if WAL is kept because the archive is unhealthy, and succeeds if it is healthy', async () => {
   const kept = (unhealthy: boolean) => async () => ({ segments: 0, bytes: 0, left: 'why', ...(unhealthy && { unhealthy }) })
   for (const [unhealthy, outcome] of [
     [true, 'degraded'],
@@ -144,7 +144,7 @@ const planLog = async ({ archive, keep }: { archive: string; keep: string }) =>
     ? { archive, keep, segments: 3, bytes: 48, first: '1-10.wal', last: '21-30.wal' }
     : { archive, keep, segments: 0, bytes: 0 }
 
-test('of a log that its engine ships what is planned goes after the points, each archive by its rule, and stands in the record', async () => {
+test('prunes engine-shipped WAL after the recovery points, by the rule of each archive, and writes evidence', async () => {
   const planned: unknown[] = []
   const removed: unknown[] = []
   const fakes = sourceFakes({
@@ -181,7 +181,7 @@ test('of a log that its engine ships what is planned goes after the points, each
   })
 })
 
-test('of copies the log beside them goes by the points of there', async () => {
+test('plans and prunes replicated WAL in the replica repository', async () => {
   const asked: unknown[] = []
   const fakes = sourceFakes({
     planRetention: async (request: { source: string }) => ({ ...(await withLogs(request)), delete: [], repository: 'dr' }),
@@ -200,7 +200,7 @@ test('of copies the log beside them goes by the points of there', async () => {
   })
 })
 
-test('a dry run says what of a log would go once its points are gone, and removes nothing', async () => {
+test('a dry run plans WAL pruning as if the expired recovery points were deleted, and removes nothing', async () => {
   const leaving: unknown[] = []
   const fakes = sourceFakes({
     planRetention: withLogs,
@@ -218,7 +218,7 @@ test('a dry run says what of a log would go once its points are gone, and remove
   })
 })
 
-test('a log that is locked, or that nothing may go of because something is wrong, is no success', async () => {
+test('ends as degraded if engine-shipped WAL is locked or its archive is unhealthy', async () => {
   const locked = { planLog, removeLog: async () => ({ locked: '11-20.wal' }) }
   const unwell = { planLog: async (request: object) => ({ ...request, segments: 0, bytes: 0, left: 'why', unhealthy: true }) }
   for (const fakes of [locked, unwell])
@@ -229,10 +229,10 @@ test('a log that is locked, or that nothing may go of because something is wrong
     })
 })
 
-test('a point is deleted once its id was given twice, and not before', async () => {
+test('deletes a recovery point only if the confirmation repeats its ID', async () => {
   await stage.play(sourceFakes(), async () => {
     const wrong = await start('deleteRecoveryPoint', { source: 'orders', recoveryPoint: POINT, confirm: 'yes' })
-    expect(await endOf(wrong.result())).toMatchObject({
+    expect(await awaitFailureDetails(wrong.result())).toMatchObject({
       code: 'CONFIRM_MISMATCH',
       object: POINT,
       next: `holdfast delete orders ${POINT} --confirm ${POINT}`,
@@ -245,19 +245,19 @@ test('a point is deleted once its id was given twice, and not before', async () 
   })
 })
 
-test('a protected point is refused before anything is deleted', async () => {
+test('refuses to delete a protected recovery point', async () => {
   const mayDelete = async () => {
-    throw refused('POINT_PROTECTED', `${POINT}: it is the last recovery point of orders that is known to be good`)
+    throw nonRetryableFailure('POINT_PROTECTED', `${POINT}: it is the last recovery point of orders that is known to be good`)
   }
   await stage.play(sourceFakes({ mayDelete }), async () => {
     const run = await start('deleteRecoveryPoint', { source: 'orders', recoveryPoint: POINT, confirm: POINT })
-    expect((await endOf(run.result())).code).toBe('POINT_PROTECTED')
+    expect((await awaitFailureDetails(run.result())).code).toBe('POINT_PROTECTED')
     expect(stage.ran).not.toContain('deletePoints')
     expect(await outcomeOf(run)).toBe('failed')
   })
 })
 
-test('a delete that found the point locked or held says that it is still there', async () => {
+test('a delete reports a held recovery point and ends as degraded', async () => {
   const deletePoints = async (report: object) => ({ ...report, held: [POINT] })
   await stage.play(sourceFakes({ deletePoints }), async () => {
     const run = await start('deleteRecoveryPoint', { source: 'orders', recoveryPoint: POINT, confirm: POINT })
@@ -266,13 +266,13 @@ test('a delete that found the point locked or held says that it is still there',
   })
 })
 
-test('a delete is refused while a restore reads, and a hold waits for it', async () => {
+test('during a restore, a delete fails with BUSY and a hold waits', async () => {
   const gate = createGate()
   await stage.play(sourceFakes({ restoreAside: gate.wait(sourceFakes()['restoreAside'] as never) }), async () => {
     const restore = await start('restore', { source: 'orders', recoveryPoint: POINT, requestedBy: 'ana' })
     await gate.reached()
     const run = await start('deleteRecoveryPoint', { source: 'orders', recoveryPoint: POINT, confirm: POINT })
-    expect(await endOf(run.result())).toMatchObject({
+    expect(await awaitFailureDetails(run.result())).toMatchObject({
       code: 'BUSY',
       object: 'points/orders',
       next: expect.stringContaining(restore.workflowId),
@@ -289,13 +289,13 @@ test.each([
   ['walSwitch', { source: 'orders' }, 'switchWal'],
   ['discardInstance', { source: 'orders', instance: 'pitr-1' }, 'discardInstance'],
   ['holdRecoveryPoint', { source: 'orders', recoveryPoint: POINT, actor: 'ana', reason: 'legal case' }, 'holdPoint'],
-])('a %s that fails says so in its search attributes', async (type, input, activity) => {
+])('a failed %s sets its outcome search attribute to failed', async (type, input, activity) => {
   const fail = async () => {
-    throw refused('NOT_FOUND', 'there is none')
+    throw nonRetryableFailure('NOT_FOUND', 'there is none')
   }
   await stage.play(sourceFakes({ [activity]: fail }), async () => {
     const run = await start(type, input)
-    expect((await endOf(run.result())).code).toBe('NOT_FOUND')
+    expect((await awaitFailureDetails(run.result())).code).toBe('NOT_FOUND')
     expect(await outcomeOf(run)).toBe('failed')
   })
 })

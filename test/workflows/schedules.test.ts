@@ -73,8 +73,8 @@ const ids = async (): Promise<string[]> => {
 const listed = (wanted: string[]): Promise<true> =>
   until(async () => JSON.stringify(await ids()) === JSON.stringify(wanted), { timeoutMs: 60_000, what: `the listing of ${wanted}` })
 
-describe('the schedules that a configuration wants', () => {
-  it('start workflows that there are, with an input that each accepts', () => {
+describe('planSchedules', () => {
+  it('plans existing workflow types with valid input', () => {
     const planned = planSchedules(everything)
     expect(planned.map(({ id, workflowType, input }) => [id, workflowType, input])).toEqual([
       ['holdfast/orders/full', 'backup', { source: 'orders', kind: 'full' }],
@@ -89,7 +89,7 @@ describe('the schedules that a configuration wants', () => {
     for (const { workflowType, input } of planned) WORKFLOWS[workflowType].schema.parse(input)
   })
 
-  it('have the keys of all sources looked at weekly, another day, or never', () => {
+  it('plans the key check weekly by default, and allows changing or disabling it', () => {
     const keys = (check: string) => {
       const text = `${base.replace(', check: false', check)}sources: { orders: { driver: files, root: /etc, repository: hot } }`
       return planSchedules(parseConfig(text, 'holdfast.yaml'))
@@ -102,7 +102,7 @@ describe('the schedules that a configuration wants', () => {
     expect(planSchedules(parseConfig(`${base.replace(', check: false', '')}sources: {}`, 'holdfast.yaml'))).toEqual([])
   })
 
-  it('look for incidents every minute where somebody is to be told of them', () => {
+  it('plans the incident check every minute if a channel, heartbeat or ping is configured', () => {
     const notifying = (more: string, source = '') => {
       const text = `${base}sources: { orders: { driver: files, root: /etc, repository: hot${source} } }\nnotifications: ${more}`
       return planSchedules(parseConfig(text, 'holdfast.yaml'))
@@ -114,7 +114,7 @@ describe('the schedules that a configuration wants', () => {
     expect(notifying('{ contacts: [Ana] }')).toEqual([])
   })
 
-  it('ask for every kind that there is by a word that the workflow accepts', () => {
+  it('plans valid workflow input for every kind of schedule', () => {
     const all = ['full', 'incremental', 'differential', 'walSwitch', 'retention', 'verify']
     const planned = planSchedules(config(`schedules: { ${all.map((name) => `${name}: { calendar: hourly }`).join(', ')} }`))
     expect(planned).toHaveLength(all.length)
@@ -122,8 +122,8 @@ describe('the schedules that a configuration wants', () => {
   })
 })
 
-// The server answers a look at a schedule only once its own workflow has come to it: on a busy machine that is many seconds.
-describe('reconciling', { timeout: 300_000 }, () => {
+// Temporal answers a describe call only after the schedule's own workflow has processed it. On a busy machine this takes many seconds.
+describe('reconcileSchedules', { timeout: 300_000 }, () => {
   afterEach(async () => {
     for (const id of await ids())
       await client.schedule
@@ -133,7 +133,7 @@ describe('reconciling', { timeout: 300_000 }, () => {
     await listed([])
   })
 
-  it('shows the difference first, and changes nothing by that', async () => {
+  it('a dry run reports the differences and changes nothing', async () => {
     const wanted = planSchedules(everything).map(({ id }) => id)
     expect(await reconcileSchedules(client, everything, { dryRun: true })).toEqual({
       create: wanted,
@@ -144,7 +144,7 @@ describe('reconciling', { timeout: 300_000 }, () => {
     expect(await ids()).toEqual([])
   })
 
-  it('creates what is wanted once, as it is written', async () => {
+  it('creates the schedules as configured, and is idempotent', async () => {
     const wanted = planSchedules(everything).map(({ id }) => id)
     expect(await reconcileSchedules(client, everything, { dryRun: false })).toMatchObject({ create: wanted, unchanged: [] })
     expect(await reconcileSchedules(client, everything, { dryRun: false })).toEqual({
@@ -173,7 +173,7 @@ describe('reconciling', { timeout: 300_000 }, () => {
     await listed(wanted)
   })
 
-  it('runs at the times that the calendar means', async () => {
+  it('creates schedules whose next run times match their calendars', async () => {
     await reconcileSchedules(client, everything, { dryRun: false })
     const times = async (name: string): Promise<Date[]> =>
       (await client.schedule.getHandle(`holdfast/${name}`).describe()).info.nextActionTimes
@@ -184,7 +184,7 @@ describe('reconciling', { timeout: 300_000 }, () => {
     for (const at of await times('pair/readiness')) expect(at.getUTCMinutes() % 30).toBeLessThanOrEqual(1)
   })
 
-  it('runs once each day, and each week, over the clock changes of all years', async () => {
+  it('runs exactly once per day or week across daylight saving time changes', async () => {
     for (const timezone of ['Europe/Berlin', 'America/New_York', 'Africa/Casablanca']) {
       const schedules = `{ full: { calendar: "Sun 02:00", timezone: ${timezone} }, incremental: { calendar: "daily 02:30", timezone: ${timezone} } }`
       await reconcileSchedules(client, config(`schedules: ${schedules}`), { dryRun: false })
@@ -206,7 +206,7 @@ describe('reconciling', { timeout: 300_000 }, () => {
     }
   })
 
-  it('updates what has changed and keeps a pause that an operator made', async () => {
+  it('updates a changed schedule and keeps it paused', async () => {
     await reconcileSchedules(client, config('schedules: { full: { calendar: "Sun 02:00" }, retention: { calendar: hourly } }'), {
       dryRun: false,
     })
@@ -228,7 +228,7 @@ describe('reconciling', { timeout: 300_000 }, () => {
     expect(state).toMatchObject({ paused: true, note: 'the disk is being replaced' })
   })
 
-  it('deletes its own that are no longer wanted, and no other', async () => {
+  it('deletes only its own schedules that are no longer configured', async () => {
     await reconcileSchedules(client, config('schedules: { full: { calendar: "Sun 02:00" }, retention: { calendar: hourly } }'), {
       dryRun: false,
     })
@@ -247,7 +247,7 @@ describe('reconciling', { timeout: 300_000 }, () => {
     await listed(['holdfast/of/another-installation', 'holdfast/orders/full', 'of-somebody-else'])
   })
 
-  it('lets a schedule be missed that was due and did not run: a new one only from its first time on', async () => {
+  it('reports a schedule as missed if it does not exist or was due, but not before its first run time', async () => {
     const hourly = config('schedules: { retention: { calendar: hourly }, full: { calendar: hourly } }')
     await reconcileSchedules(client, config('schedules: { retention: { calendar: hourly } }'), { dryRun: false })
     await client.schedule.getHandle('holdfast/orders/retention').pause()
@@ -256,13 +256,13 @@ describe('reconciling', { timeout: 300_000 }, () => {
     for await (const one of client.schedule.list()) there.push(one)
     const look = (now: number) => inspectSchedules(client, hourly, there, now)
     const [full, retention] = await look(Date.now())
-    // It is configured, and nobody has made it: holdfast apply does.
+    // This schedule is configured, but `holdfast apply` has not created it yet.
     expect(full).toMatchObject({ schedule: 'orders/full', missedAt: expect.any(String) })
     expect(retention).toEqual({ schedule: 'orders/retention', sources: ['orders'], isPaused: true })
     expect((await look(Date.now() + 3 * 3_600_000))[1]).toMatchObject({ schedule: 'orders/retention', missedAt: expect.any(String) })
   })
 
-  it('makes a schedule whose trigger starts the workflow with its input', async () => {
+  it('creates a schedule that starts the workflow on its task queue when triggered', async () => {
     await reconcileSchedules(client, config('schedules: { full: { calendar: "Sun 02:00" } }'), { dryRun: false })
     await client.schedule.getHandle('holdfast/orders/full').trigger()
     const workflowId = await until(
@@ -285,7 +285,7 @@ describe('reconciling', { timeout: 300_000 }, () => {
 })
 
 describe('search attributes', () => {
-  it('are added once, and read back', async () => {
+  it('are registered idempotently as keywords', async () => {
     expect((await registerSearchAttributes(client)).sort()).toEqual(
       Object.values(SEARCH_ATTRIBUTES)
         .map(({ name }) => name)
@@ -296,7 +296,7 @@ describe('search attributes', () => {
     for (const { name } of Object.values(SEARCH_ATTRIBUTES)) expect(customAttributes[name]).toBe(2)
   })
 
-  it('are refused where one stands there with another type', async () => {
+  it('cannot be registered if one exists with another type', async () => {
     const other = await startTemporal({ searchAttributes: { [SEARCH_ATTRIBUTES.source.name]: 'Int' } })
     const second = await connectClient(other)
     try {
@@ -308,15 +308,15 @@ describe('search attributes', () => {
   })
 })
 
-describe('connecting', () => {
-  it('says which address does not answer', async () => {
+describe('connectClient', () => {
+  it('names the unreachable address in the error', async () => {
     await expect(connectClient({ address: '127.0.0.1:9', namespace: 'default' })).rejects.toMatchObject({
       code: 'TEMPORAL_UNREACHABLE',
       object: '127.0.0.1:9',
     })
   })
 
-  it('refuses a TEMPORAL_CONFIG_FILE that is not there, which the library would pass over', async () => {
+  it('rejects a missing TEMPORAL_CONFIG_FILE, which the SDK would ignore', async () => {
     process.env.TEMPORAL_CONFIG_FILE = '/nowhere/temporal.toml'
     try {
       await expect(connectClient(server)).rejects.toMatchObject({ code: 'CONFIG_INVALID', object: '/nowhere/temporal.toml' })
@@ -325,7 +325,7 @@ describe('connecting', () => {
     }
   })
 
-  it('keeps the credentials of a profile to the address that it names', async () => {
+  it('uses the credentials of a profile only for the address of that profile', async () => {
     Object.assign(process.env, { TEMPORAL_ADDRESS: 'cloud.example:7233', TEMPORAL_API_KEY: 'a key for the cloud' })
     try {
       const { connectionSettings } = await import('../../src/temporal/connection.ts')

@@ -1,4 +1,4 @@
-/** A real worker ends backups whose source or repository stops answering, and leaves slow but healthy steps alone. */
+/** Tests that a real worker fails backups whose source or repository stops responding, but not slow, healthy steps. */
 import { afterAll, afterEach, beforeAll, expect, test, vi } from 'vitest'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { type RedisServer, startRedis } from '../../scripts/toolbox/redis.ts'
@@ -8,7 +8,7 @@ import { withServer } from '../../src/drivers/redis/client.ts'
 import { until } from '../../src/process/wait.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
 import { type StallingProxy, startStallingProxy } from '../support/stalling-proxy.ts'
-import { endOf } from '../support/workflows/source.ts'
+import { awaitFailureDetails } from '../support/workflows/source.ts'
 
 /** Long enough that a healthy step on a busy machine does not look stalled. */
 const STALL_SECONDS = 10
@@ -82,7 +82,10 @@ const locks = () => cluster.query(`select from pg_locks where relation = 'orders
 
 test('a dump whose connection stalls fails, and releases its table locks and its source', async () => {
   toPostgres.stallAt(/COPY public\.orders/)
-  expect(await endOf(backup('shop'))).toMatchObject({ code: 'STALLED', message: expect.stringMatching(/dump of shop .* pg_dump/) })
+  expect(await awaitFailureDetails(backup('shop'))).toMatchObject({
+    code: 'STALLED',
+    message: expect.stringMatching(/dump of shop .* pg_dump/),
+  })
   await until(async () => (await locks()).length === 0, { timeoutMs: 30_000, what: 'the locks to be released' })
   toPostgres.recover()
   expect(await backup('shop')).toMatchObject({ outcome: 'success' })
@@ -90,7 +93,7 @@ test('a dump whose connection stalls fails, and releases its table locks and its
 
 test('if the whole server is cut off, the error gives the statement that releases the locks', async () => {
   toPostgres.stallAt(/COPY public\.orders/, { everything: true })
-  const { code, message } = (await endOf(backup('shop'))) as { code: string; message: string }
+  const { code, message } = (await awaitFailureDetails(backup('shop'))) as { code: string; message: string }
   expect(code, message).toBe('STALLED')
   expect(await locks()).not.toEqual([])
   for (const [statement] of message.matchAll(/select pg_terminate_backend.*?%'/g)) await cluster.query(statement)
@@ -99,7 +102,10 @@ test('if the whole server is cut off, the error gives the statement that release
 
 test('a backup whose repository stalls fails, although its clean-up stalls too', async () => {
   toS3.stallAt(/^PUT \S*\/data\//, { everything: true })
-  expect(await endOf(backup('remote'))).toMatchObject({ code: 'STALLED', message: expect.stringContaining('the repository to') })
+  expect(await awaitFailureDetails(backup('remote'))).toMatchObject({
+    code: 'STALLED',
+    message: expect.stringContaining('the repository to'),
+  })
   expect(await locks()).toEqual([])
   toS3.recover()
   expect(await backup('remote')).toMatchObject({ outcome: 'success' })
@@ -118,7 +124,7 @@ test('a restore that builds an index without output or CPU time is not stopped',
 
 test('a Redis backup whose transfer stalls fails', async () => {
   toRedis.stallAt(/SYNC/)
-  expect(await endOf(backup('cache'))).toMatchObject({ code: 'STALLED' })
+  expect(await awaitFailureDetails(backup('cache'))).toMatchObject({ code: 'STALLED' })
 })
 
 test('a Redis backup that waits for a slow save is not stopped', async () => {

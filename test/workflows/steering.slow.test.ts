@@ -16,7 +16,7 @@ import {
 } from '../../src/contract/messages.ts'
 import { until } from '../../src/process/wait.ts'
 import { failureOf as shownBy } from '../../src/temporal/runs/failure.ts'
-import { pairFakes, PLAN } from '../support/workflows/pair.ts'
+import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
 import { failureOf, openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -25,7 +25,7 @@ beforeAll(async () => {
 })
 afterAll(async () => stage?.close())
 
-const behind = async (): Promise<never> => {
+const failWithLag = async (): Promise<never> => {
   throw ApplicationFailure.nonRetryable('west has replayed to 0/0, the old side stopped at 0/1', 'LAG_TOO_LARGE')
 }
 const INPUT = { group: 'shop', mode: 'unplanned', reason: 'test', requestedBy: 'ana' }
@@ -37,28 +37,32 @@ const view = (handle: WorkflowHandle) => handle.query(viewQuery) as Promise<RunV
 const awaitView = (handle: WorkflowHandle, check: (view: RunView) => boolean, everyMs = 250) =>
   until(async () => check(await view(handle)) && view(handle), { timeoutMs: 120_000, everyMs, what: 'the view' })
 const atApproval = (handle: WorkflowHandle) => awaitView(handle, (v) => v.phase === 'approval' && v.plan !== undefined)
-const why = async (refused: Promise<unknown>) => {
+const rejectionMessage = async (refused: Promise<unknown>) => {
   const error = await refused.then(
     () => {
       throw new Error('was accepted')
     },
     (caught: Error) => caught,
   )
-  // On the command line the next step has a line of its own, and stands nowhere else.
+  // The CLI prints the next step on its own line, so the message must not repeat it.
   expect(shownBy(error).message).not.toContain('. Next: ')
   return (error.cause as ApplicationFailure).message
 }
 
-test('an approval by the requester, for another plan, or twice is refused and stands in the run; one by another person goes on', async () => {
-  await stage.play(pairFakes({ approvals: { count: 2, withinMs: 60_000 } }), async () => {
+test('rejects and logs self-approval, approval of another plan and duplicate approval, and accepts valid ones', async () => {
+  await stage.play(failoverGroupFakes({ approvals: { count: 2, withinMs: 60_000 } }), async () => {
     const handle = await start()
     await atApproval(handle)
-    expect(await why(handle.executeUpdate(approve, { args: [{ actor: 'ana', ...APPROVAL }] }))).toContain('another person must approve it')
-    expect(await why(handle.executeUpdate(approve, { args: [{ actor: 'bo', ...APPROVAL, planHash: 'old' }] }))).toContain(
+    expect(await rejectionMessage(handle.executeUpdate(approve, { args: [{ actor: 'ana', ...APPROVAL }] }))).toContain(
+      'another person must approve it',
+    )
+    expect(await rejectionMessage(handle.executeUpdate(approve, { args: [{ actor: 'bo', ...APPROVAL, planHash: 'old' }] }))).toContain(
       'it is now abc123',
     )
     await handle.executeUpdate(approve, { args: [{ actor: 'bo', ...APPROVAL }] })
-    expect(await why(handle.executeUpdate(approve, { args: [{ actor: 'bo', ...APPROVAL }] }))).toContain('has already approved')
+    expect(await rejectionMessage(handle.executeUpdate(approve, { args: [{ actor: 'bo', ...APPROVAL }] }))).toContain(
+      'has already approved',
+    )
     await handle.executeUpdate(approve, { args: [{ actor: 'cy', ...APPROVAL }] })
     const report = (await handle.result()) as FailoverReport
     expect(report.approvals).toEqual(['bo', 'cy'])
@@ -66,11 +70,11 @@ test('an approval by the requester, for another plan, or twice is refused and st
   })
 })
 
-test('an approval that comes too late is refused: the run is parked until an operator resumes it', async () => {
-  await stage.play(pairFakes({ approvals: { count: 1, withinMs: 1 } }), async () => {
+test('rejects an approval after the deadline, while the run waits for an operator', async () => {
+  await stage.play(failoverGroupFakes({ approvals: { count: 1, withinMs: 1 } }), async () => {
     const handle = await start()
     await awaitView(handle, (v) => v.awaiting?.what === 'approval')
-    expect(await why(handle.executeUpdate(approve, { args: [{ actor: 'bo', ...APPROVAL }] }))).toContain(
+    expect(await rejectionMessage(handle.executeUpdate(approve, { args: [{ actor: 'bo', ...APPROVAL }] }))).toContain(
       'the time for an approval has passed',
     )
     await handle.executeUpdate(reject, { args: [{ actor: 'bo', reason: 'too late' }] })
@@ -80,7 +84,7 @@ test('an approval that comes too late is refused: the run is parked until an ope
 })
 
 test('a rejected plan changes nothing', async () => {
-  await stage.play(pairFakes(), async () => {
+  await stage.play(failoverGroupFakes(), async () => {
     const handle = await start()
     await atApproval(handle)
     await handle.executeUpdate(reject, { args: [{ actor: 'bo', reason: 'no' }] })
@@ -89,21 +93,21 @@ test('a rejected plan changes nothing', async () => {
   })
 })
 
-test('an abort before the promotion takes the fence back, with a newer epoch first', async () => {
-  await stage.play(pairFakes({ approvals: { count: 0, withinMs: 1 } }, { awaitReplay: behind }), async () => {
+test('an abort before the promotion revokes the promotion, then unfences the old primary', async () => {
+  await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { awaitReplay: failWithLag }), async () => {
     const handle = await start({ ...INPUT, mode: 'planned' })
     const { awaiting } = await awaitView(handle, (v) => v.awaiting?.what === 'awaitReplay')
     expect(awaiting?.can).toEqual(['retryStep', 'abort'])
     await handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'the primary is well' }] })
     expect((await failureOf(handle.result())).code).toBe('ABORTED')
     expect(stage.ran.slice(-3)).toEqual(['revokePromotion', 'unfence', 'writeEvidence'])
-    // What goes into the archive half-filled cannot be taken back.
+    // Archiving a partial WAL segment cannot be undone.
     expect(stage.ran).not.toContain('drainArchive')
   })
 })
 
-test('a clean stop whose log the stream has brought is archived only once the new side works', async () => {
-  await stage.play(pairFakes({ approvals: { count: 0, withinMs: 1 } }), async () => {
+test('after a clean stop and complete replay, archives the remaining WAL only once the new primary accepts writes', async () => {
+  await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }), async () => {
     const report = (await (await start()).result()) as FailoverReport
     expect(report).toMatchObject({ outcome: 'success', loss: { zero: true }, drain: { reachable: true, segments: 1 } })
     const steps = ['fenceOldPrimary', 'awaitReplay', 'drainArchive', 'promoteReplica', 'updateDns', 'firstGoodWrite']
@@ -121,8 +125,8 @@ test('a clean stop whose log the stream has brought is archived only once the ne
 test.each([
   ['planned', 60],
   ['unplanned', 15],
-] as const)('%s: the fence gives a worker that died on the host %i s to be back', async (mode, seconds) => {
-  await stage.play(pairFakes({ approvals: { count: 0, withinMs: 1 } }), async () => {
+] as const)('in %s mode, the fence activity waits up to %i s for a worker on the host', async (mode, seconds) => {
+  await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }), async () => {
     const handle = await start({ ...INPUT, mode })
     await handle.result()
     const steps = (await handle.fetchHistory()).events?.flatMap((event) => event.activityTaskScheduledEventAttributes ?? [])
@@ -131,14 +135,14 @@ test.each([
   })
 })
 
-describe('an unplanned failover whose standby does not reach the end of the old log', () => {
+describe('an unplanned failover whose standby does not reach the end of the old WAL', () => {
   const fakes = (lag: object = {}) =>
-    pairFakes(
+    failoverGroupFakes(
       { approvals: { count: 0, withinMs: 1 }, ...lag },
-      { awaitReplay: async (input: { mayMiss?: boolean }) => (input.mayMiss ? { replayedLsn: '0/1', reached: false } : behind()) },
+      { awaitReplay: async (input: { mayMiss?: boolean }) => (input.mayMiss ? { replayedLsn: '0/1', reached: false } : failWithLag()) },
     )
 
-  test('waits for an operator, past the point of no return; skipping it names what is lost', async () => {
+  test('waits for an operator to retry or skip the step, and reports the loss if it is skipped', async () => {
     await stage.play(fakes(), async () => {
       const handle = await start()
       const { awaiting } = await awaitView(handle, (v) => v.awaiting?.what === 'awaitReplay')
@@ -154,7 +158,7 @@ describe('an unplanned failover whose standby does not reach the end of the old 
     })
   })
 
-  test('goes on where the loss was accepted beforehand, and names it', async () => {
+  test('continues and reports the loss if acceptLoss is set', async () => {
     await stage.play(fakes({ lag: { known: false, text: 'lag unknown' } }), async () => {
       const report = (await (await start({ ...INPUT, acceptLoss: true })).result()) as FailoverReport
       expect(report).toMatchObject({ outcome: 'degraded', guaranteesLost: [expect.stringContaining('awaitReplay')] })
@@ -163,7 +167,7 @@ describe('an unplanned failover whose standby does not reach the end of the old 
   })
 })
 
-test('a cancel past the point of no return leaves nobody fenced without a primary: the run goes to its end', async () => {
+test('ignores a cancellation after the point of no return, and completes the failover', async () => {
   const draining = Promise.withResolvers<void>()
   const go = Promise.withResolvers<void>()
   const drainArchive = async () => {
@@ -171,8 +175,8 @@ test('a cancel past the point of no return leaves nobody fenced without a primar
     await go.promise
     return { reachable: true, segments: 1, detail: '1 segment' }
   }
-  const unclean = async () => ({ ...((await pairFakes()['fenceOldPrimary']?.({})) as object), clean: false })
-  await stage.play(pairFakes({ approvals: { count: 0, withinMs: 1 } }, { drainArchive, fenceOldPrimary: unclean }), async () => {
+  const unclean = async () => ({ ...((await failoverGroupFakes()['fenceOldPrimary']?.({})) as object), clean: false })
+  await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { drainArchive, fenceOldPrimary: unclean }), async () => {
     const handle = await start()
     await draining.promise
     await handle.cancel()
@@ -182,15 +186,15 @@ test('a cancel past the point of no return leaves nobody fenced without a primar
   })
 })
 
-test('where a side that is needed does not answer at first, it is looked at again before the failover is given up', async () => {
-  const inspect = pairFakes()['inspect']
+test('inspects unresponsive sites again before it fails with NOT_READY', async () => {
+  const inspect = failoverGroupFakes()['inspect']
   let looks = 0
-  // Both sides, twice each as a step is tried: workers that hang.
+  // Simulates hanging workers: both attempts of the activity fail on both sites.
   const slow = async (input: object) => {
     if (++looks <= 4) throw new Error('the worker hangs')
     return inspect?.(input)
   }
-  await stage.play(pairFakes({ approvals: { count: 0, withinMs: 1 } }, { inspect: slow }), async () => {
+  await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { inspect: slow }), async () => {
     expect(((await (await start()).result()) as FailoverReport).to).toBe('west')
   })
   const nobody = async () => {
@@ -199,60 +203,67 @@ test('where a side that is needed does not answer at first, it is looked at agai
   const planSwitch = async () => {
     throw ApplicationFailure.nonRetryable('neither side answers', 'NOT_READY')
   }
-  await stage.play(pairFakes({}, { inspect: nobody, planSwitch }), async () => {
+  await stage.play(failoverGroupFakes({}, { inspect: nobody, planSwitch }), async () => {
     expect((await failureOf((await start()).result())).code).toBe('NOT_READY')
   })
   expect(stage.ran.filter((name) => name === 'inspect')).toHaveLength(6)
 })
 
-test('a running side whose fence fails cannot be attested away, planned or not', async () => {
+test('rejects an attestation if fencing a reachable site failed, in both modes', async () => {
   const fenceOldPrimary = async () => {
     throw ApplicationFailure.nonRetryable('it did not stop within 10 s', 'FENCE_UNPROVEN')
   }
   for (const mode of ['planned', 'unplanned']) {
-    await stage.play(pairFakes({ approvals: { count: 0, withinMs: 1 } }, { fenceOldPrimary }), async () => {
+    await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { fenceOldPrimary }), async () => {
       const handle = await start({ ...INPUT, mode })
       const { awaiting } = await awaitView(handle, (v) => v.awaiting?.what === 'fenceOldPrimary')
       expect(awaiting?.can).toEqual(['retryStep', 'abort'])
       const attest = handle.executeUpdate(attestFenced, { args: [{ actor: 'bo', secondPerson: 'cy', reason: 'off' }] })
-      expect(await why(attest)).toContain('no fence waits for a confirmation')
+      expect(await rejectionMessage(attest)).toContain('no fence waits for a confirmation')
       await handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'it runs' }] })
       expect((await failureOf(handle.result())).code).toBe('ABORTED')
     })
   }
 })
 
-test('an unplanned fence that is not proved at once is tried again before anybody is woken', async () => {
-  const proved = pairFakes()['fenceOldPrimary']
+test('retries an unconfirmed fence in an unplanned failover before asking an operator', async () => {
+  const proved = failoverGroupFakes()['fenceOldPrimary']
   let tries = 0
   const fenceOldPrimary = async (input: object) => {
     if (++tries === 1) throw ApplicationFailure.nonRetryable('the socket opened before did not end', 'FENCE_UNPROVEN')
     return proved?.(input)
   }
-  await stage.play(pairFakes({ approvals: { count: 0, withinMs: 1 } }, { fenceOldPrimary }), async () => {
+  await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { fenceOldPrimary }), async () => {
     const report = (await (await start({ ...INPUT, acceptLoss: true })).result()) as FailoverReport
     expect(report.fenceProven).toBe(true)
   })
   expect(tries).toBe(2)
 })
 
-test('a host that died since the plan was made is fenced by its command', async () => {
+test('falls back to the fence command if the host died after planning', async () => {
   const fenceByCommand = async ({ site }: { site: string }) => ({
-    ...((await pairFakes()['fenceOldPrimary']?.({})) as object),
+    ...((await failoverGroupFakes()['fenceOldPrimary']?.({})) as object),
     how: 'command',
     clean: false,
     site,
   })
-  await stage.play(pairFakes({ approvals: { count: 0, withinMs: 1 }, fromHost: 'nobody-serves-it' }, { fenceByCommand }), async () => {
-    const report = (await (await start({ ...INPUT, acceptLoss: true })).result()) as FailoverReport
-    expect(report).toMatchObject({ fenceProven: true, fence: { how: 'command', site: 'east' } })
-  })
+  await stage.play(
+    failoverGroupFakes({ approvals: { count: 0, withinMs: 1 }, fromHost: 'nobody-serves-it' }, { fenceByCommand }),
+    async () => {
+      const report = (await (await start({ ...INPUT, acceptLoss: true })).result()) as FailoverReport
+      expect(report).toMatchObject({ fenceProven: true, fence: { how: 'command', site: 'east' } })
+    },
+  )
 })
 
-test('a command that fences another host than it should proves nothing', async () => {
+test('does not promote if the fence command succeeds but the old primary is still running', async () => {
   const signsOfLife = async () => ({ signs: ['west still receives its WAL'] })
-  const fenceByCommand = async () => ({ ...((await pairFakes()['fenceOldPrimary']?.({})) as object), how: 'command', clean: false })
-  const fakes = pairFakes({ approvals: { count: 0, withinMs: 1 }, fromReachable: false }, { fenceByCommand, signsOfLife })
+  const fenceByCommand = async () => ({
+    ...((await failoverGroupFakes()['fenceOldPrimary']?.({})) as object),
+    how: 'command',
+    clean: false,
+  })
+  const fakes = failoverGroupFakes({ approvals: { count: 0, withinMs: 1 }, fromReachable: false }, { fenceByCommand, signsOfLife })
   await stage.play(fakes, async () => {
     const handle = await start({ ...INPUT, acceptLoss: true })
     const { awaiting } = await awaitView(handle, (v) => v.awaiting?.what === 'fenceOldPrimary')
@@ -263,11 +274,11 @@ test('a command that fences another host than it should proves nothing', async (
   })
 })
 
-test('a host that answers again is fenced there, once an operator has the step tried again', async () => {
+test('fences on the host itself if it is reachable when an operator retries the step', async () => {
   const fenceByCommand = async () => {
     throw ApplicationFailure.nonRetryable('the group has no command that fences east', 'FENCE_UNPROVEN')
   }
-  const fakes = pairFakes({ approvals: { count: 0, withinMs: 1 }, fromReachable: false }, { fenceByCommand })
+  const fakes = failoverGroupFakes({ approvals: { count: 0, withinMs: 1 }, fromReachable: false }, { fenceByCommand })
   await stage.play(fakes, async () => {
     const handle = await start({ ...INPUT, acceptLoss: true })
     await awaitView(handle, (v) => v.awaiting?.what === 'fenceOldPrimary')
@@ -276,11 +287,11 @@ test('a host that answers again is fenced there, once an operator has the step t
   })
 })
 
-test('an abort after a fence by command takes that back', async () => {
+test('an abort after a fence command releases the fence', async () => {
   const fenceByCommand = async () => {
     throw ApplicationFailure.nonRetryable('the read-back says no', 'FENCE_UNPROVEN')
   }
-  const fakes = pairFakes({ approvals: { count: 0, withinMs: 1 }, fromReachable: false }, { fenceByCommand })
+  const fakes = failoverGroupFakes({ approvals: { count: 0, withinMs: 1 }, fromReachable: false }, { fenceByCommand })
   await stage.play(fakes, async () => {
     const handle = await start({ ...INPUT, acceptLoss: true })
     await awaitView(handle, (v) => v.awaiting?.what === 'fenceOldPrimary')
@@ -290,11 +301,11 @@ test('an abort after a fence by command takes that back', async () => {
   })
 })
 
-test('a late yes to a plan that no longer fits is asked for anew; to one that does, it counts', async () => {
+test('a late approval needs a new approval if the plan has changed, and is accepted otherwise', async () => {
   let looks = 0
   const planSwitch = async () => {
     looks += 1
-    // The second look finds a newer epoch; the third what the second found.
+    // The second plan has a newer epoch. The third plan equals the second.
     return { ...PLAN, approvals: { count: 1, withinMs: 15_000 }, ...(looks > 1 && { epoch: 5, hash: 'def456' }) }
   }
   const approveLate = async (handle: WorkflowHandle, planHash: string) => {
@@ -303,7 +314,7 @@ test('a late yes to a plan that no longer fits is asked for anew; to one that do
     await handle.executeUpdate(resume, { args: [{ actor: 'bo', reason: 'now' }] })
     await handle.executeUpdate(approve, { args: [{ actor: 'bo', reason: 'now', planHash }] })
   }
-  await stage.play(pairFakes({}, { planSwitch }), async () => {
+  await stage.play(failoverGroupFakes({}, { planSwitch }), async () => {
     const handle = await start()
     await approveLate(handle, 'abc123')
     await awaitView(handle, (v) => v.plan?.hash === 'def456')
@@ -314,9 +325,9 @@ test('a late yes to a plan that no longer fits is asked for anew; to one that do
   })
 })
 
-test('past the point of no return an abort is refused, and a promotion out of retries parks the run instead of failing it', async () => {
+test('a failed promotion waits for a retry, and can be neither aborted nor skipped', async () => {
   let broken = true
-  const fakes = pairFakes(
+  const fakes = failoverGroupFakes(
     { approvals: { count: 0, withinMs: 1 } },
     {
       promoteReplica: async () => {
@@ -328,10 +339,10 @@ test('past the point of no return an abort is refused, and a promotion out of re
   await stage.play(fakes, async () => {
     const handle = await start()
     await awaitView(handle, (v) => v.awaiting?.what === 'promoteReplica')
-    expect(await why(handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'x' }] }))).toContain('may have happened')
-    expect(await why(handle.executeUpdate(skipStep, { args: [{ actor: 'bo', reason: 'x', step: 'promoteReplica' }] }))).toContain(
-      'cannot be skipped',
-    )
+    expect(await rejectionMessage(handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'x' }] }))).toContain('may have happened')
+    expect(
+      await rejectionMessage(handle.executeUpdate(skipStep, { args: [{ actor: 'bo', reason: 'x', step: 'promoteReplica' }] })),
+    ).toContain('cannot be skipped')
     broken = false
     await handle.executeUpdate(retryStep, { args: [{ actor: 'bo', reason: 'it is back', step: 'promoteReplica' }] })
     expect(((await handle.result()) as FailoverReport).promote.alreadyPromoted).toBe(true)
@@ -340,7 +351,7 @@ test('past the point of no return an abort is refused, and a promotion out of re
 })
 
 test('a skipped step degrades the outcome and names the guarantee that is lost', async () => {
-  const fakes = pairFakes(
+  const fakes = failoverGroupFakes(
     { approvals: { count: 0, withinMs: 1 } },
     {
       updateDns: async () => {
@@ -357,8 +368,8 @@ test('a skipped step degrades the outcome and names the guarantee that is lost',
   })
 })
 
-test('a paused run goes no step further until it is resumed', async () => {
-  await stage.play(pairFakes(), async () => {
+test('a paused run starts no further step until it is resumed', async () => {
+  await stage.play(failoverGroupFakes(), async () => {
     const handle = await start()
     await atApproval(handle)
     await handle.executeUpdate(pause, { args: [{ actor: 'bo', reason: 'wait' }] })
@@ -371,13 +382,13 @@ test('a paused run goes no step further until it is resumed', async () => {
   })
 })
 
-test('a host that cannot be reached waits for two persons to attest, and is reported as attested, not proved', async () => {
-  await stage.play(pairFakes({ fromReachable: false, approvals: { count: 0, withinMs: 1 } }), async () => {
+test('an unreachable host needs an attestation by two people, and its fence is reported as unconfirmed', async () => {
+  await stage.play(failoverGroupFakes({ fromReachable: false, approvals: { count: 0, withinMs: 1 } }), async () => {
     const handle = await start()
     await awaitView(handle, (v) => v.awaiting?.what === 'fenceOldPrimary')
-    expect(await why(handle.executeUpdate(attestFenced, { args: [{ actor: 'bo', secondPerson: 'bo', reason: 'off' }] }))).toContain(
-      'two different people',
-    )
+    expect(
+      await rejectionMessage(handle.executeUpdate(attestFenced, { args: [{ actor: 'bo', secondPerson: 'bo', reason: 'off' }] })),
+    ).toContain('two different people')
     await handle.executeUpdate(attestFenced, { args: [{ actor: 'bo', secondPerson: 'cy', reason: 'powered off by hand' }] })
     const report = (await handle.result()) as FailoverReport
     expect(report).toMatchObject({
@@ -388,14 +399,14 @@ test('a host that cannot be reached waits for two persons to attest, and is repo
   })
 })
 
-test('nobody attests that a side is dead while that side shows that it is alive', async () => {
+test('does not accept an attestation while the old primary shows signs of life', async () => {
   let signs = ['its server answers at 127.0.0.2:5432']
   const promoted: unknown[] = []
   const promoteReplica = async (input: object) => {
     promoted.push(input)
-    return pairFakes()['promoteReplica']?.(input)
+    return failoverGroupFakes()['promoteReplica']?.(input)
   }
-  const fakes = pairFakes(
+  const fakes = failoverGroupFakes(
     { fromReachable: false, approvals: { count: 0, withinMs: 1 } },
     { signsOfLife: async () => ({ signs }), promoteReplica },
   )
@@ -411,17 +422,17 @@ test('nobody attests that a side is dead while that side shows that it is alive'
     signs = []
     await attest()
     expect(await handle.result()).toMatchObject({ fence: { how: 'attested' } })
-    // The host of the new side looks once more, right before it promotes.
+    // With `attested`, the new primary's host checks again directly before the promotion.
     expect(promoted).toMatchObject([{ attested: true }])
   })
 })
 
-test('a lag over the limit or unknown refuses the failover before anything is done, unless the loss is accepted', async () => {
+test('refuses a failover before fencing if the lag is unknown or over the limit, unless acceptLoss is set', async () => {
   for (const lag of [
     { known: true, bytes: 1001, text: '1001 bytes of WAL behind' },
     { known: false, text: 'lag unknown' },
   ]) {
-    await stage.play(pairFakes({ lag, approvals: { count: 0, withinMs: 1 } }), async () => {
+    await stage.play(failoverGroupFakes({ lag, approvals: { count: 0, withinMs: 1 } }), async () => {
       expect((await failureOf((await start()).result())).code).toBe('LAG_TOO_LARGE')
       expect(stage.ran).not.toContain('fenceOldPrimary')
       expect(((await (await start({ ...INPUT, acceptLoss: true })).result()) as FailoverReport).to).toBe('west')
@@ -432,15 +443,15 @@ test('a lag over the limit or unknown refuses the failover before anything is do
 test.each([
   [3_600, true],
   [4, false],
-])('a failover of 5 s says of an objective of %i s that it was met: %s', async (seconds, met) => {
-  await stage.play(pairFakes({ approvals: { count: 0, withinMs: 1 }, rtoObjectiveSeconds: seconds }), async () => {
+])('reports whether a failover of 5 s met an RTO of %i s: %s', async (seconds, met) => {
+  await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 }, rtoObjectiveSeconds: seconds }), async () => {
     const report = (await (await start({ ...INPUT, failedAt: new Date(Date.now() - 5_000).toISOString() })).result()) as FailoverReport
     expect(report.rtoObjective).toEqual({ seconds, met })
   })
 })
 
 test('the phases of the report add up to its recovery time', async () => {
-  await stage.play(pairFakes({ approvals: { count: 0, withinMs: 1 } }), async () => {
+  await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }), async () => {
     const report = (await (await start({ ...INPUT, failedAt: new Date(Date.now() - 5_000).toISOString() })).result()) as FailoverReport
     expect(Object.values(report.phases).reduce((sum, seconds) => sum + seconds, 0)).toBeCloseTo(report.rtoSeconds, 3)
     expect(report.phases.detect).toBeGreaterThanOrEqual(5)

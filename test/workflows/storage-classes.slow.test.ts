@@ -1,4 +1,4 @@
-/** Recovery points in archive storage classes: moved by retention and retrieved, by the real activities on a stand-in of S3. */
+/** Tests moving recovery points to archive storage classes and retrieving them, with real activities on an S3 stand-in. */
 import { ListObjectVersionsCommand, PutObjectCommand } from '@aws-sdk/client-s3'
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
@@ -10,8 +10,8 @@ import { until } from '../../src/process/wait.ts'
 import { readObject } from '../../src/repository/stores/store.ts'
 import { type ArchivingS3, startArchivingS3 } from '../support/archived.ts'
 import { type ArchivedSource, archivedSource } from '../support/workflows/archived.ts'
-import { failing } from '../support/workflows/failing.ts'
-import { endOf, sourceFakes } from '../support/workflows/source.ts'
+import { withFailureConversion } from '../support/workflows/failing.ts'
+import { awaitFailureDetails, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -25,7 +25,7 @@ const start = (type: string, input: object = {}): Promise<WorkflowHandle> =>
   stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [{ source: 'orders', ...input }] })
 const run = async (type: string, input?: object) => (await start(type, input)).result()
 
-/** An id of so many days ago. */
+/** Returns a recovery point ID from `days` days ago. */
 const daysAgo = (days: number) => formatPointId(new Date(Date.now() - days * 86_400_000), 'scheduled')
 
 describe('storage classes', () => {
@@ -48,7 +48,7 @@ describe('storage classes', () => {
   const INTO_GLACIER = '[{ after: 30d, storageClass: STANDARD_IA }, { after: 90d, storageClass: GLACIER }]'
 
   describe('retention', () => {
-    test('moves what is old enough, after it said so in a dry run, and once', async () => {
+    test('moves recovery points by age only once, and a dry run only reports the moves', async () => {
       const orders = await open(INTO_GLACIER)
       const [old, middle, young] = [daysAgo(100), daysAgo(40), daysAgo(1)]
       for (const id of [old, middle, young]) await orders.take(id)
@@ -72,7 +72,7 @@ describe('storage classes', () => {
       })
     })
 
-    test('goes on where a try was killed between two objects', async () => {
+    test('resumes a move that was interrupted between two objects', async () => {
       const orders = await open('[{ after: 90d, storageClass: GLACIER }]')
       const old = daysAgo(100)
       const { artifacts } = await orders.take(old)
@@ -84,7 +84,7 @@ describe('storage classes', () => {
       })
     })
 
-    test('leaves an object that is not what was stored as it is, with what lies below it, and says so', async () => {
+    test('does not move an object with the wrong checksum, keeps its older version, and ends as degraded', async () => {
       const orders = await open('[{ after: 90d, storageClass: GLACIER }]', { versions: true })
       const old = daysAgo(100)
       const { artifacts } = await orders.take(old)
@@ -106,14 +106,14 @@ describe('storage classes', () => {
     })
   })
 
-  describe('a point in an archive', () => {
-    test('is proved by nobody who has not asked for a thaw; a schedule proves one that can be read', async () => {
+  describe('a recovery point in an archive storage class', () => {
+    test('can be verified only at depth list without retrieval, and is skipped by random selection', async () => {
       const orders = await open('[{ after: 90d, storageClass: GLACIER }]')
       const [old, young] = [daysAgo(100), daysAgo(1)]
       for (const id of [old, young]) await orders.take(id)
       await stage.play(orders.fakes, async () => {
         await orders.archive(old)
-        const refused = await endOf(run('verifyRestore', { recoveryPoint: old }))
+        const refused = await awaitFailureDetails(run('verifyRestore', { recoveryPoint: old }))
         expect(refused).toMatchObject({ code: 'POINT_ARCHIVED', object: old, next: expect.stringContaining('--retrieve') })
         expect(stage.ran).not.toContain('proveRestore')
         expect(await run('verifyRestore', { recoveryPoint: old, depth: 'list' })).toMatchObject({ id: old, ok: true })
@@ -123,7 +123,7 @@ describe('storage classes', () => {
       })
     })
 
-    test('is restored whole once it is thawed: the run shows what it waits for, and locks nobody out meanwhile', async () => {
+    test('is restored after retrieval, while the run shows its progress and holds no lock', async () => {
       const orders = await open('[{ after: 90d, storageClass: DEEP_ARCHIVE }]')
       const [old, young] = [daysAgo(100), daysAgo(1)]
       for (const id of [old, young]) await orders.take(id)
@@ -139,12 +139,12 @@ describe('storage classes', () => {
         s3.release()
         expect(await restore.result()).toMatchObject({ id: old, outcome: 'success' })
         expect(orders.restored).toEqual([`files of ${old}`, `more of ${old}`])
-        // Thawed by now: nobody has to ask.
+        // The recovery point is already retrieved, so --retrieve is not needed.
         expect(await run('verifyRestore', { recoveryPoint: old, depth: 'read' })).toMatchObject({ id: old, ok: true })
       })
     })
 
-    test('is what a recovery to a point in time begins with once it is thawed, by itself and without a lock meanwhile', async () => {
+    test('is retrieved automatically as the base of a point-in-time recovery, without holding a lock', async () => {
       const orders = await open('[{ after: 90d, storageClass: GLACIER }]')
       const [old, young] = [daysAgo(100), daysAgo(1)]
       for (const id of [old, young]) await orders.take(id)
@@ -162,7 +162,7 @@ describe('storage classes', () => {
       })
     })
 
-    test('is copied by nobody who has not asked for a thaw; who did has the others at once, and these when they can be read', async () => {
+    test('is replicated only if retrieval is requested, and does not delay other recovery points', async () => {
       const orders = await open('[{ after: 90d, storageClass: GLACIER }]', { copies: ['dr'] })
       const ids = [daysAgo(120), daysAgo(100), daysAgo(1)]
       for (const id of ids) await orders.take(id)
@@ -191,7 +191,7 @@ describe('storage classes', () => {
         await until(async () => (await waits()) !== undefined, { what: 'the run to wait for the thaw', timeoutMs: 120_000, everyMs: 500 })
         expect(await waits()).toContain(`${ids[1]}: 0 of 2 objects are retrieved from GLACIER (Standard), and 1 more recovery points`)
         expect(await there()).toEqual([ids[2], newest])
-        // Nobody else who copies is kept waiting.
+        // The waiting run does not block other replication runs.
         expect(await run('copyPoints')).toMatchObject({ outcome: 'success' })
         s3.release()
         const report = await copy.result()
@@ -201,7 +201,7 @@ describe('storage classes', () => {
       })
     })
 
-    test('that several repositories lack is asked for once; each has the rest at once, and is brought only what it lacks', async () => {
+    test('is retrieved once for several repositories, each of which receives only its missing replicas', async () => {
       const orders = await open('[{ after: 90d, storageClass: GLACIER }]', { copies: ['dr', 'offsite'] })
       const [first, second, young] = [daysAgo(120), daysAgo(100), daysAgo(1)]
       for (const id of [first, young]) await orders.take(id)
@@ -215,7 +215,7 @@ describe('storage classes', () => {
         const copy = await start('copyPoints', { thaw: true })
         const waits = async () => (await copy.query(viewQuery)).steps.find(({ name }) => name === 'thaw')?.detail
         await until(async () => (await waits()) !== undefined, { what: 'the run to wait for the thaw', timeoutMs: 120_000, everyMs: 500 })
-        // Both points, of which one repository lacks both and the other one.
+        // The run waits for two recovery points: `dr` is missing both, and `offsite` is missing one.
         expect(await waits()).toMatch(/0 of 2 objects are retrieved from GLACIER \(Standard\), and 1 more recovery points;/)
         expect([await orders.idsIn('dr'), await orders.idsIn('offsite')]).toEqual([
           [young, newest],
@@ -235,13 +235,13 @@ describe('storage classes', () => {
       })
     })
 
-    test('of one repository of copies keeps no other from its own, and is brought and thawed for nobody again', async () => {
+    test('is neither retrieved nor replicated again if it is a replica, and does not block other repositories', async () => {
       const orders = await open('[{ after: 90d, storageClass: GLACIER }]', { copies: ['icy', 'dr'] })
       const [old, young] = [daysAgo(100), daysAgo(1)]
       for (const id of [old, young]) await orders.take(id)
       const copied = (to: string, ids: string[]) => ({ to, copied: ids, proved: ids.length, passedOver: [] })
       await stage.play(orders.fakes, async () => {
-        // Proved there, and moved by the rules of there.
+        // The replicas are verified in `icy`, then moved by the transition rules of `icy`.
         expect(await run('copyPoints', { to: 'icy' })).toMatchObject({ outcome: 'success', copies: [copied('icy', [young, old])] })
         expect(await orders.classesIn('icy', old)).toEqual(['GLACIER', 'GLACIER'])
         expect(await orders.classes(old)).toEqual([undefined, undefined])
@@ -259,7 +259,7 @@ describe('storage classes', () => {
       })
     })
 
-    test('that is deleted while a copy of it is waited for holds up no other', async () => {
+    test('does not block other replicas if it is deleted during its retrieval', async () => {
       const orders = await open('[{ after: 90d, storageClass: GLACIER }]', { copies: ['dr'] })
       const [first, second, young] = [daysAgo(120), daysAgo(100), daysAgo(1)]
       for (const id of [first, second, young]) await orders.take(id)
@@ -284,13 +284,13 @@ describe('storage classes', () => {
       })
     })
 
-    test('that its archive does not give back costs no copy of the others, and the run tells what it brought', async () => {
+    test('degrades replication if its retrieval fails, while other recovery points are still replicated', async () => {
       const orders = await open('[{ after: 90d, storageClass: GLACIER }]', { copies: ['dr'] })
       const [old, young] = [daysAgo(100), daysAgo(1)]
       for (const id of [old, young]) await orders.take(id)
       const refused = new HoldfastError('STORE_DENIED', 'nobody here may thaw', { object: old })
       const thawPoint = async () => Promise.reject(refused)
-      await stage.play({ ...orders.fakes, ...failing({ thawPoint }) }, async () => {
+      await stage.play({ ...orders.fakes, ...withFailureConversion({ thawPoint }) }, async () => {
         await orders.archive(old)
         s3.hold()
         const report = await run('copyPoints', { thaw: true })
@@ -303,7 +303,7 @@ describe('storage classes', () => {
     })
   })
 
-  test('a rotation asks for what is in an archive, holds no lock while it waits, and goes on with it', async () => {
+  test('key rotation retrieves archived recovery points without holding a lock, then rotates them', async () => {
     const report = { recipients: ['age1new'], points: 3, ids: ['b'], former: {}, problems: [] }
     const frozen = [{ id: 'a', repository: 'dr', archived: 'GLACIER' }]
     const asked: object[] = []

@@ -1,7 +1,7 @@
-/** Backups that a schedule starts, and their windows. */
+/** Tests the time windows of scheduled backups. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { until } from '../../src/process/wait.ts'
-import { createGate, endOf, sourceFakes } from '../support/workflows/source.ts'
+import { createGate, awaitFailureDetails, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -11,8 +11,8 @@ beforeAll(async () => {
 afterAll(async () => stage?.close())
 
 let count = 0
-/** A run that a schedule has started, as schedules do. */
-async function scheduled() {
+/** Starts a backup through a real schedule and returns its handle. */
+async function startScheduledBackup() {
   const id = `windows-${++count}`
   const action = {
     type: 'startWorkflow',
@@ -32,30 +32,30 @@ async function scheduled() {
 }
 const soon = (ms: number) => new Date(Date.now() + ms).toISOString()
 
-test('a scheduled backup waits for its window, holding nothing, and begins once it is open', async () => {
+test('a scheduled backup waits for its window to open before it acquires the lock', async () => {
   const asked: string[] = []
   const windowOf = async ({ at }: { at: string }) => (asked.push(at) === 1 ? { opensAt: soon(2_000) } : {})
   await stage.play(sourceFakes({ windowOf } as Fakes), async () => {
-    const run = await scheduled()
+    const run = await startScheduledBackup()
     expect(await run.result()).toMatchObject({ outcome: 'success' })
     expect(stage.ran.slice(0, 3)).toEqual(['windowOf', 'windowOf', 'acquireLock'])
     expect(Date.parse(asked[1] ?? '') - Date.parse(asked[0] ?? '')).toBeGreaterThanOrEqual(1_900)
   })
 })
 
-test('one that is not done when its window closes is stopped, leaves nothing and says why', async () => {
+test('a scheduled backup is stopped and discarded with WINDOW_CLOSED when its window closes', async () => {
   const gate = createGate()
   const fakes = sourceFakes({ windowOf: async () => ({ closesAt: soon(4_000) }), dump: gate.wait(sourceFakes()['dump'] as never) })
   await stage.play(fakes, async () => {
-    const run = await scheduled()
-    expect(await endOf(run.result())).toMatchObject({ code: 'WINDOW_CLOSED', object: 'orders' })
+    const run = await startScheduledBackup()
+    expect(await awaitFailureDetails(run.result())).toMatchObject({ code: 'WINDOW_CLOSED', object: 'orders' })
     expect(stage.ran).toContain('discard')
     expect(stage.ran).not.toContain('publish')
     expect(gate.cancelled).toBe(1)
   })
 })
 
-test('what a person asks for is taken at once, whatever the window', async () => {
+test('a manual backup ignores the window', async () => {
   const windowOf = async () => ({ opensAt: soon(3_600_000) })
   await stage.play(sourceFakes({ windowOf }), async () => {
     const run = await stage.client.workflow.start('backup', {

@@ -1,4 +1,4 @@
-/** The workflows with one changed, as by a careless hand: it looks at the source before it takes the lock. */
+/** Workflows with a deliberately nondeterministic change: `backup` runs preflight without acquiring the lock first. */
 import { proxyActivities } from '@temporalio/workflow'
 import type { BackupActivities } from '../../../activities/backup/backup.ts'
 import { parseInput } from '../../../workflows/lib/failure.ts'

@@ -1,7 +1,7 @@
-/** Every scenario, in the order in which they are best played: within a lane one leaves what the next begins with. */
+/** Lists all crash scenarios in execution order. Within a lane, each scenario leaves the state that the next one starts from. */
 import type { Scenario } from './scenario.ts'
 import { openBooks } from './scenarios/books.ts'
-import { openKeeping } from './scenarios/keeping.ts'
+import { openLifecycleLane } from './scenarios/keeping.ts'
 import { openPair } from './scenarios/pair.ts'
 import { openSampleLane } from './scenarios/samples.ts'
 import { openSite } from './scenarios/site.ts'
@@ -29,7 +29,7 @@ const POSTGRES = [
   ['pair', 'failover'],
   ['pair', 'failback'],
 ] as const
-/** What becomes of points once they are taken. */
+/** Scenarios that manage existing recovery points. */
 const POINTS = [
   ['keeping', 'copyPoints'],
   ['keeping', 'rotateKeys'],
@@ -39,7 +39,7 @@ const POINTS = [
   ['keeping', 'deleteRecoveryPoint'],
   ['keeping', 'adopt'],
 ] as const
-/** Of several sources, and of a source that is changed. */
+/** Scenarios for sets of sources, migrations and projection rebuilds. */
 const SITES = [
   ['site', 'backupSet'],
   ['site', 'recoverSite'],
@@ -52,19 +52,19 @@ export const WITHOUT: Readonly<Record<string, string>> = {
   notify: 'tells of the state, and changes none; test/workflows/notify.test.ts ends its worker while it sends',
   resourceLock: 'runs no activity; every other scenario takes and leaves locks under its crashes',
 }
-/** Each other kind of source has a lane of its own. */
+/** Every other kind of source has its own lane. */
 const OTHERS = Object.keys(ALL_SAMPLES).flatMap((name) =>
   ['backup', 'verifyRestore', 'restore live'].map((workflow) => [name, `${workflow} ${name}`] as const),
 )
 export const SCENARIOS: readonly (readonly [lane: string, name: string])[] = [...POSTGRES, ...POINTS, ...SITES, ...OTHERS]
 
-/** The scenarios of a lane, whose servers start with it. */
+/** Starts the servers of a lane and returns its scenarios. */
 export async function openScenarios(stage: CrashStage, lane: string): Promise<Scenario[]> {
   if (lane === 'books') {
     const { backup, verifyRestore, restore, restoreLive, copyBack, discard, retention } = await openBooks(stage)
     return [backup, verifyRestore, restore, restoreLive, copyBack, discard, retention]
   }
-  if (lane === 'keeping') return openKeeping(stage)
+  if (lane === 'keeping') return openLifecycleLane(stage)
   if (lane === 'site') return openSite(stage)
   if (lane in ALL_SAMPLES) {
     const { backup, verifyRestore, restoreLive } = await openSampleLane(stage, lane)

@@ -1,6 +1,6 @@
 /**
- * The crash harness: a run whose worker is killed or frozen at one activity and then goes on with a fresh worker. It
- * says how the run ended; what the world looks like afterwards is for the test to compare.
+ * The crash harness. It kills or freezes a workflow's worker at a given activity, continues with a new worker, and reports the outcome. The
+ * test checks the resulting state.
  */
 import { existsSync, readFileSync } from 'node:fs'
 import { mkdtemp, readFile, rm } from 'node:fs/promises'
@@ -12,44 +12,44 @@ import { type Daemon, startDaemon } from '../../../src/process/run.ts'
 import { until } from '../../../src/process/wait.ts'
 import { CRASH_ENV, type CrashPlan, type CrashTime, encodePlan, filesOf } from './plan.ts'
 
-/** A kill of the worker that took over, later in the same run. */
+/** Kills the replacement worker later in the same run. */
 export interface SecondKill {
   activity: string
   when: 'before' | 'after'
 }
 
 export interface CrashOptions {
-  /** The worker's own file; it is started as it is, with the interceptor loaded before it. */
+  /** The worker's entry file. It runs unmodified, with the crash interceptor preloaded. */
   workerEntry: string
   workerArgs?: readonly string[]
   env?: Readonly<Record<string, string>>
   startWorkflow(): Promise<WorkflowHandle>
-  /** Activity type, or `type#id` as activitiesOf names it. */
+  /** The activity type, or `type#id` as returned by `activitiesOf`. */
   activity: string
   when: CrashTime
-  /** Only where `when` kills the first worker. A third worker then ends the run. */
+  /** Valid only if `when` kills the first worker. A third worker then finishes the run. */
   secondKill?: SecondKill | undefined
-  /** A frozen worker is thawed once the same activity begins again, or the run ends, or this says so. */
+  /** Resumes a frozen worker when it returns true. The worker also resumes when the activity is retried or the run ends. */
   thawWhen?(): boolean | Promise<boolean>
-  /** For the whole of it; 120 s by default. */
+  /** Timeout for the entire run; 120 s by default. */
   timeoutMs?: number
-  /** Gives up, and stops the workers. */
+  /** Aborts the wait and stops the workers. */
   signal?: AbortSignal | undefined
-  /** Goes on beside the run until it has ended, as an operator does. */
+  /** Runs concurrently with the workflow until it ends, for example to simulate an operator. */
   alongside?(handle: WorkflowHandle): Promise<void>
-  /** After the run has ended, while its last worker still serves. */
+  /** Called after the run has ended and before the last worker stops. */
   beforeStop?(): Promise<void>
 }
 
 export interface CrashResult {
   handle: WorkflowHandle
-  /** How the run ended. */
+  /** The workflow's result or error. */
   outcome: { value: unknown } | { error: unknown }
-  /** The attempt that was hit; none in a calm run. */
+  /** The attempt that crashed. Undefined if `when` is `never`. */
   crashed?: Hit
-  /** Part of the value of CRASH_ENV in every process that the workers started. */
+  /** A substring of CRASH_ENV that identifies every process started by the workers. */
   mark: string
-  /** How the activity of a frozen and thawed worker ended, long after Temporal gave it up. */
+  /** The outcome of the stale attempt after its frozen worker was resumed. */
   late?: 'resolved' | 'rejected'
 }
 
@@ -60,7 +60,7 @@ interface Hit {
   attempt: number
 }
 
-/** Runs the workflow with the crash. Throws where the run ends without having reached the activity. */
+/** Runs the workflow and injects the crash. Throws if the run ends without reaching the activity. */
 export async function runWithCrash(options: CrashOptions): Promise<CrashResult> {
   const folder = await mkdtemp(join(tmpdir(), 'holdfast-crash-'))
   const run = new CrashRun(options, folder)
@@ -149,7 +149,7 @@ class CrashRun {
     await this.#wait('the thawed activity to end', () => existsSync(this.#files.late))
   }
 
-  /** The last lines of each worker. */
+  /** Returns the last lines of each worker's log. */
   async logs(): Promise<string> {
     const tails = this.#workers.map(async ({ name }) => {
       const text = await readFile(join(this.#folder, `${name}.log`), 'utf8')
@@ -160,7 +160,7 @@ class CrashRun {
 
   async stop(): Promise<void> {
     for (const { daemon } of this.#workers) {
-      // A frozen one hears nothing but this and SIGKILL.
+      // A stopped process reacts only to SIGCONT and SIGKILL.
       if (stateOf(daemon.pid) === 'T') process.kill(daemon.pid, 'SIGCONT')
       await daemon.stop({ graceMs: 15_000 })
     }
@@ -188,7 +188,7 @@ class CrashRun {
   }
 }
 
-/** A worker that cannot even start would let the run wait until the end of all patience. */
+/** Reports a worker that exited unexpectedly. Otherwise the run would wait until the timeout. */
 const endedByItself = ({ pid }: Daemon) => new Error(`the worker ${pid} ended by itself`)
 
 function settle(promise: Promise<unknown>): Promise<{ value: unknown } | { error: unknown }> {
@@ -198,7 +198,7 @@ function settle(promise: Promise<unknown>): Promise<{ value: unknown } | { error
   )
 }
 
-/** `T` is stopped; undefined where the process has ended, also where nobody has collected it yet. */
+/** Returns the process state from /proc (`T` means stopped), or undefined if the process has exited or is a zombie. */
 function stateOf(pid: number): string | undefined {
   try {
     const stat = readFileSync(`/proc/${pid}/stat`, 'utf8')

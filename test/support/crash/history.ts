@@ -1,7 +1,7 @@
-/** The activities of a recorded run: what a crash can hit. */
+/** Lists the activities in a workflow history, which are the possible crash targets. */
 import { readFileSync } from 'node:fs'
 
-/** A history as `temporal workflow show -o json` prints it, or as `handle.fetchHistory()` gives it. */
+/** A history as printed by `temporal workflow show -o json` or returned by `handle.fetchHistory()`. */
 export interface History {
   events?:
     | {
@@ -17,13 +17,13 @@ export interface History {
 export interface ScheduledActivity {
   type: string
   id: string
-  /** Local activities are known by their marker only. */
+  /** True for a local activity, which appears in the history only as a marker. */
   local: boolean
-  /** `type`, or `type#id` where the run has several of the type: what a crash plan names. */
+  /** The name used in a crash plan: `type`, or `type#id` if the run has several activities of that type. */
   name: string
 }
 
-/** In the order in which they were scheduled, local ones in the order in which they ended. */
+/** Returns the activities in scheduling order. Local activities are ordered by completion. */
 export function activitiesOf(history: History): ScheduledActivity[] {
   const found = (history.events ?? []).flatMap((event) => {
     const scheduled = event.activityTaskScheduledEventAttributes
@@ -37,12 +37,12 @@ export function activitiesOf(history: History): ScheduledActivity[] {
   return found.map((activity) => ({ ...activity, name: alone(activity.type) ? activity.type : `${activity.type}#${activity.id}` }))
 }
 
-/** The same for a file. */
+/** Reads a history from a JSON file. */
 export function readHistory(file: string): History {
   return JSON.parse(readFileSync(file, 'utf8')) as History
 }
 
-/** Base64 in JSON, bytes from the server. */
+/** Decodes a marker payload, which is base64 in a JSON history and bytes in a fetched history. */
 function decode(data: unknown): { activity_type?: string; activity_id?: string } {
   const bytes = typeof data === 'string' ? Buffer.from(data, 'base64') : Buffer.from((data as Uint8Array | undefined) ?? [])
   return bytes.length ? (JSON.parse(bytes.toString()) as { activity_type?: string; activity_id?: string }) : {}

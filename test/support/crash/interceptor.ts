@@ -1,4 +1,4 @@
-/** Makes a worker kill or freeze itself at one activity, once. For tests only: nothing outside of test/ imports it. */
+/** An activity interceptor that makes a worker kill or freeze itself once, at a given activity. For tests only. */
 import { existsSync, writeFileSync } from 'node:fs'
 import type { Info } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, ActivityInterceptorsFactory } from '@temporalio/worker'
@@ -6,7 +6,7 @@ import { type CrashPlan, decodePlan, filesOf } from './plan.ts'
 
 type Next = (input: ActivityExecuteInput) => Promise<unknown>
 
-/** The interceptor for a plan as the environment variable holds it. It goes first: nothing happens after it. */
+/** Creates the interceptor from an encoded crash plan. Register it first, so that it wraps all other interceptors. */
 export function crashInterceptor(text: string): ActivityInterceptorsFactory {
   const plan = decodePlan(text)
   return ({ info }) => ({ inbound: matches(plan, info) ? inbound(plan, info) : {} })
@@ -27,7 +27,7 @@ function inbound(plan: CrashPlan, info: Info): ActivityInboundCallsInterceptor {
       const early = ['before', 'freeze', 'freeze-late'].includes(plan.when)
       if (early && write(files.crashed, info)) crash(plan)
       const outcome = await settle(next(input))
-      // Before an effect that did not happen there is nothing to lose: only a success counts as "after".
+      // Crash "after" only on success, because a failed attempt has no result to lose.
       if (!early && 'value' in outcome && write(files.crashed, info)) crash(plan)
       if (existsSync(files.crashed)) write(files.late, info, 'value' in outcome ? 'resolved' : 'rejected')
       if ('value' in outcome) return outcome.value
@@ -36,12 +36,12 @@ function inbound(plan: CrashPlan, info: Info): ActivityInboundCallsInterceptor {
   }
 }
 
-/** SIGKILL does not return; SIGSTOP returns when somebody sends SIGCONT. */
+/** Does not return after SIGKILL. After SIGSTOP it returns when the process receives SIGCONT. */
 function crash({ when }: CrashPlan): void {
   process.kill(process.pid, when === 'before' || when === 'after' ? 'SIGKILL' : 'SIGSTOP')
 }
 
-/** False where the file stands already: then another activity of the same plan was first. */
+/** Creates the marker file. Returns false if another attempt under the same plan has already created it. */
 function write(file: string, { activityType, activityId, attempt }: Info, outcome?: string): boolean {
   try {
     writeFileSync(file, JSON.stringify({ pid: process.pid, activityType, activityId, attempt, outcome }), { flag: 'wx' })

@@ -1,6 +1,6 @@
 /**
- * `npm run crash`: every activity of every workflow × killed before its effect, killed after it, frozen and thawed. The
- * lanes go side by side. The last line is `N passed, N failed`.
+ * `npm run crash`: for every activity of every workflow, kills the worker before the activity, kills it afterwards, and freezes and resumes
+ * it. Lanes run in parallel. The last output line is `N passed, N failed`.
  */
 import { parseArgs } from 'node:util'
 import { messageOf } from '../../../src/core/errors.ts'
@@ -40,7 +40,7 @@ async function main(): Promise<number> {
   const rows: Row[] = []
   try {
     const lanes = [...new Set(SCENARIOS.filter((one) => wanted(choice, one)).map(([lane]) => lane))]
-    // All of them, whatever fails: nothing is closed under a round that still runs.
+    // Wait for all lanes even if some fail, so that the servers are not stopped during a round.
     const ended = await Promise.allSettled(lanes.map((lane) => playLane(stage, lane, { ...choice, signal: stop.signal }, rows)))
     for (const lane of ended) if (lane.status === 'rejected') say(messageOf(lane.reason))
     if (ended.some(({ status }) => status === 'rejected'))
@@ -83,7 +83,7 @@ function chosen(): Choice | undefined {
   return known.every(Boolean) && !values.help ? choice : undefined
 }
 
-/** `backup` stands for `backup physical` too. */
+/** Matches by prefix: `backup` also selects `backup physical`. */
 const fits = (word: string, name: string): boolean => name === word || name.startsWith(`${word} `)
 const wanted = ({ only, lane: lanes }: Pick<Choice, 'only' | 'lane'>, [lane, name]: readonly [lane: string, name: string]): boolean =>
   (only.length === 0 || only.some((word) => fits(word, name))) && (lanes.length === 0 || lanes.includes(lane))
@@ -106,7 +106,7 @@ interface Round {
   when: CrashTime
 }
 
-/** An undisturbed run first: it has to leave a right state too, and its history tells what can be hit. */
+/** Runs the scenario without a crash, checks the resulting state, and derives the crash rounds from that run's history. */
 async function roundsOf(scenario: Scenario, { when, activity }: Choice, rows: Row[]): Promise<Round[]> {
   let names: string[] = []
   await timed(rows, { scenario: scenario.name, activity: '', when: 'calm' }, async () => {
@@ -118,7 +118,7 @@ async function roundsOf(scenario: Scenario, { when, activity }: Choice, rows: Ro
   return when.flatMap((time) => hit.map((name) => ({ scenario, activity: name, when: time })))
 }
 
-/** The two last alternate, as a failover is what a failback begins with; the others follow each other. */
+/** Orders the rounds. Failover and failback rounds come last and alternate, because a failback needs a preceding failover. */
 function inTurn(queues: Round[][]): Round[] {
   const names = queues.map(([first]) => first?.scenario.name)
   const [there, back] = [names.indexOf('failover'), names.indexOf('failback')]

@@ -1,16 +1,19 @@
-/** The operator of a crash run: where it parks, the step is tried again; where that does not help, it is aborted, if it may be. */
+/**
+ * Simulates an operator in a crash run: retries a step that awaits a decision, and aborts the run if the retry fails and aborting is
+ * allowed.
+ */
 import type { WorkflowHandle } from '@temporalio/client'
 import { abort, retryStep, type RunView, viewQuery } from '../../../src/contract/messages.ts'
 import { SEARCH_ATTRIBUTES } from '../../../src/contract/search-attributes.ts'
 
 const EVERY_MS = 500
 
-/** Looks after the run until it has ended; `parked` gets a line for each reason that it waited for somebody. */
+/** Acts as the operator until the run ends. Adds a line to `parked` for each distinct reason that the run waited. */
 export async function attend(handle: WorkflowHandle, parked: string[]): Promise<void> {
   while (true) {
     const { status, typedSearchAttributes } = await handle.describe()
     if (status.name !== 'RUNNING') return
-    // The state of the run, not its answer: a worker that is frozen gives none.
+    // Read the search attribute instead of querying, because a frozen worker does not answer queries.
     if (typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome) === 'awaiting-operator') await decide(handle, parked).catch(() => {})
     await new Promise((done) => setTimeout(done, EVERY_MS))
   }

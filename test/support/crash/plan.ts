@@ -1,24 +1,28 @@
-/** Where a worker is to crash, handed to it by an environment variable. */
+/** The crash plan, which tells a worker through an environment variable when to crash. */
 
 /**
- * `before`: SIGKILL before the activity's effect. `after`: SIGKILL after it, before the completion is reported.
- * `freeze`: SIGSTOP before the effect, so that it happens late. `freeze-after`: SIGSTOP after it, so that only the
- * completion is late. `freeze-late`: as `freeze`, and thawed only once the run has ended. `never`: nothing happens; the run is one to compare with.
+ * When and how the worker crashes.
+ * - `before`: SIGKILL before the activity runs.
+ * - `after`: SIGKILL after the activity has run, before its completion is reported.
+ * - `freeze`: SIGSTOP before the activity runs, which delays its side effects.
+ * - `freeze-after`: SIGSTOP after the activity has run, which delays only the completion.
+ * - `freeze-late`: like `freeze`, but the worker resumes only after the run has ended.
+ * - `never`: no crash. Used for the baseline run.
  */
 export const CRASH_TIMES = ['before', 'after', 'freeze', 'freeze-after', 'freeze-late', 'never'] as const
 export type CrashTime = (typeof CRASH_TIMES)[number]
 
 export interface CrashPlan {
-  /** Activity type, or `type#activityId` for one of several. */
+  /** The activity type, or `type#activityId` if there are several of that type. */
   activity: string
   when: CrashTime
-  /** Written by the worker that crashes; where it stands already, nobody crashes. */
+  /** Path of the file that the crashing worker creates. If it exists, no worker crashes. */
   marker: string
 }
 
 export const CRASH_ENV = 'HOLDFAST_CRASH'
 
-/** `<activity>:<when>:<marker file>`. */
+/** Encodes the plan as `<activity>:<when>:<marker file>`. */
 export function encodePlan({ activity, when, marker }: CrashPlan): string {
   return `${activity}:${when}:${marker}`
 }
@@ -31,12 +35,12 @@ export function decodePlan(text: string): CrashPlan {
   return { activity, when: when as CrashTime, marker }
 }
 
-/** Files beside the marker, each written once: what the harness waits for. */
+/** Returns the paths of the files that the harness waits for. Each is written once. */
 export const filesOf = (marker: string) => ({
-  /** The worker crashes now. */
+  /** Written just before the worker crashes. */
   crashed: marker,
-  /** The same activity has begun again, in any worker. */
+  /** Written when any worker retries the activity. */
   again: `${marker}.again`,
-  /** The frozen one was thawed and has ended its activity. */
+  /** Written when the resumed worker has finished its stale attempt. */
   late: `${marker}.late`,
 })

@@ -1,6 +1,6 @@
 /**
- * `node --import preload.ts <any worker>` with HOLDFAST_CRASH set: every Temporal worker of the process gets the
- * interceptor, so that the worker itself needs no hook for tests.
+ * Adds the crash interceptor to every Temporal worker in the process, so that workers need no test hook. Usage: `node --import preload.ts
+ * <worker>` with HOLDFAST_CRASH set.
  */
 import { Worker, type WorkerOptions } from '@temporalio/worker'
 import { crashInterceptor } from './interceptor.ts'
@@ -10,7 +10,7 @@ const text = process.env[CRASH_ENV]
 if (text) {
   const create = Worker.create.bind(Worker)
   const crash = crashInterceptor(text)
-  // A frozen worker's open polls still take tasks, each lost until its timeout: as few of them as there may be.
+  // Minimize the pollers: a frozen worker's open polls still receive tasks, and each of those is stuck until it times out.
   const few = (maximum: number) => ({ type: 'simple-maximum', maximum }) as const
   const polls = decodePlan(text).when.startsWith('freeze') ? { activityTaskPollerBehavior: few(1), workflowTaskPollerBehavior: few(2) } : {}
   Worker.create = (options: WorkerOptions) =>

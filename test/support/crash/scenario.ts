@@ -1,4 +1,4 @@
-/** What can be crashed: a workflow on a state of its own, and what the world must look like afterwards. */
+/** Crash scenarios. Each defines a workflow run, its initial state and the expected final state. */
 import type { WorkflowHandle } from '@temporalio/client'
 import { formatErrorChain } from '../../../scripts/causes.ts'
 import type { SecondKill } from './harness.ts'
@@ -6,36 +6,36 @@ import type { CrashTime } from './plan.ts'
 import type { Crashed, Lane, Start } from './stage.ts'
 
 export interface Scenario {
-  /** `backup`, `backup physical`: the workflow's name first. */
+  /** Starts with the workflow's name, for example `backup` or `backup physical`. */
   name: string
   lane: Lane
-  /** How a run may end that keeps its promise by undoing what it did. */
+  /** Matches an acceptable workflow failure, in which the run has rolled back its changes. */
   mayFail?: RegExp
-  /** A fresh state, the run's start on it, and the comparison after its end. */
+  /** Sets up the initial state. Returns functions that start the run and check the final state. */
   prepare(): Promise<Prepared>
 }
 
 export interface Prepared {
   start: Start
-  /** What is not as it has to be; nothing where the run converged. */
+  /** Returns the deviations from the expected final state, or an empty list. */
   compare(crashed: Crashed, when: CrashTime): Promise<string[]>
 }
 
-/** One round: a fresh state, the run with its crash, the comparison. Gives what is wrong. */
+/** Runs one round: prepares the state, runs the workflow with the crash, and returns the problems found. */
 export async function play(scenario: Scenario, activity: string, when: CrashTime, secondKill?: SecondKill): Promise<string[]> {
   const { start, compare } = await scenario.prepare()
   const crashed = await scenario.lane.crash({ activity, when, secondKill, start })
   return problemsOf(crashed, await compare(crashed, when), scenario.mayFail)
 }
 
-/** The same without a crash. */
+/** Runs one round without a crash. */
 export async function playCalm(scenario: Scenario): Promise<{ handle: WorkflowHandle; problems: string[] }> {
   const { start, compare } = await scenario.prepare()
   const ran = await scenario.lane.calm(start)
   return { handle: ran.handle, problems: problemsOf(ran, await compare(ran, 'never')) }
 }
 
-/** The worker on the old primary's host hung when the plan was made: that a person is asked then is the promise, not a problem. */
+/** An expected wait for an operator: the worker on the old primary's host was frozen during planning. */
 const RIGHTLY_ASKED = /^fenceOldPrimary: FENCE_UNPROVEN: The host of \w+ does not answer/
 
 function problemsOf({ outcome, parked, left }: Crashed, found: string[], mayFail?: RegExp): string[] {
@@ -45,7 +45,7 @@ function problemsOf({ outcome, parked, left }: Crashed, found: string[], mayFail
   return [...failed, ...waited, ...left, ...found]
 }
 
-/** Names that no run had before. */
+/** Returns a unique id that starts with `name`. */
 export function freshId(name: string): string {
   return `${name.replaceAll(' ', '-')}-${Date.now().toString(36)}-${Math.random().toString(36).slice(2, 6)}`
 }

@@ -1,6 +1,6 @@
 /**
- * What every crash run stands on: the quickstart's own servers, and lanes that do not see each other. A lane has a
- * namespace of Temporal, a configuration and a temporary folder of its own, so that rounds of two lanes may overlap.
+ * The environment for crash runs: the quickstart's servers and isolated lanes. Each lane has its own Temporal namespace, configuration and
+ * temporary directory, so lanes can run concurrently.
  */
 import { chmod, mkdir, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -24,9 +24,9 @@ import { initRepositories } from '../../../scripts/toolbox/repositories.ts'
 
 export interface CrashStage {
   stack: Stack
-  /** `change` makes the lane's configuration of the quickstart's. */
+  /** Opens a lane. `change` modifies a copy of the quickstart's configuration for it. */
   openLane(name: string, change: (settings: Settings) => void, env?: Record<string, string>): Promise<Lane>
-  /** Ended before the servers. */
+  /** Registers a cleanup function that runs before the servers stop. */
   onClose(what: () => Promise<void>): void
   close(): Promise<void>
 }
@@ -39,12 +39,12 @@ export interface Lane {
   config: Config
   client: Client
   services: ReturnType<typeof openServices>
-  /** Where this lane's scratch instances are made. */
+  /** The directory for this lane's scratch instances. */
   scratchDir: string
-  /** Another configuration for the workers of the next rounds; what this process knows of it stays. */
+  /** Changes the configuration for the workers of later rounds. `config` in this process is not updated. */
   reconfigure(change: (settings: Settings) => void): Promise<void>
   crash(round: Round): Promise<Crashed>
-  /** The same without a crash: what every other run is compared with, and whose activities are to be hit. */
+  /** Runs without a crash. This baseline run also determines which activities can be crashed. */
   calm(start: Start): Promise<Crashed>
 }
 
@@ -60,9 +60,9 @@ export interface Crashed {
   handle: WorkflowHandle
   outcome: CrashResult['outcome']
   late?: CrashResult['late']
-  /** Why the run waited for an operator, who then aborted it or had the step tried again. */
+  /** The reasons that the run waited for an operator, who then retried the step or aborted. */
   parked: string[]
-  /** Processes, temporary files and open runs that are left once all workers have ended. */
+  /** Processes, temporary files and open runs that remain after all workers have exited. */
   left: string[]
 }
 
@@ -72,7 +72,7 @@ const ROLES = 'control,data,host:east,host:west,host:here'
 export async function openCrashStage(say: (line: string) => void = () => {}, signal = new AbortController().signal): Promise<CrashStage> {
   const cleanup = createCleanup()
   try {
-    // Not inside of the stack's folder: the path of a socket has 107 bytes.
+    // Outside the stack's directory, because socket paths are limited to 107 bytes.
     const scratch = await createAccessibleTempDir('hfc-')
     cleanup.add(() => rm(scratch, { recursive: true, force: true }))
     // Each lane starts its own workers.
@@ -177,14 +177,14 @@ async function openNamespace({ temporal }: Stack, namespace: string): Promise<Cl
   return client
 }
 
-/** Locks end by themselves once their holder has let go: as long as a worker is there to run them. */
+/** Waits for all runs to end. Lock workflows end after their release, but only while a worker is running. */
 async function awaitQuiet(client: Client): Promise<void> {
   await until(async () => (await openRuns(client)).length === 0, { timeoutMs: 60_000, everyMs: 300, what: 'all runs to end' }).catch(
     () => {},
   )
 }
 
-/** After a round that went wrong: the next one finds no run and no lock of it. */
+/** Terminates all workflows after a failed round, so that no run or lock affects the next round. */
 async function endAll(client: Client): Promise<void> {
   for await (const { workflowId } of client.workflow.list({ query: 'ExecutionStatus = "Running"' })) {
     await client.workflow

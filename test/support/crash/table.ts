@@ -1,4 +1,4 @@
-/** The rounds as a table: an activity on each line, the times of the crash across. */
+/** Formats the results as a table with a row per activity and a column per crash time. */
 export interface Row {
   scenario: string
   activity: string

@@ -1,4 +1,4 @@
-/** A folder of one test with a source on it, and a repository: what tests of restores over it and beside it have in common. */
+/** Shared fixtures for restore tests of the files driver: a source directory and a repository per test. */
 import { mkdir, mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -15,7 +15,7 @@ export let dir: string
 export let root: string
 export let repository: Repository
 
-/** Before and after each test of the file that calls it. */
+/** Registers the setup and teardown hooks for the calling test file. */
 export function useFolder(): void {
   beforeAll(async () => {
     repository = await openRepository()
@@ -39,21 +39,21 @@ export const put = async (name: string, text = name): Promise<void> => {
 export const text = (name: string) => readFile(join(root, name), 'utf8').catch(() => undefined)
 export const take = (driver = driverOf()): Promise<Manifest> => takePoint(driver, repository, nextRequest())
 export const live = (driver = driverOf()) => driver.live as InPlaceRestore
-export const filling = (choice: DriverRestoreOptions, run = 'restore-1') => ({
+export const commitOptions = (choice: DriverRestoreOptions, run = 'restore-1') => ({
   context: contextFor(),
   source: source(),
   dir: join(dir, run),
   choice,
 })
 
-/** Confirmed, checked and filled in beside it: `swap` puts it in the place. */
+/** Confirms, checks and stages a restore in place. The returned `swap` commits it. */
 export async function restoreOver(manifest: Manifest, choice: DriverRestoreOptions = {}, driver = driverOf()) {
   const confirm = await live(driver).fingerprint()
   await live(driver).check(manifest, confirm, choice)
   const { oid } = await live(driver).restoreAside(contextFor(), manifest, source(), { dir: join(dir, 'restore-1'), choice })
-  return { swap: () => live(driver).swap(manifest, confirm, oid, filling(choice)), confirm, oid }
+  return { swap: () => live(driver).swap(manifest, confirm, oid, commitOptions(choice)), confirm, oid }
 }
 export const diff = (manifest: Manifest, choice: DriverRestoreOptions = {}, driver = driverOf()) =>
   driver.diff?.(manifest, choice, { context: contextFor(), source: source() })
-/** What stands beside the root: nothing but what is kept may stay. */
-export const beside = async () => (await readdir(dir)).filter((name) => name !== 'root').sort()
+/** Lists the entries next to the root directory, to detect leftovers. */
+export const siblingsOfRoot = async () => (await readdir(dir)).filter((name) => name !== 'root').sort()

@@ -1,4 +1,7 @@
-/** Makes so many files, captures them into a store that keeps nothing, and prints what the point says it holds and the most resident MiB. */
+/**
+ * Creates the given number of files and backs them up to a store that discards data. Prints the inventory's file count and the peak RSS in
+ * MiB.
+ */
 import { execFileSync } from 'node:child_process'
 import { filesSource } from '../../../src/drivers/files/config.ts'
 import { createFilesDriver } from '../../../src/drivers/files/driver.ts'

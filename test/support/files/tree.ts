@@ -1,4 +1,4 @@
-/** A tree with everything that a tree may have, and a tree as text. */
+/** Creates a directory tree with every kind of entry, and describes a tree as text for comparison. */
 import { execFileSync } from 'node:child_process'
 import { chmod, link, mkdir, symlink, utimes, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -7,10 +7,10 @@ import { run } from '../../../src/process/run.ts'
 /** The interpreter itself: `python3` may be a wrapper script that costs more than the interpreter. */
 const PYTHON = execFileSync('python3', ['-c', 'import sys; print(sys.executable)'], { encoding: 'utf8' }).trim()
 
-/** In bytes: `\xff` alone is no UTF-8. */
+/** Builds a path as raw bytes, so that it can contain invalid UTF-8 such as `\xff`. */
 const odd = (root: string, name: string) => Buffer.concat([Buffer.from(`${root}/`), Buffer.from(name, 'latin1')])
 
-/** Files of many kinds, with names and modes that go wrong where somebody is careless. */
+/** Creates files of many types, with unusual names and modes. */
 export async function fillTree(root: string): Promise<void> {
   for (const folder of ['infra', 'empty', 'logs', 'schemas/v1', 'sub folder', `deep/${'d'.repeat(200)}/${'e'.repeat(200)}`])
     await mkdir(join(root, folder), { recursive: true })
@@ -45,7 +45,7 @@ export async function fillTree(root: string): Promise<void> {
   setAttribute(join(root, 'env.example'), 'user.origin', 'line\nbreak\0end')
 }
 
-/** Node knows no extended attributes. */
+/** Uses Python, because Node has no API for extended attributes. */
 export function setAttribute(file: string, name: string, value: string): void {
   execFileSync(PYTHON, ['-S', '-c', 'import os, sys; os.setxattr(sys.argv[1], sys.argv[2], sys.stdin.buffer.read())', file, name], {
     input: value,
@@ -70,7 +70,7 @@ for folder, folders, files in os.walk(root):
         print(os.path.relpath(path, root), oct(s.st_mode), s.st_uid, s.st_gid, s.st_size if stat.S_ISREG(s.st_mode) else 0, s.st_mtime_ns, s.st_nlink if stat.S_ISREG(s.st_mode) else 0, content, attributes)
 `
 
-/** Everything that a restore has to bring back, by another program than the one that is tested. */
+/** Describes all contents and metadata that a restore must preserve. Uses Python, to be independent of the code under test. */
 export async function describeTree(root: string): Promise<string> {
   return (await run({ program: PYTHON, args: ['-S', '-c', DESCRIBE, root] })).stdout
 }

@@ -1,4 +1,4 @@
-/** Samples of systems that not every machine can install: on stand-ins there, which show that Holdfast's side works and no more. */
+/** Samples that run on stand-ins, for systems that not every machine can install. They test only Holdfast's side of the interaction. */
 import type { OpenSample } from '../../../scripts/sources/sample.ts'
 import { SAMPLES } from '../../../scripts/sources/samples.ts'
 
@@ -8,5 +8,5 @@ export const STAND_INS: Readonly<Record<string, () => Promise<OpenSample>>> = {
   'raft-cluster': async () => (await import('./raft-cluster.ts')).openRaftClusterSample,
 }
 
-/** And those of the real systems. */
+/** The samples on real systems and on stand-ins. */
 export const ALL_SAMPLES: Readonly<Record<string, () => Promise<OpenSample>>> = { ...SAMPLES, ...STAND_INS }

@@ -1,4 +1,4 @@
-/** Vectors on a stand-in for Qdrant: a collection that an alias leads to, and one without. */
+/** A sample source on a stand-in for Qdrant, with two collections, one of which has an alias. */
 import type { OpenSample } from '../../../scripts/sources/sample.ts'
 import { canonicalJson, normalizePoint } from '../../../src/drivers/qdrant/points.ts'
 import { clientOf, fillRich, leftOn } from '../qdrant.ts'
@@ -20,7 +20,7 @@ export const openQdrantSample: OpenSample = async (dir) => {
       verify: { checks: [{ collection: 'images', filter: { must: [{ key: 'city', match: { value: 'Rom' } }] }, atLeast: 100 }] },
     },
     env: { QDRANT_SAMPLE_KEY: KEY },
-    // By the names that its users know.
+    // Reads through the names that clients use, including the alias.
     async contents() {
       const read = async (name: string) => {
         const { exists } = await client.collectionExists(name)

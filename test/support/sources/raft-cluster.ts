@@ -1,4 +1,4 @@
-/** A stand-in for Neumann with three nodes, as a sample: emptied by mistake, key by key, while it runs on. */
+/** A sample source on a three-node stand-in for Neumann. Data loss is simulated by deleting every key while the cluster runs. */
 import { mkdir, readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { blake3 } from '@napi-rs/blake-hash'

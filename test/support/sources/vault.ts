@@ -1,14 +1,14 @@
-/** Secrets in a Vault, and a second one that its restores are proved on. */
+/** A sample source on a stand-in for Vault, with a second instance for verifications. */
 import { join } from 'node:path'
 import type { OpenSample } from '../../../scripts/sources/sample.ts'
-import { ask, backupToken, contentsOfVault, fillVault, openVault } from '../vault.ts'
+import { requestVault, backupToken, contentsOfVault, fillVault, openVault } from '../vault.ts'
 
 export const openVaultSample: OpenSample = async (dir) => {
   const source = await openVault(join(dir, 'source'))
   const scratch = await openVault(join(dir, 'scratch'))
   await fillVault(source)
   const { url, rootToken, keys } = source
-  const on = (method: string, path: string, body?: object) => ask(url, rootToken, method, path, body)
+  const on = (method: string, path: string, body?: object) => requestVault(url, rootToken, method, path, body)
   return {
     driver: 'vault',
     config: {
@@ -38,8 +38,9 @@ export const openVaultSample: OpenSample = async (dir) => {
       await on('DELETE', 'secret/metadata/db/orders')
       await on('DELETE', 'sys/mounts/team/apps')
     },
-    // Before its first restore it is open, with a token of its own and nothing of the source.
-    leftovers: async () => ((await ask(scratch.url, rootToken, 'GET', 'sys/mounts')).status === 200 ? ['the scratch is open'] : []),
+    // Before its first restore the scratch Vault is unsealed, but has only its own token and none of the source's data.
+    leftovers: async () =>
+      (await requestVault(scratch.url, rootToken, 'GET', 'sys/mounts')).status === 200 ? ['the scratch is open'] : [],
     async close() {
       await Promise.all([source.stop(), scratch.stop()])
     },

@@ -1,11 +1,11 @@
-/** Starts a stand-in for one server as a process of its own, which its tests can order faults from. */
+/** Starts a stand-in for a server as a separate process, with fault injection for tests. */
 import { basename, dirname, join } from 'node:path'
 import { freePort } from '../../../scripts/toolbox/ports.ts'
 import { type Server, createServerDir, startServer } from '../../../scripts/toolbox/server.ts'
 import type { Fault } from './qdrant/faults.ts'
 
 export interface StandInOptions {
-  /** A temporary folder, which stop() removes, by default. */
+  /** The data directory. Defaults to a temporary directory that `stop()` removes. */
   dir?: string
   port?: number
   latencyMs?: number
@@ -14,22 +14,22 @@ export interface StandInOptions {
 export interface StandIn extends Server {
   url: string
   port: number
-  /** Everything that it stores. */
+  /** The data directory. */
   dir: string
-  /** The next request that fits meets the fault. */
+  /** Injects the fault into the next matching request. */
   fail(fault: Fault): Promise<void>
 }
 
 export interface StandInProgram {
-  /** What it stands in for. */
+  /** The name of the real system. */
   name: string
   main: string
-  /** Answers well once it is ready. */
+  /** A URL path that responds with a 2xx status once the server is ready. */
   ready: string
   env?: Record<string, string>
 }
 
-/** Resolves once it answers. Started again on the same `dir` it has what it had. */
+/** Resolves once the server responds. A restart with the same `dir` keeps the data. */
 export async function startStandIn({ name, main, ready, env = {} }: StandInProgram, options: StandInOptions): Promise<StandIn> {
   const port = options.port ?? (await freePort())
   const url = `http://127.0.0.1:${port}`

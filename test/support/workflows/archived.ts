@@ -1,4 +1,7 @@
-/** A source whose points are in a bucket with storage classes, and the real activities that move, thaw, look and bring back. */
+/**
+ * Fixture: a source whose recovery points are in a bucket with storage classes, with the real transition, retrieval, verification and
+ * restore activities.
+ */
 import { mkdir, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -11,7 +14,7 @@ import { catalogOn, manifestOf, putArtifact } from '../catalog.ts'
 import { pointsSource } from './points.ts'
 import type { Fakes } from './stage.ts'
 
-/** Two folders, and a bucket with an archive of its own. */
+/** Replica repositories: two folders, and a bucket with its own archive storage class. */
 type Copies = 'dr' | 'offsite' | 'icy'
 
 export interface ArchivedSource {
@@ -19,21 +22,21 @@ export interface ArchivedSource {
   bucket: string
   store: Store
   catalog: ReturnType<typeof catalogOn>
-  /** Of the copies in dr. */
+  /** The catalog of the replica repository `dr`. */
   copied: ReturnType<typeof catalogOn>
   idsIn(repository: 'cold' | Copies): Promise<string[]>
   take(id: string, more?: Partial<Manifest>): Promise<Manifest>
-  /** Moves the artifacts of these points to GLACIER, without the cost of a retention run. */
+  /** Moves the artifacts of these recovery points to GLACIER without running retention. */
   archive(...ids: string[]): Promise<void>
-  /** Class and thaw of each artifact of a point. */
+  /** Returns the storage class of each artifact of a recovery point. */
   classes(id: string): Promise<(string | undefined)[]>
   classesIn(repository: 'cold' | 'icy', id: string): Promise<(string | undefined)[]>
-  /** What a restore read. */
+  /** The contents of the artifacts that restores have read. */
   readonly restored: string[]
   close(): Promise<void>
 }
 
-/** `transitions` as in holdfast.yaml. */
+/** `transitions` uses the syntax of holdfast.yaml. */
 export async function archivedSource(
   s3: ArchivingS3,
   bucket: string,

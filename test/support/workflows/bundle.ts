@@ -1,4 +1,4 @@
-/** The workflows as workers run them: bundled by `npm test` once for all, else when a file first needs them. */
+/** The workflow bundle for test workers. `npm test` builds it once for all files; otherwise it is built on first use. */
 import { readFile } from 'node:fs/promises'
 import { bundleWorkflows } from '../../../workers/workflow-bundle.ts'
 

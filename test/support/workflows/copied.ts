@@ -1,4 +1,4 @@
-/** A source with two folders for its points, and the real activities that copy, look, keep and bring back. */
+/** Fixture: a source with folder repositories, and the real replication, verification, retention and restore activities. */
 import { mkdir, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -15,22 +15,22 @@ export type Repository = 'hot' | 'dr' | 'offsite'
 
 export interface CopiedSource {
   fakes: Fakes
-  /** Takes a point into the repository of the source. */
+  /** Publishes a recovery point in the source's own repository. */
   take(id: string, more?: Partial<Manifest>): Promise<Manifest>
-  /** What a restore read. */
+  /** The contents of the artifacts that restores have read. */
   readonly restored: string[]
-  /** What a recovery to a point in time reads beside the point. */
+  /** Controls whether the WAL for point-in-time recovery exists. */
   readonly log: { there: boolean }
   idsIn(repository: Repository): Promise<string[]>
   catalog(repository: Repository): Promise<ReturnType<typeof catalogOn>>
-  /** Changes a byte of an artifact. */
+  /** Corrupts one byte of an artifact. */
   damage(repository: Repository, key: string): Promise<void>
   pathOf(repository: Repository, key?: string): string
   findSet(): Promise<SetRecord>
   close(): Promise<void>
 }
 
-/** `lines` are of the source, as in holdfast.yaml. */
+/** `lines` are added to the source's section of holdfast.yaml. */
 export async function copiedSource(...lines: string[]): Promise<CopiedSource> {
   const dir = await mkdtemp(join(tmpdir(), 'hf-copies-'))
   const pathOf = (repository: Repository, key = '') => join(dir, repository, key)

@@ -1,8 +1,8 @@
-/** Real activities among fakes: their errors arrive as the worker's interceptor makes them. */
+/** Wraps real activities for use among fakes, converting their errors as the worker's interceptor does. */
 import { toFailure } from '../../../activities/runtime/errors.ts'
 import type { Fakes } from './stage.ts'
 
-export function failing(activities: Fakes): Fakes {
+export function withFailureConversion(activities: Fakes): Fakes {
   return Object.fromEntries(
     Object.entries(activities).map(([name, run]) => [
       name,

@@ -1,4 +1,4 @@
-/** Activities of a pair that plays its part: east is the primary, west the standby, until a test says otherwise. */
+/** Fake activities for a failover group. By default east is the primary site and west is the standby site. */
 import type { FailoverPlan, SiteFacts } from '../../../src/contract/failover.ts'
 import type { Fakes } from './stage.ts'
 
@@ -30,7 +30,7 @@ export const FACTS: SiteFacts = {
   streaming: true,
 }
 
-export function pairFakes(plan: Partial<FailoverPlan> = {}, own: Fakes = {}): Fakes {
+export function failoverGroupFakes(plan: Partial<FailoverPlan> = {}, own: Fakes = {}): Fakes {
   return {
     describeGroup: async () => ({ source: 'shop', sources: ['shop'], slot: 'slot', primary: 'east', sites: { east: 'db1', west: 'db2' } }),
     inspect: async () => FACTS,

@@ -1,4 +1,4 @@
-/** A source whose engine plays its part, and the real activities that copy, look, keep and bring back its points. */
+/** Fixture: a source with a fake driver, and the real replication, verification, retention and restore activities. */
 import { createReplicationActivities } from '../../../activities/replicas/replicate.ts'
 import { createVerifyActivities } from '../../../activities/verify/verify.ts'
 import { createPitrActivities } from '../../../activities/restore/point-in-time.ts'
@@ -7,23 +7,23 @@ import { createRetentionActivities } from '../../../activities/retention/retenti
 import type { RepositoryDriver, Services } from '../../../activities/runtime/services.ts'
 import { HoldfastError } from '../../../src/core/errors.ts'
 import { newestFirst } from '../../../src/core/select-point.ts'
-import { failing } from './failing.ts'
+import { withFailureConversion } from './failing.ts'
 import { sourceFakes } from './source.ts'
 import type { Fakes } from './stage.ts'
 
 export interface PointsSource {
   fakes: Fakes
   services: Services
-  /** What a restore read. */
+  /** The contents of the artifacts that restores have read. */
   readonly restored: string[]
-  /** What a recovery to a point in time reads beside the point. */
+  /** Controls whether the WAL for point-in-time recovery exists. */
   readonly log: { there: boolean }
 }
 
 export function pointsSource(places: Pick<Services, 'config' | 'store' | 'catalog' | 'scratchRoot'>): PointsSource {
   const restored: string[] = []
   const log = { there: true }
-  const driver = playedDriver(restored, log)
+  const driver = createFakeDriver(restored, log)
   const services = { ...places, repositoryDriver: async () => driver, limits: () => ({}) } as Partial<Services> as Services
   const real = {
     ...createReplicationActivities(services),
@@ -32,11 +32,11 @@ export function pointsSource(places: Pick<Services, 'config' | 'store' | 'catalo
     ...createRestoreActivities(services),
     ...createPitrActivities(services),
   }
-  const fakes = sourceFakes({ ...failing(real as Fakes), listSources: async () => ['orders'] })
+  const fakes = sourceFakes({ ...withFailureConversion(real as Fakes), listSources: async () => ['orders'] })
   return { fakes, services, restored, log }
 }
 
-function playedDriver(restored: string[], log: { there: boolean }): RepositoryDriver {
+function createFakeDriver(restored: string[], log: { there: boolean }): RepositoryDriver {
   const driver: Partial<RepositoryDriver> = {
     kind: 'files',
     restore: async (_, { artifacts }, source, { dir, to }) => {

@@ -1,4 +1,4 @@
-/** Activities of a source that plays its part, and a gate: an activity that stays where it is until a test lets it go. */
+/** Fake activities for a source, and a gate that blocks an activity until the test releases it. */
 import { ApplicationFailure } from '@temporalio/common'
 import { ActivityFailure, ChildWorkflowFailure, WorkflowFailedError } from '@temporalio/client'
 import { withProgress } from '../../../activities/runtime/context.ts'
@@ -8,7 +8,7 @@ import type { Fakes } from './stage.ts'
 
 export const POINT = '20260115_120000_manual'
 export const FINGERPRINT = 'shop@127.0.0.2:5432/7301'
-/** What a driver knows of the command that is right. */
+/** The correct restore command, as a driver suggests it after a wrong confirmation. */
 export const CONFIRMED = `holdfast restore orders ${POINT} --in-place --confirm ${FINGERPRINT}`
 
 export function sourceFakes(own: Fakes = {}): Fakes {
@@ -42,10 +42,15 @@ export function sourceFakes(own: Fakes = {}): Fakes {
     switchWal: async () => ({ segment: '000000010000000000000003' }),
     checkRestore: async ({ target, confirm }) => {
       if (target === 'live' && confirm !== FINGERPRINT)
-        throw refused('CONFIRM_MISMATCH', `confirm is "${confirm ?? ''}", the live target is ${FINGERPRINT}`, `if so: ${CONFIRMED}`, {
-          fingerprint: FINGERPRINT,
-          confirms: { recoveryPoint: POINT, meaning: 'so' },
-        })
+        throw nonRetryableFailure(
+          'CONFIRM_MISMATCH',
+          `confirm is "${confirm ?? ''}", the live target is ${FINGERPRINT}`,
+          `if so: ${CONFIRMED}`,
+          {
+            fingerprint: FINGERPRINT,
+            confirms: { recoveryPoint: POINT, meaning: 'so' },
+          },
+        )
       return { fingerprint: target === 'live' ? FINGERPRINT : '' }
     },
     restoreAside: async ({ source, id, target, instance }) => ({ source, id, target, instance, database: 'shop', bytes: 1000 }),
@@ -78,20 +83,20 @@ export function sourceFakes(own: Fakes = {}): Fakes {
   }
 }
 
-/** What an activity throws that refuses for good, as the worker's interceptor makes it. */
-export function refused(code: string, message: string, next = 'look', more: object = {}): ApplicationFailure {
+/** Builds a non-retryable activity failure in the form that the worker's interceptor produces. */
+export function nonRetryableFailure(code: string, message: string, next = 'look', more: object = {}): ApplicationFailure {
   const { details } = asFailure(message, { object: 'shop', next, ...more })
   return ApplicationFailure.create({ type: code, nonRetryable: true, message, details })
 }
 
 export interface Gate {
-  /** Resolves once an activity stands before it. */
+  /** Resolves when an activity has reached the gate. */
   reached(): Promise<void>
   open(): void
-  /** How many stand before it now, and how many ended because they were cancelled. */
+  /** The number of activities that are blocked now. `cancelled` counts those that ended by cancellation. */
   readonly waiting: number
   readonly cancelled: number
-  /** The activity: waits until the gate is open, then answers. A cancel ends it unless it is deaf. */
+  /** Returns an activity that waits for the gate to open and then calls `answer`. It ignores cancellation if `deaf` is set. */
   wait<I, T>(answer: (input: I) => Promise<T>, options?: { deaf?: boolean }): (input: I) => Promise<T>
 }
 
@@ -136,8 +141,8 @@ export interface Failed {
   next?: string
 }
 
-/** What a run ended with, whole: code, message, object and next step. */
-export async function endOf(result: Promise<unknown>): Promise<Failed> {
+/** Awaits a run that must fail, and returns the code, message, object and next step of its failure. */
+export async function awaitFailureDetails(result: Promise<unknown>): Promise<Failed> {
   const error: unknown = await result.then(
     () => {
       throw new Error('the run succeeded')

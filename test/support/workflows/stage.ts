@@ -1,4 +1,7 @@
-/** A stage for workflows: a real server and real workers, with activities that a test writes. Hosts answer on their own queues. */
+/**
+ * Workflow test environment: a real Temporal server and real workers, with activities supplied by the test. Each host has its own task
+ * queue.
+ */
 import { randomUUID } from 'node:crypto'
 import { Client, Connection } from '@temporalio/client'
 import { msToTs } from '@temporalio/common/lib/time.js'
@@ -19,7 +22,7 @@ export interface Stage {
   temporal: { address: string; namespace: string }
   /** The names of the activities that ran, in order. */
   ran: string[]
-  /** Runs while workers with these activities serve every queue of a pair of hosts. */
+  /** Runs `act` while workers serve these activities on every task queue, including those of two hosts. */
   play<T>(fakes: Fakes, act: () => Promise<T>): Promise<T>
   close(): Promise<void>
 }
@@ -68,7 +71,7 @@ export async function openStage(): Promise<Stage> {
         return await act()
       } finally {
         workers.serve(undefined)
-        // Only a worker that ends can end what a test left at work.
+        // Stopping the workers is the only way to end activities that the test left running.
         if (workers.busy > 0) await stopWorkers()
       }
     },
@@ -81,7 +84,7 @@ export async function openStage(): Promise<Stage> {
   }
 }
 
-/** The failure that a run ended with: code and message of the innermost application failure. */
+/** Awaits a run that must fail, and returns the code and message of the innermost cause. */
 export async function failureOf(result: Promise<unknown>): Promise<{ code: string; message: string }> {
   const error: unknown = await result.then(
     () => {

@@ -1,4 +1,4 @@
-/** Workers on every queue of a pair of hosts that outlast a test: their activities are those of the test that runs now. */
+/** Workers for every task queue, including those of two hosts. They are reused across tests and run the current test's activities. */
 import { Context } from '@temporalio/activity'
 import { ApplicationFailure } from '@temporalio/common'
 import { type NativeConnection, Worker } from '@temporalio/worker'
@@ -10,9 +10,9 @@ const QUEUES = ['holdfast', 'holdfast-data', 'holdfast-host-db1', 'holdfast-host
 export type Fakes = Record<string, (input: any) => Promise<unknown>>
 
 export interface StageWorkers {
-  /** Until the next call these are the activities. Without any, a workflow that asks for one waits, as if no worker ran. */
+  /** Sets the activities until the next call. With `undefined`, activities block as if no worker were running. */
   serve(fakes: Fakes | undefined): void
-  /** How many activities run now. */
+  /** The number of running activities. */
   readonly busy: number
   stop(): Promise<void>
 }
@@ -21,7 +21,7 @@ export async function startStageWorkers(connection: NativeConnection, namespace:
   let served: Fakes | undefined
   let next = Promise.withResolvers<Fakes>()
   let busy = 0
-  // "default" stands for every name that is not registered.
+  // Temporal calls the "default" activity for every name that is not registered.
   const activity = async (input: unknown): Promise<unknown> => {
     const { info, cancelled } = Context.current()
     const run = (served ?? (await Promise.race([next.promise, cancelled])))[info.activityType]

@@ -1,4 +1,4 @@
-/** What WAL may go is asked with all that shares the archive in sight, and not while anything is wrong. */
+/** Tests that WAL expiry considers every source that shares the archive, and is skipped while anything is unhealthy. */
 import { beforeEach, describe, expect, it } from 'vitest'
 import { createRetentionActivities } from '../../../activities/retention/retention.ts'
 import type { Services } from '../../../activities/runtime/services.ts'
@@ -7,7 +7,7 @@ import type { ArchiveExpiry } from '../../../src/contract/results.ts'
 import type { WalRetentionRequest, HealthCheckResult } from '../../../src/drivers/driver.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
 import { inActivity } from '../../support/activity.ts'
-import { addPoint, catalogOn, proofOf, stranger } from '../../support/catalog.ts'
+import { addPoint, catalogOn, buildTestVerificationRecord, stranger } from '../../support/catalog.ts'
 
 const OLD = '20250101_120000_full'
 const NEWEST = '20250103_120000_full'
@@ -53,45 +53,47 @@ async function expire(options: { source?: string; leaving?: string[] } = {}): Pr
   const request = { source: 'orders', leaving: [], dryRun: true, ...options }
   return inActivity(() => createRetentionActivities(services).expireArchive(request))
 }
-async function prove(source: string, id: string, ok: boolean): Promise<void> {
+async function recordVerification(source: string, id: string, ok: boolean): Promise<void> {
   const catalog = catalogOn(store)
   const { manifest, digest } = await catalog.readManifest(source, id)
-  await catalog.appendProof(proofOf(manifest, digest, { depth: 'full', ok, completedAt: `2026-01-02T03:0${ok ? 5 : 1}:00.000Z` }))
+  await catalog.appendProof(
+    buildTestVerificationRecord(manifest, digest, { depth: 'full', ok, completedAt: `2026-01-02T03:0${ok ? 5 : 1}:00.000Z` }),
+  )
 }
 const idsOf = (points: WalRetentionRequest['points'] = []) => points.map(({ manifest: { source, id } }) => `${source} ${id}`)
 
-describe('WAL that may go', () => {
-  it('is asked of the archive with the points of every source that shares it, and the longest window', async () => {
+describe('WAL expiry', () => {
+  it('uses the recovery points of all sources that share the archive, and the longest window', async () => {
     expect(await expire()).toEqual(GONE)
     expect(asked).toMatchObject([{ window: '30d', dryRun: true, leaving: [] }])
     expect(idsOf(asked[0]?.points).sort()).toEqual(['orders', 'reports'].flatMap((source) => [`${source} ${OLD}`, `${source} ${NEWEST}`]))
   })
 
-  it('is asked without the points that a dry run would have deleted: of this source, and no other', async () => {
+  it('excludes the recovery points that a dry run would delete, for this source only', async () => {
     await expire({ leaving: [OLD] })
     expect(idsOf(asked[0]?.points).sort()).toEqual([`orders ${NEWEST}`, `reports ${OLD}`, `reports ${NEWEST}`])
     expect(asked[0]?.leaving?.map(({ source, id }) => `${source} ${id}`)).toEqual([`orders ${OLD}`])
   })
 
-  it('is none where the source has no archive', async () => {
+  it('expires nothing if the source has no archive', async () => {
     expect(await expire({ source: 'dumps' })).toEqual({ segments: 0, bytes: 0 })
   })
 
-  it('is none while a proof that failed stands, of any source that shares the archive', async () => {
-    await prove('reports', OLD, false)
+  it('expires nothing while any source that shares the archive has an unresolved failed verification', async () => {
+    await recordVerification('reports', OLD, false)
     expect(await expire()).toEqual({ segments: 0, bytes: 0, unhealthy: true, left: `the verification of ${OLD} failed` })
-    await prove('reports', NEWEST, true)
+    await recordVerification('reports', NEWEST, true)
     expect(await expire()).toEqual(GONE)
     expect(asked[0]?.points.filter(({ sound }) => !sound).map(({ manifest }) => manifest.id)).toEqual([OLD])
   })
 
-  it('is none while a point stands there that cannot be trusted: it may be what needs it', async () => {
+  it('expires nothing while an untrusted recovery point exists, because it may need the WAL', async () => {
     await addPoint(store, '20250104_120000_full', { source: 'reports' }, catalogOn(store, stranger))
     expect(await expire()).toMatchObject({ segments: 0, unhealthy: true, left: expect.stringContaining('reports/20250104_120000_full') })
     expect(asked).toEqual([])
   })
 
-  it('is none while WAL does not reach the archive, or nobody can say whether it does', async () => {
+  it('expires nothing if archiving fails or its state cannot be checked', async () => {
     preflight = async () => ({ findings: [{ name: 'archiver', required: true, ok: false, detail: 'archiving fails now' }] })
     expect(await expire()).toMatchObject({ segments: 0, unhealthy: true, left: 'archiving fails now' })
     preflight = async () => {
@@ -102,7 +104,7 @@ describe('WAL that may go', () => {
   })
 })
 
-it('a point that only the archive knows to be needed for the window stays, and the report says why', async () => {
+it('keeps a recovery point that the archive reports as needed for the PITR window, and reports the reason', async () => {
   const asked: unknown[] = []
   const findBases = async (keeping: unknown) => {
     asked.push(keeping)

@@ -1,4 +1,4 @@
-/** Recovery points in a second repository, on folders. */
+/** Tests the replication of recovery points between folder repositories. */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { mkdtemp, mkdir, rm, writeFile } from 'node:fs/promises'
@@ -10,7 +10,17 @@ import { manifestKey, verificationsPrefix } from '../../../src/repository/catalo
 import type { Manifest } from '../../../src/core/records.ts'
 import { createFolderStore } from '../../../src/repository/stores/folder.ts'
 import { readObject, type Store } from '../../../src/repository/stores/store.ts'
-import { addPoint, catalogOn, keysIn, manifestOf, proofOf, putArtifact, SIGNING, stranger, verifier } from '../../support/catalog.ts'
+import {
+  addPoint,
+  catalogOn,
+  keysIn,
+  manifestOf,
+  buildTestVerificationRecord,
+  putArtifact,
+  SIGNING,
+  stranger,
+  verifier,
+} from '../../support/catalog.ts'
 import { createFaultyStore } from '../../support/faulty.ts'
 
 const ID = '20260115_120000_manual'
@@ -55,20 +65,20 @@ async function contentOf(store: Store): Promise<Record<string, string>> {
 
 const hold = (held: boolean, at: string) =>
   catalogOn(here).addHold({ format: 'holdfast/v1', type: 'hold', source: 'orders', id: ID, held, actor: 'ana', reason: 'audit', at })
-const prove = async (depth: 'list' | 'read' | 'restore' | 'full', completedAt: string, ok = true, on = here) => {
+const recordVerification = async (depth: 'list' | 'read' | 'restore' | 'full', completedAt: string, ok = true, on = here) => {
   const { manifest, digest } = await catalogOn(on).readManifest('orders', ID)
-  await catalogOn(on).appendProof(proofOf(manifest, digest, { depth, completedAt, ok }))
+  await catalogOn(on).appendProof(buildTestVerificationRecord(manifest, digest, { depth, completedAt, ok }))
 }
 
-describe('a copy', () => {
-  it('is the same objects under the same keys, and is trusted there', async () => {
+describe('replicating a recovery point', () => {
+  it('writes the same objects under the same keys, and the replica is trusted', async () => {
     await takePoint()
     expect(await copy()).toEqual({ id: ID, objects: 3, bytes: LARGE.length + 14, problems: [] })
     expect(await contentOf(there)).toEqual(await contentOf(here))
     expect(await catalogOn(there).survey('orders')).toMatchObject({ points: [{ id: ID }], problems: [] })
   })
 
-  it('has its manifest last', async () => {
+  it('writes the manifest last', async () => {
     await takePoint()
     const written: string[] = []
     const watched: Store = {
@@ -88,7 +98,7 @@ describe('a copy', () => {
     expect(written.at(-1)).toBe(manifestKey('orders', ID))
   })
 
-  it('is not made of an object that is damaged where it comes from, and leaves nothing of it', async () => {
+  it('fails on a corrupt or missing source object and leaves no partial object', async () => {
     const { artifacts } = await takePoint()
     const key = artifacts[2]?.key ?? ''
     const bad = Buffer.from(LARGE)
@@ -104,13 +114,13 @@ describe('a copy', () => {
     await expect(copy()).rejects.toMatchObject({ code: 'INTEGRITY', object: artifacts[0]?.key })
   })
 
-  it('is refused of a point that somebody else signed', async () => {
+  it('rejects a recovery point signed with an untrusted key', async () => {
     await addPoint(here, ID, {}, catalogOn(here, stranger))
     await expect(copy()).rejects.toMatchObject({ code: 'SIGNATURE_INVALID' })
     expect(await keysIn(there)).toEqual([])
   })
 
-  it('leaves another manifest that stands there alone', async () => {
+  it('does not overwrite a different manifest in the destination', async () => {
     await takePoint()
     await addPoint(there, ID)
     const before = await contentOf(there)
@@ -118,7 +128,7 @@ describe('a copy', () => {
     expect(await contentOf(there)).toEqual(before)
   })
 
-  it('needs the copies of what the point needs', async () => {
+  it('requires its parents to be replicated first', async () => {
     const parent = await takePoint()
     const own = await putArtifact(here, 'orders', CHILD, 'new')
     const child = manifestOf('orders', CHILD, [own, { ...(parent.artifacts[0] as typeof own), part: 'old' }], { parents: [ID] })
@@ -129,11 +139,11 @@ describe('a copy', () => {
     const reads = createFaultyStore(there)
     expect(await copy(CHILD, {}, reads)).toMatchObject({ objects: 1 })
     expect(await catalogOn(there).survey('orders')).toMatchObject({ points: [{ id: ID }, { id: CHILD }], problems: [] })
-    // What the parent's copy has is not read again for each point that shares it.
+    // Objects shared with the parent's replica are not read again.
     expect(reads.calls.get).toBe(0)
   })
 
-  it('is not made where the run was given up meanwhile', async () => {
+  it('does not write the manifest if the run was abandoned in the meantime', async () => {
     await takePoint()
     const stillWanted = () => Promise.reject(new Error('given up'))
     await expect(copy(ID, { stillWanted })).rejects.toThrow('given up')
@@ -141,8 +151,8 @@ describe('a copy', () => {
   })
 })
 
-describe('a copy that is made again', () => {
-  it('sends nothing that is there', async () => {
+describe('repeating a replication', () => {
+  it('does not send objects that already exist', async () => {
     await takePoint()
     await copy()
     const from = createFaultyStore(here)
@@ -151,7 +161,7 @@ describe('a copy that is made again', () => {
   })
 
   it.each(['upload', 'manifest'])(
-    'after its worker was killed at the %s sends the rest only, and nothing was to be seen until then',
+    'sends only the remainder after a worker was killed at the %s step, and no replica is visible before',
     async (standsAt) => {
       await takePoint()
       const publicKeys = { [SIGNING.keyId]: SIGNING.publicKey }
@@ -169,14 +179,14 @@ describe('a copy that is made again', () => {
     },
   )
 
-  it('replaces what an earlier try left and is not the object', async () => {
+  it('replaces objects with wrong content left by an earlier attempt', async () => {
     const { artifacts } = await takePoint()
     for (const { key, storedBytes } of artifacts) await there.put(key, Buffer.alloc(storedBytes, 'x'), { ifAbsent: true })
     expect(await copy()).toMatchObject({ objects: PARTS.length })
     expect(await contentOf(there)).toEqual(await contentOf(here))
   })
 
-  it('goes on where a connection broke', async () => {
+  it('succeeds after a broken connection', async () => {
     await takePoint()
     const from = createFaultyStore(here)
     from.failNext('get', 'cut')
@@ -184,7 +194,7 @@ describe('a copy that is made again', () => {
     expect(await copy(ID, {}, there, from)).toMatchObject({ objects: 3 })
   })
 
-  it('replaces what a proof found damaged there', async () => {
+  it('replaces a corrupt replica object only if the again option is set', async () => {
     const { artifacts } = await takePoint()
     await copy()
     const key = artifacts[2]?.key ?? ''
@@ -196,7 +206,7 @@ describe('a copy that is made again', () => {
     expect(await contentOf(there)).toEqual(await contentOf(here))
   })
 
-  it('says of a damaged object that is locked that it stays', async () => {
+  it('fails with OBJECT_LOCKED if a corrupt replica object is locked', async () => {
     const { artifacts } = await takePoint()
     await copy()
     const key = artifacts[0]?.key ?? ''
@@ -206,28 +216,28 @@ describe('a copy that is made again', () => {
   })
 })
 
-describe('what is said about a point', () => {
-  it('goes along where it holds of any copy: holds and restores, not looks at the objects of one repository', async () => {
+describe('replicating annotations', () => {
+  it('copies holds and restore verifications, but not read verifications, which apply to one repository', async () => {
     await takePoint()
     await hold(true, '2026-01-16T00:00:00Z')
-    await prove('read', '2026-01-16T01:00:00Z')
-    await prove('full', '2026-01-16T02:00:00Z')
+    await recordVerification('read', '2026-01-16T01:00:00Z')
+    await recordVerification('full', '2026-01-16T02:00:00Z')
     await copy()
     expect(await catalogOn(there).holdsOf('orders', ID)).toEqual(await catalogOn(here).holdsOf('orders', ID))
     expect((await catalogOn(there).proofsOf('orders', ID)).map(({ depth }) => depth)).toEqual(['full'])
     expect(await catalogOn(there).listPoints('orders')).toMatchObject([{ held: true, good: true }])
   })
 
-  it('follows the copy that is there already: a hold, its release, a restore that failed', async () => {
+  it('updates an existing replica with a hold, its release and a failed restore verification', async () => {
     await takePoint()
     await copy()
     await hold(true, '2026-01-17T00:00:00Z')
-    await prove('full', '2026-01-17T01:00:00Z')
+    await recordVerification('full', '2026-01-17T01:00:00Z')
     await replicateSourceAnnotations({ store: here, verifier }, there, 'orders')
     expect(await catalogOn(there).listPoints('orders')).toMatchObject([{ held: true, good: true }])
     await hold(false, '2026-01-18T00:00:00Z')
-    await prove('full', '2026-01-18T01:00:00Z', false)
-    await prove('read', '2026-01-18T02:00:00Z', false)
+    await recordVerification('full', '2026-01-18T01:00:00Z', false)
+    await recordVerification('read', '2026-01-18T02:00:00Z', false)
     expect(await replicateSourceAnnotations({ store: here, verifier }, there, 'orders')).toEqual([])
     expect(await catalogOn(there).listPoints('orders')).toMatchObject([{ held: false, good: false, proof: { depth: 'full', ok: false } }])
     const before = await contentOf(there)
@@ -235,29 +245,31 @@ describe('what is said about a point', () => {
     expect(await contentOf(there)).toEqual(before)
   })
 
-  it('stays and is told where it cannot be trusted', async () => {
+  it('skips and reports untrusted records', async () => {
     await takePoint()
     const { manifest, digest } = await catalogOn(here).readManifest('orders', ID)
-    await catalogOn(here, stranger).appendProof(proofOf(manifest, digest))
-    await here.put(`${verificationsPrefix('orders', ID)}20250101T000000000Z.json`, await signedElsewhen(), { ifAbsent: true })
+    await catalogOn(here, stranger).appendProof(buildTestVerificationRecord(manifest, digest))
+    await here.put(`${verificationsPrefix('orders', ID)}20250101T000000000Z.json`, await verificationWithOtherTimestamp(), {
+      ifAbsent: true,
+    })
     const { problems } = await copy()
     expect(problems).toEqual([expect.stringContaining('it is from'), expect.stringContaining('changed after it was signed')])
     expect(await catalogOn(there).proofsOf('orders', ID)).toEqual([])
   })
 
-  it('tells which copies were looked at where they are', async () => {
+  it('reports which replicas were verified in their own repository', async () => {
     await takePoint()
-    await prove('full', '2026-01-16T02:00:00Z')
+    await recordVerification('full', '2026-01-16T02:00:00Z')
     await copy()
     expect(await compareReplicas(here, there, 'orders')).toMatchObject([{ id: ID, looked: false, notes: [] }])
-    await prove('read', '2026-01-16T03:00:00Z', true, there)
+    await recordVerification('read', '2026-01-16T03:00:00Z', true, there)
     expect(await compareReplicas(here, there, 'orders')).toMatchObject([{ id: ID, looked: true }])
     await there.delete(manifestKey('orders', ID))
     expect(await compareReplicas(here, there, 'orders')).toEqual([])
   })
 })
 
-it('the record of a set follows the copies of its points', async () => {
+it('replicates a set record once its recovery points are replicated', async () => {
   await takePoint()
   const record = (id: string, point: string) => ({
     format: 'holdfast/v1' as const,
@@ -282,9 +294,9 @@ it('the record of a set follows the copies of its points', async () => {
   expect(await catalogOn(there).listSets('all')).toMatchObject([known])
 })
 
-/** A proof of its own, under the name of another time. */
-async function signedElsewhen(): Promise<Buffer> {
-  await prove('full', '2026-01-20T00:00:00Z')
+/** Returns a validly signed verification record, for storing under a key with a different timestamp. */
+async function verificationWithOtherTimestamp(): Promise<Buffer> {
+  await recordVerification('full', '2026-01-20T00:00:00Z')
   const key = `${verificationsPrefix('orders', ID)}20260120T000000000Z.json`
   const bytes = await readObject(here, key)
   await here.delete(key)

@@ -32,21 +32,21 @@ const write = async (count: number) => {
 const json = async (number: number) => JSON.parse(String(await readObject(store, key(number)))) as Record<string, unknown>
 const problems = async (headsIn?: MemoryStore) => (await catalog.verifyEvidence(WRITER, headsIn)).problems
 
-describe('a chain of evidence', () => {
-  it('is whole when nobody touched it', async () => {
+describe('the audit log chain', () => {
+  it('verifies without problems if it is unmodified', async () => {
     await write(12)
     expect(await catalog.verifyEvidence(WRITER)).toMatchObject({ records: 12, problems: [], head: { number: 12 } })
     expect(await catalog.verifyEvidence('nobody')).toEqual({ records: 0, problems: [] })
   })
 
-  it('takes the same record of the same run once', async () => {
+  it('stores a repeated record of the same run only once', async () => {
     await write(3)
     expect(await catalog.appendEvidence(WRITER, { ...evidence(2), at: '2027-01-01T00:00:00Z' })).toBe(2)
     expect(await catalog.appendEvidence(WRITER, evidence(2, 'failed'))).toBe(4)
     expect(await problems()).toEqual([])
   })
 
-  it('survives lost replies and writers at the same time', async () => {
+  it('stays consistent with lost responses and concurrent writers', async () => {
     const faulty = createFaultyStore(store)
     faulty.failNext('put', 'lost reply', 2)
     const patient = catalogOn(createRetryingStore(faulty, { firstPauseMs: 1 }))
@@ -55,7 +55,7 @@ describe('a chain of evidence', () => {
     expect(await catalog.verifyEvidence(WRITER)).toMatchObject({ records: 6, problems: [] })
   })
 
-  it('shows an edited record', async () => {
+  it('detects an edited record', async () => {
     await write(4)
     store.overwrite(key(2), canonicalBytes({ ...(await json(2)), outcome: 'failed' }))
     expect(await problems()).toMatchObject([
@@ -64,7 +64,7 @@ describe('a chain of evidence', () => {
     ])
   })
 
-  it('shows a record that a stranger wrote, and one written anew with our own key', async () => {
+  it('detects a record signed with an untrusted key, and a record rewritten with the trusted key', async () => {
     await write(4)
     const second = await json(2)
     store.overwrite(key(2), canonicalBytes(stranger.sign(second)))
@@ -73,7 +73,7 @@ describe('a chain of evidence', () => {
     expect(await problems()).toMatchObject([{ key: key(3), problem: expect.stringContaining('does not continue') }])
   })
 
-  it('shows a gap, a missing beginning and a record in the place of another', async () => {
+  it('detects a gap, a missing first record and a record stored under the wrong number', async () => {
     await write(5)
     await store.delete(key(3))
     expect(await problems()).toMatchObject([{ key: key(4), problem: expect.stringContaining('3 to 3') }])
@@ -83,7 +83,7 @@ describe('a chain of evidence', () => {
     expect((await problems()).map((problem) => problem.key)).toContain(key(3))
   })
 
-  it('shows a fork: a second chain in the place of the end of the first', async () => {
+  it('detects replaced final records by comparing with an externally stored head', async () => {
     await write(4)
     const elsewhere = createMemoryStore()
     await catalog.publishHead(WRITER, elsewhere)
@@ -93,7 +93,7 @@ describe('a chain of evidence', () => {
     expect(await problems(elsewhere)).toMatchObject([{ key: key(4), problem: expect.stringContaining('not the record that') }])
   })
 
-  it('shows a cut at the end against a head that is kept elsewhere', async () => {
+  it('detects truncation by comparing with an externally stored head', async () => {
     await write(5)
     const elsewhere = createMemoryStore()
     expect(await catalog.publishHead(WRITER, elsewhere)).toMatchObject({ number: 5 })
@@ -105,7 +105,7 @@ describe('a chain of evidence', () => {
     expect(await problems(elsewhere)).toMatchObject([{ key: key(5), problem: expect.stringContaining('missing') }])
   })
 
-  it('goes on over a record that cannot be trusted, and still shows it', async () => {
+  it('can be appended to after an untrusted record, which is still reported', async () => {
     await write(2)
     store.overwrite(key(2), canonicalBytes({ ...(await json(2)), outcome: 'failed' }))
     expect(await catalog.appendEvidence(WRITER, evidence(3))).toBe(3)

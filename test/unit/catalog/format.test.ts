@@ -1,4 +1,4 @@
-/** The commands of FORMAT.md, run as they stand there: Holdfast gone, the repository and the keys left. */
+/** Runs the commands in FORMAT.md verbatim, using only the repository and the keys, without Holdfast. */
 import { execFile } from 'node:child_process'
 import { copyFile, mkdir, mkdtemp, readdir, readFile, rm, truncate, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -46,7 +46,7 @@ describe('FORMAT.md', () => {
   })
   afterAll(() => rm(dir, { recursive: true }))
 
-  it('shows how openssl verifies a published manifest, and sees a change', async () => {
+  it('has an openssl command that verifies a manifest and detects a modification', async () => {
     const store = createMemoryStore()
     const manifest = await addPoint(store, ID, { description: 'before "the" migration, with ümlauts\n', tags: ['a/b'] })
     await writeFile(join(dir, 'manifest.json'), await readObject(store, manifestKey('orders', ID)))
@@ -55,7 +55,7 @@ describe('FORMAT.md', () => {
     await expect(shell('verify', { PUBLIC_KEY: SIGNING.publicKey })).rejects.toMatchObject({ code: 1 })
   })
 
-  it('shows how stock tools restore a dump, and a cut one fails', async () => {
+  it('has a command that restores a dump with standard tools and fails on a truncated dump', async () => {
     const keygen = await exec(findProgram('age-keygen'), ['-o', join(dir, 'identity.txt')])
     const recipient = /age1\w+/.exec(keygen.stderr)?.[0] ?? ''
     const cluster = await createCluster({ dbname: 'source' })
@@ -76,7 +76,7 @@ describe('FORMAT.md', () => {
     }
   })
 
-  it('shows how stock tools restore a dump whose keys were rotated, for an identity that is new', async () => {
+  it('has a command that restores a dump with the new identity after key rotation', async () => {
     const [old, next] = [await makeIdentity(dir, 'old.txt'), await makeIdentity(dir, 'identity.txt')]
     const store = createMemoryStore()
     const cluster = await createCluster({ dbname: 'source' })
@@ -101,7 +101,7 @@ describe('FORMAT.md', () => {
     }
   })
 
-  it('shows how stock tools open an archived file of a log, a cut one fails, and what is not there ends with 1', async () => {
+  it('has a command that extracts an archived WAL file, and exits with 1 if missing and 200 if truncated', async () => {
     const archive = await createArchive()
     try {
       const store = await createFolderStore(archive.dir)
@@ -124,7 +124,7 @@ describe('FORMAT.md', () => {
     }
   })
 
-  it('names every field of every record, and every kind of key', async () => {
+  it('documents every field of every record and every kind of object key', async () => {
     const text = await readFile(FORMAT, 'utf8')
     for (const schema of [
       manifestSchema,

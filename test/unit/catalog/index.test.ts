@@ -6,7 +6,7 @@ import { createListingCache, type ListingCache } from '../../../src/repository/c
 import { formatPointId } from '../../../src/core/ids.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
-import { addPoint, catalogOn, keysIn, manifestOf, proofOf, signer, stranger, verifier } from '../../support/catalog.ts'
+import { addPoint, catalogOn, keysIn, manifestOf, buildTestVerificationRecord, signer, stranger, verifier } from '../../support/catalog.ts'
 import { createFaultyStore, type FaultyStore } from '../../support/faulty.ts'
 
 const idOf = (number: number) => formatPointId(new Date(Date.UTC(2025, 0, 1) + number * 60_000), 'scheduled')
@@ -23,7 +23,7 @@ beforeEach(() => {
 const fill = async (count: number, from = 0) => {
   for (let number = from; number < from + count; number++) await addPoint(store, idOf(number))
 }
-/** Reads of a listing. */
+/** Counts the store calls that a listing makes. */
 const cost = async (list: () => Promise<unknown>) => {
   const before = { ...counted.calls }
   await list()
@@ -35,7 +35,7 @@ const cost = async (list: () => Promise<unknown>) => {
   }
 }
 
-describe('ten thousand points', () => {
+describe('ten thousand recovery points', () => {
   const big = createMemoryStore()
   beforeAll(async () => {
     for (let number = 0; number < 10_000; number++) {
@@ -45,7 +45,7 @@ describe('ten thousand points', () => {
     await catalogOn(big).rebuildIndex()
   })
 
-  it('are listed with two listings and one read', async () => {
+  it('are listed with two list requests and one read', async () => {
     counted = createFaultyStore(big)
     let points: { id: string }[] = []
     expect(
@@ -59,8 +59,8 @@ describe('ten thousand points', () => {
   })
 })
 
-describe('the index', () => {
-  it('is written by a listing once enough points are not in it, and spares the next one', async () => {
+describe('the catalog index', () => {
+  it('is written by a listing once enough recovery points are unindexed, so the next listing needs one read', async () => {
     await fill(MANY)
     const first = await catalog.listPoints()
     expect(await keysIn(store, indexPrefix)).toHaveLength(1)
@@ -68,10 +68,10 @@ describe('the index', () => {
     expect(await catalog.listPoints()).toEqual(first)
   })
 
-  it('rebuilt from nothing gives the same list', async () => {
+  it('gives the same listing after it is rebuilt from scratch', async () => {
     await fill(MANY)
     const { digest, manifest } = await catalog.readManifest('orders', idOf(3))
-    await catalog.appendProof(proofOf(manifest, digest))
+    await catalog.appendProof(buildTestVerificationRecord(manifest, digest))
     await addPoint(store, idOf(3), { source: 'users' })
     const before = await catalog.listPoints()
     await catalog.listPoints('users')
@@ -82,13 +82,13 @@ describe('the index', () => {
     expect(before.filter(({ good }) => good).map(({ id }) => id)).toEqual([idOf(3)])
   })
 
-  it('never hides what changed since: new points, deleted ones, proofs and holds', async () => {
+  it('does not hide later changes: new and deleted recovery points, verifications and holds', async () => {
     await fill(MANY)
     await catalog.rebuildIndex()
     await addPoint(store, idOf(100))
     await catalog.deletePoint('orders', idOf(0))
     const { digest, manifest } = await catalog.readManifest('orders', idOf(1))
-    await catalog.appendProof(proofOf(manifest, digest))
+    await catalog.appendProof(buildTestVerificationRecord(manifest, digest))
     await catalog.addHold({
       format: 'holdfast/v1',
       type: 'hold',
@@ -107,7 +107,7 @@ describe('the index', () => {
     expect(await cost(() => catalog.listPoints())).toMatchObject({ get: 1 + 3 + 2, put: 0 })
   })
 
-  it('of one source is updated without losing the others', async () => {
+  it('keeps the other sources when it is updated for one source', async () => {
     await fill(MANY)
     await catalog.rebuildIndex()
     for (let number = 0; number < MANY; number++) await addPoint(store, idOf(number), { source: 'users' })
@@ -121,7 +121,7 @@ describe('the index', () => {
     expect(await keysIn(store, indexPrefix)).toEqual([3, 4, 5].map((number) => `${indexPrefix}00000000000${number}.json`))
   })
 
-  it('that was altered, planted or damaged is told and not used', async () => {
+  it('is reported and ignored if it is modified, forged or corrupt', async () => {
     await fill(3)
     await catalog.rebuildIndex()
     const [key = ''] = await keysIn(store, indexPrefix)
@@ -142,7 +142,7 @@ describe('the index', () => {
     }
   })
 
-  it('is not written by a worker that may only read', async () => {
+  it('is not written by a read-only worker', async () => {
     await fill(MANY)
     expect(await createCatalog({ store, verifier }).listPoints()).toHaveLength(MANY)
     counted.failNext('put', 'denied')
@@ -151,10 +151,10 @@ describe('the index', () => {
   })
 })
 
-describe('a process that looks again and again', () => {
+describe('repeated listings with a cache', () => {
   const look = (seen: ListingCache) => () => catalog.survey(undefined, seen)
 
-  it('reads nothing that has not changed since its last look, with an index and without', async () => {
+  it('read no unchanged objects, with or without an index', async () => {
     for (const count of [3, MANY]) {
       await fill(count)
       const seen = createListingCache()
@@ -165,7 +165,7 @@ describe('a process that looks again and again', () => {
     }
   })
 
-  it('reads a new point, and nothing else', async () => {
+  it('read only the new recovery point', async () => {
     await fill(MANY)
     const seen = createListingCache()
     await catalog.survey(undefined, seen)
@@ -174,14 +174,16 @@ describe('a process that looks again and again', () => {
     expect((await catalog.survey(undefined, seen)).points.at(-1)).toMatchObject({ id: idOf(100) })
   })
 
-  it('notices a planted record and an altered one, tells them at each look, and no longer once they are gone', async () => {
+  it('report forged and modified records every time until they are deleted', async () => {
     await fill(MANY)
     const seen = createListingCache()
     const { digest, manifest } = await catalog.readManifest('orders', idOf(1))
-    const proof = await catalog.appendProof(proofOf(manifest, digest, { ok: false }))
+    const proof = await catalog.appendProof(buildTestVerificationRecord(manifest, digest, { ok: false }))
     await catalog.survey(undefined, seen)
     await new Promise((resolve) => setTimeout(resolve, 5))
-    const planted = await catalogOn(store, stranger).appendProof(proofOf(manifest, digest, { completedAt: '2026-02-02T00:00:00.000Z' }))
+    const planted = await catalogOn(store, stranger).appendProof(
+      buildTestVerificationRecord(manifest, digest, { completedAt: '2026-02-02T00:00:00.000Z' }),
+    )
     const altered = manifestKey('orders', idOf(5))
     for (const [key, from, to] of [
       [altered, '"sizeBytes":100', '"sizeBytes":999'],
@@ -198,8 +200,8 @@ describe('a process that looks again and again', () => {
   })
 })
 
-describe('a planted or altered point', () => {
-  it('is told each time, is not listed and does not keep the others from being listed', async () => {
+describe('a forged or modified recovery point', () => {
+  it('is reported on every listing and omitted, while the others are still listed', async () => {
     await fill(MANY)
     await addPoint(store, idOf(50), {}, catalogOn(store, stranger))
     store.overwrite(
@@ -215,16 +217,16 @@ describe('a planted or altered point', () => {
     }
   })
 
-  it('whose proof cannot be trusted is told each time, with an index and without', async () => {
+  it('is reported on every listing if its verification record is untrusted, even after indexing', async () => {
     await fill(MANY)
     const { digest, manifest } = await catalog.readManifest('orders', idOf(5))
-    const key = await catalogOn(store, stranger).appendProof(proofOf(manifest, digest))
+    const key = await catalogOn(store, stranger).appendProof(buildTestVerificationRecord(manifest, digest))
     await catalog.rebuildIndex()
     for (let round = 0; round < 2; round++) expect((await catalog.survey()).problems).toMatchObject([{ key, code: 'SIGNATURE_INVALID' }])
     expect(await cost(() => catalog.listPoints())).toMatchObject({ get: 1 + 2, put: 0 })
   })
 
-  it('that was altered after it was indexed is seen, though its size stays the same', async () => {
+  it('is detected if it was modified after indexing, even if its size is unchanged', async () => {
     await fill(MANY)
     await catalog.rebuildIndex()
     await new Promise((resolve) => setTimeout(resolve, 5))

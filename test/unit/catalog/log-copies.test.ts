@@ -1,4 +1,4 @@
-/** The log in the repositories of copies: what the points there are replayed with, kept by their needs, and read where its own is gone. */
+/** Tests WAL in replica repositories: replication, retention, and fallback when the original archive is unavailable. */
 import { mkdir, mkdtemp, readFile, rename, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -58,15 +58,15 @@ async function damage(repository: string, name: string): Promise<void> {
 }
 const inDr = async (archive = 'pages-2') => (await listWalFiles({ archive, store: await store('dr') })).held.map(({ name }) => name)
 
-describe('the log beside copies', () => {
-  it('is asked for where the source has one that is elsewhere, unless it was declined', async () => {
+describe('WAL replication', () => {
+  it('is enabled for a source whose archive is in another repository, unless log is false', async () => {
     const targets = () => createReplicationActivities(services).copyTargets({ source: 'pages' })
     expect(await targets()).toEqual({ targets: [{ to: 'dr', verify: 'read', log: true }] })
     use([{ to: 'dr', log: false }])
     expect(await targets()).toEqual({ targets: [{ to: 'dr', verify: 'read' }] })
   })
 
-  it('comes from the oldest point there on, and again only what is new', async () => {
+  it('starts at the oldest replicated recovery point and later copies only new segments', async () => {
     await point('hot', OLD, 5)
     expect(await copyLogs()).toMatchObject([{ segments: 0 }, { segments: 0 }])
     await point('dr', NEWEST, 15)
@@ -81,7 +81,7 @@ describe('the log beside copies', () => {
     expect(await inDr()).toEqual(['11-20.wal', '21-30.wal', '31-40.wal'])
   })
 
-  it('comes, and stays, for a point there whose source was called otherwise', async () => {
+  it('copies and retains WAL for a replica that was taken under a former source name', async () => {
     const former = { source: 'pages-of-old', driver: 'raft-cluster', inventory: { wal: { archive: 'pages-2' }, snapshot: { index: 15 } } }
     await addPoint(await store('dr'), OLD, former)
     await point('hot', NEWEST, 30)
@@ -92,7 +92,7 @@ describe('the log beside copies', () => {
     expect(await plan()).toMatchObject({ segments: 3 })
   })
 
-  it('that has a gap is copied all the same, and the gap is named as long as a point there is older', async () => {
+  it('copies across a gap, and reports the gap while an older replica exists', async () => {
     await removeFrom('logs', '11-20.wal')
     await point('dr', OLD, 5)
     const gap = `entries 11 to 20 of pages-2 are missing: later moments cannot be recovered from ${OLD}`
@@ -106,13 +106,13 @@ describe('the log beside copies', () => {
     expect((await copyLogs())[0]).not.toHaveProperty('problems')
   })
 
-  it('that begins later than the oldest point there has a gap too', async () => {
+  it('reports a gap if the WAL starts after the oldest replica', async () => {
     await removeFrom('logs', '1-10.wal')
     await point('dr', OLD, 5)
     expect(await copyLogs()).toMatchObject([{ problems: [expect.stringContaining('entries 6 to 10 of pages-2')] }, {}])
   })
 
-  it('is brought but for what is damaged where it was shipped to, which is named', async () => {
+  it('skips and reports a segment that is corrupt in the original archive', async () => {
     await damage('logs', '11-20.wal')
     await point('dr', OLD, 5)
     expect(await copyLogs()).toMatchObject([
@@ -128,7 +128,7 @@ describe('the log beside copies', () => {
     expect(await inDr()).toEqual(['1-10.wal', '21-30.wal'])
   })
 
-  it('what is damaged or missing where it was shipped to comes from another copy', async () => {
+  it('takes corrupt or missing segments from another replica repository', async () => {
     await mkdir(join(dir, 'far'))
     use(['dr', 'far'])
     for (const repository of ['dr', 'far']) await point(repository, OLD, 5)
@@ -137,13 +137,13 @@ describe('the log beside copies', () => {
     await damage('logs', '21-30.wal')
     expect((await copyLogs())[0]).toEqual({ archive: 'pages-2', segments: 3, bytes: expect.any(Number) })
     expect(await inDr()).toEqual(['1-10.wal', '11-20.wal', '21-30.wal'])
-    // Where that one is away as well, what lacks is said, and the rest has come.
+    // If that repository is unavailable too, the missing entries are reported.
     await removeFrom('dr', '1-10.wal')
     await rm(join(dir, 'far'), { recursive: true })
     expect(await copyLogs()).toMatchObject([{ segments: 0, problems: [expect.stringContaining('entries 6 to 10')] }, {}])
   })
 
-  it('stays there for the points of there, by the rule of the archive', async () => {
+  it('retains WAL in the replica repository for its own recovery points, using the keep setting of the archive', async () => {
     await point('hot', NEWEST, 30)
     await point('dr', OLD, 15)
     await copyLogs()
@@ -169,7 +169,7 @@ describe('the log beside copies', () => {
     expect((await listWalFiles({ archive: 'pages-2', store: await store('logs') })).held).toHaveLength(3)
   })
 
-  it('stays where it was shipped to as long as a copy needs it and lacks it, or nobody can say', async () => {
+  it('keeps original WAL while a replica needs and lacks it, or the replica repository is unreachable', async () => {
     await point('hot', NEWEST, 30)
     const { planLog, removeLog } = createRetentionActivities(services)
     const request = { source: 'pages', archive: 'pages-2', keep: '0s' }
@@ -189,7 +189,7 @@ describe('the log beside copies', () => {
     expect(await plan()).toMatchObject({ segments: 3, last: '21-30.wal' })
   })
 
-  it('that lies where the copies lie, by itself, stays for them too', async () => {
+  it('keeps WAL for replicas if the archive itself is in the replica repository', async () => {
     for (const name of ['1-10.wal', '11-20.wal', '21-30.wal'])
       await pushWal(under.on(await store('dr'), 'here'), await under.file(name, name))
     await point('hot', NEWEST, 30, 'here')
@@ -198,14 +198,14 @@ describe('the log beside copies', () => {
     expect(await plan()).toMatchObject({ segments: 3 })
     for (const repository of ['hot', 'dr']) await point(repository, OLD, 10, 'here')
     expect(await plan()).toMatchObject({ segments: 1, needed: { segments: 2, by: OLD } })
-    // As a dry run sees it: the point would go, its copy stays.
+    // In a dry run the original recovery point would be deleted, but its replica remains.
     expect(await plan([OLD])).toMatchObject({ segments: 1, needed: { segments: 2, by: OLD } })
     use([{ to: 'dr', log: false }])
     expect(await plan([OLD])).toMatchObject({ segments: 3 })
     expect(await createRetentionActivities(services).planRetention({ source: 'pages', repository: 'dr' })).not.toHaveProperty('keepLogs')
   })
 
-  it('is to be had from each place that answers, where one is damaged', async () => {
+  it('offers every reachable repository as a location to read WAL from', async () => {
     await point('dr', OLD, 5)
     await copyLogs()
     const places = async () => (await (await openWalArchive(services.config, 'pages-2')).places?.())?.map(({ copyIn }) => copyIn)
@@ -218,7 +218,7 @@ describe('the log beside copies', () => {
     expect(await places()).toBeUndefined()
   })
 
-  it('is read where that of its own repository is gone, which is said; else never', async () => {
+  it('reads from the replica repository, and reports that, only if the original archive is missing or empty', async () => {
     await point('dr', OLD, 5)
     await copyLogs()
     const where = async () => {

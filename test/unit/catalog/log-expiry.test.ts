@@ -1,4 +1,7 @@
-/** The log that an engine ships: what is planned goes and nothing else, by the points of every source that it belongs to. */
+/**
+ * Tests the pruning of WAL that an engine archives. Only planned segments are deleted, and the recovery points of every source that uses
+ * the archive are considered.
+ */
 import { beforeEach, describe, expect, it } from 'vitest'
 import { createRetentionActivities } from '../../../activities/retention/retention.ts'
 import type { Services } from '../../../activities/runtime/services.ts'
@@ -10,7 +13,7 @@ import { createMemoryStore, type MemoryStore } from '../../../src/repository/sto
 import { listWalFiles } from '../../../src/repository/wal/list.ts'
 import { parseWalName, walFilePrefix, walRecordKey } from '../../../src/repository/wal/layout.ts'
 import { inActivity } from '../../support/activity.ts'
-import { addPoint, catalogOn, proofOf, signer, stranger } from '../../support/catalog.ts'
+import { addPoint, catalogOn, buildTestVerificationRecord, signer, stranger } from '../../support/catalog.ts'
 import { pagesSource } from '../../support/pages.ts'
 
 const DAY = 86_400_000
@@ -36,7 +39,7 @@ const point = (id: string, archive: string, index: number, more: object = {}, by
 
 let points: MemoryStore
 let log: MemoryStore
-/** When the store of the log believes it is. */
+/** The current time as seen by the WAL store. */
 let now: Date
 let preflight: () => Promise<{ findings: object[] }>
 beforeEach(() => {
@@ -45,7 +48,7 @@ beforeEach(() => {
   preflight = async () => ({ findings: [] })
 })
 
-/** Ten entries in each segment, one a day, the last of them today. */
+/** Archives one segment of ten entries per day, the last one today. */
 async function ship(archive: string, segments: number): Promise<void> {
   for (let n = 0; n < segments; n += 1) {
     now = new Date(Date.now() - (segments - 1 - n) * DAY)
@@ -69,18 +72,18 @@ const removeThrough = (last: string, archive = 'pages-2') => inActivity(() => ac
 const entries = async (archive = 'pages-2') =>
   (await listWalFiles({ archive, store: log })).held.map(({ name }) => Number(name.slice(0, 6)))
 
-describe('the log of a source', () => {
-  it('is looked after where its archive has a rule: the present one, and those of before', async () => {
+describe('pruning the WAL of a source', () => {
+  it('covers the current and earlier archives if they have a keep setting', async () => {
     const planned = async (name: string) => (await activities.planRetention({ source: name })).keepLogs
     expect(await planned('pages')).toEqual(['pages-2', 'pages-1'].map((archive) => ({ archive, keep: '30d' })))
     expect(await planned('kept')).toBeUndefined()
   })
 
-  it('loses what is older than its rule, once no point is replayed with it; a plan takes nothing away', async () => {
+  it('deletes segments that are older than keep and not needed, and planning alone deletes nothing', async () => {
     await ship('pages-2', 40)
     await point(NEWEST, 'pages-2', 385)
     const planned = await plan()
-    // The thirtieth day before is not older yet, and the store is asked a moment after it was written.
+    // The segment from 30 days ago is included, because the plan is made slightly after it was written.
     expect(planned).toMatchObject({ archive: 'pages-2', keep: '30d', segments: 10, first: '000001-000010.wal', last: '000091-000100.wal' })
     expect(planned.bytes).toBeGreaterThan(0)
     expect(planned.left ?? planned.needed).toBeUndefined()
@@ -88,31 +91,31 @@ describe('the log of a source', () => {
     expect(await removeThrough(String(planned.last))).toEqual({})
     expect((await entries())[0]).toBe(101)
     expect(await entries()).toHaveLength(30)
-    // Once more, as after a reply that was lost.
+    // Repeat the call, as a retry after a lost response would.
     expect(await removeThrough(String(planned.last))).toEqual({})
     expect(await plan()).toMatchObject({ segments: 0 })
     expect(await entries()).toHaveLength(30)
   })
 
-  it('keeps all from the entry of its oldest point on, and says for which', async () => {
+  it('keeps all segments from the oldest recovery point on, and names that recovery point', async () => {
     await ship('pages-2', 40)
     await point(OLD, 'pages-2', 35)
     await point(NEWEST, 'pages-2', 385)
     expect(await plan()).toMatchObject({ segments: 3, last: '000021-000030.wal', needed: { segments: 7, by: OLD } })
-    // As a dry run sees it, whose points would have gone.
+    // A dry run excludes the recovery points that it would delete.
     expect(await plan('pages-2', [OLD])).toMatchObject({ segments: 10 })
     await expect(removeThrough('000091-000100.wal')).rejects.toMatchObject({ code: 'POINT_PROTECTED' })
     expect(await entries()).toHaveLength(40)
   })
 
-  it('loses only what was planned, however much more may go by now', async () => {
+  it('deletes only the planned segments, even if more have expired', async () => {
     await ship('pages-2', 40)
     await point(NEWEST, 'pages-2', 385)
     await removeThrough('000021-000030.wal')
     expect((await entries())[0]).toBe(31)
   })
 
-  it('stays whole while no point goes with it; one of before a restore goes by its age then', async () => {
+  it('keeps the current archive while no recovery point uses it, but prunes an earlier archive by age', async () => {
     for (const archive of ['pages-1', 'pages-2']) await ship(archive, 40)
     expect(await plan('pages-2')).toMatchObject({ segments: 0, left: 'no recovery point uses it yet' })
     expect(await plan('pages-1')).toMatchObject({ segments: 10 })
@@ -120,29 +123,29 @@ describe('the log of a source', () => {
     expect(await plan('pages-1')).toMatchObject({ segments: 1, needed: { by: OLD } })
   })
 
-  it('keeps what a point of another source is replayed with', async () => {
+  it('keeps segments that a recovery point of another source needs', async () => {
     await ship('pages-1', 40)
     await point(OLD, 'pages-1', 25, { source: 'reader' })
     expect(await plan('pages-1')).toMatchObject({ segments: 2, needed: { by: OLD } })
   })
 
-  it('keeps what a point needs whose source is called otherwise now, or names the archive no more', async () => {
+  it('keeps segments for recovery points whose source was renamed or no longer uses the archive', async () => {
     await ship('pages-1', 40)
     await point('20250102_120000_full', 'pages-1', 65, { source: 'kept', driver: 'raft-cluster' })
     expect(await plan('pages-1')).toMatchObject({ segments: 6, needed: { segments: 4, by: '20250102_120000_full' } })
     await point(OLD, 'pages-1', 25, { source: 'pages-of-old', driver: 'raft-cluster' })
     expect(await plan('pages-1')).toMatchObject({ segments: 2, needed: { segments: 8, by: OLD } })
     await expect(removeThrough('000051-000060.wal', 'pages-1')).rejects.toMatchObject({ code: 'POINT_PROTECTED' })
-    // Nobody proves it again: that does not keep the rest for ever.
+    // A removed source is never verified again, so its failed verification must not block pruning.
     const catalog = catalogOn(points)
     const { manifest, digest } = await catalog.readManifest('pages-of-old', OLD)
-    await catalog.appendProof(proofOf(manifest, digest, { ok: false }))
+    await catalog.appendProof(buildTestVerificationRecord(manifest, digest, { ok: false }))
     expect(await plan('pages-1')).toMatchObject({ segments: 2 })
     await catalog.deletePoint('pages-of-old', OLD)
     expect(await plan('pages-1')).toMatchObject({ segments: 6 })
   })
 
-  it('stays while a point of such a source cannot be trusted; one of another engine is no matter', async () => {
+  it('ignores recovery points of another engine, but deletes nothing if an unconfigured source has an untrusted one', async () => {
     await ship('pages-1', 40)
     await point(OLD, 'pages-1', 25, { source: 'pages-of-old', driver: 'postgres-logical' })
     expect(await plan('pages-1')).toMatchObject({ segments: 10 })
@@ -154,7 +157,7 @@ describe('the log of a source', () => {
     })
   })
 
-  it('stays while a failed proof stands, or nobody can say how the source is', async () => {
+  it('deletes nothing if the source cannot be checked or has an unresolved failed verification', async () => {
     await ship('pages-2', 40)
     await point(NEWEST, 'pages-2', 385)
     preflight = async () => {
@@ -164,7 +167,7 @@ describe('the log of a source', () => {
     preflight = async () => ({ findings: [] })
     const catalog = catalogOn(points)
     const { manifest, digest } = await catalog.readManifest('pages', NEWEST)
-    await catalog.appendProof(proofOf(manifest, digest, { ok: false }))
+    await catalog.appendProof(buildTestVerificationRecord(manifest, digest, { ok: false }))
     expect(await plan()).toEqual({
       ...request('pages-2'),
       source: undefined,
@@ -175,7 +178,7 @@ describe('the log of a source', () => {
     })
   })
 
-  it('stays while a point stands there that cannot be trusted: it may be what needs it', async () => {
+  it('deletes nothing while an untrusted recovery point exists, because it may need the WAL', async () => {
     await ship('pages-2', 40)
     await point(NEWEST, 'pages-2', 385)
     const planted = await point(OLD, 'pages-2', 35, {}, stranger)
@@ -184,7 +187,7 @@ describe('the log of a source', () => {
     expect(await plan()).toMatchObject({ segments: 10 })
   })
 
-  it('ends at what is locked, and says where', async () => {
+  it('stops at a locked segment and reports it', async () => {
     await ship('pages-2', 40)
     await point(NEWEST, 'pages-2', 385)
     log.locked.add(walRecordKey('pages-2', parseWalName('000021-000030.wal')))
@@ -192,7 +195,7 @@ describe('the log of a source', () => {
     expect((await entries())[0]).toBe(21)
   })
 
-  it('is not touched where the store refuses: the run ends with that', async () => {
+  it('fails and deletes nothing if the store denies deletion', async () => {
     await ship('pages-2', 40)
     await point(NEWEST, 'pages-2', 385)
     const denied = { ...log, delete: async () => Promise.reject(new Error('access denied')) }

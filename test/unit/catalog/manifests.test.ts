@@ -22,8 +22,8 @@ beforeEach(() => {
 })
 const pointWithArtifact = async (more: Partial<Manifest> = {}) => manifestOf('orders', ID, [await putArtifact(store, 'orders', ID)], more)
 
-describe('a published manifest', () => {
-  it('is read back with the digest of its bytes, and frees the reservation', async () => {
+describe('publishing a manifest', () => {
+  it('stores it with the digest of its bytes and releases the reservation', async () => {
     const id = await catalog.reserveId('orders', 'manual', new Date('2025-10-18T21:45:30Z'))
     expect(id).toBe(ID)
     const manifest = await pointWithArtifact({ description: 'ünïcode', schemaVersion: 7, unknownToThisVersion: { kept: true } })
@@ -35,14 +35,14 @@ describe('a published manifest', () => {
     expect(await store.head(reservationKey('orders', ID))).toBeUndefined()
   })
 
-  it('may be published again by the same run, whatever the time is by now', async () => {
+  it('is idempotent for the same run, even with a later completion time', async () => {
     const manifest = await pointWithArtifact()
     const first = await catalog.publishManifest(manifest)
     const again = await catalog.publishManifest({ ...manifest, completedAt: '2026-01-01T00:00:00Z' })
     expect(again.digest).toBe(first.digest)
   })
 
-  it('is not replaced by another run', async () => {
+  it('does not overwrite the manifest of another run', async () => {
     await catalog.publishManifest(await pointWithArtifact())
     const before = await readObject(store, KEY)
     await expect(catalog.publishManifest(await pointWithArtifact({ runId: 'another' }))).rejects.toMatchObject({
@@ -52,7 +52,7 @@ describe('a published manifest', () => {
     expect(await readObject(store, KEY)).toEqual(before)
   })
 
-  it('survives a lost reply, with retries and without', async () => {
+  it('recovers from a lost response, with and without store retries', async () => {
     const faulty = createFaultyStore(store)
     faulty.failNext('put', 'lost reply')
     const patient = catalogOn(createRetryingStore(faulty, { firstPauseMs: 1 }))
@@ -65,7 +65,7 @@ describe('a published manifest', () => {
     expect((await catalog.listPoints()).map(({ id }) => id)).toEqual([ID, OTHER])
   })
 
-  it('is not written over artifacts that are missing, cut or damaged', async () => {
+  it('fails if an artifact is missing, truncated or corrupt', async () => {
     const manifest = await pointWithArtifact()
     const key = manifest.artifacts[0]?.key ?? ''
     const body = await readObject(store, key)
@@ -86,14 +86,14 @@ describe('a published manifest', () => {
     }
   })
 
-  it('names artifacts of its own point only, and each part once', async () => {
+  it('rejects artifacts of another recovery point and duplicate parts', async () => {
     const own = await putArtifact(store, 'orders', ID)
     const foreign = await putArtifact(store, 'orders', OTHER)
     await expect(catalog.publishManifest(manifestOf('orders', ID, [foreign]))).rejects.toMatchObject({ code: 'INTEGRITY', object: KEY })
     await expect(catalog.publishManifest(manifestOf('orders', ID, [own, own]))).rejects.toMatchObject({ code: 'INTEGRITY', object: KEY })
   })
 
-  it('needs a key to sign with, and the fields of a manifest', async () => {
+  it('requires a signing key and all mandatory fields', async () => {
     await expect(createCatalog({ store, verifier }).publishManifest(await pointWithArtifact())).rejects.toMatchObject({
       code: 'KEY_MISSING',
       next: expect.stringContaining('signing.privateKeyFile'),
@@ -103,25 +103,25 @@ describe('a published manifest', () => {
   })
 })
 
-describe('a manifest is refused, naming its key,', () => {
+describe('reading a manifest fails', () => {
   const refused = (code: string) => expect(catalog.readManifest('orders', ID)).rejects.toMatchObject({ code, object: KEY })
   const altered = async (change: (json: Record<string, unknown>) => unknown) => {
     await addPoint(store, ID)
     store.overwrite(KEY, Buffer.from(JSON.stringify(change(JSON.parse(String(await readObject(store, KEY)))))))
   }
 
-  it('when a field was altered', async () => {
+  it('if a field was modified', async () => {
     await altered((json) => ({ ...json, sizeBytes: 1 }))
     await refused('SIGNATURE_INVALID')
   })
 
-  it('when an artifact was put in the place of another', async () => {
+  it('if an artifact was substituted', async () => {
     const foreign = await putArtifact(store, 'orders', OTHER)
     await altered((json) => ({ ...json, artifacts: [foreign] }))
     await refused('SIGNATURE_INVALID')
   })
 
-  it('when a stranger signed it, or nobody', async () => {
+  it('if it is unsigned or signed with an untrusted key', async () => {
     const manifest = await pointWithArtifact()
     await catalogOn(store, stranger).publishManifest(manifest)
     await refused('SIGNATURE_INVALID')
@@ -129,19 +129,19 @@ describe('a manifest is refused, naming its key,', () => {
     await refused('SIGNATURE_INVALID')
   })
 
-  it('when it is that of another point, however well signed', async () => {
+  it('if it is the validly signed manifest of another recovery point', async () => {
     await addPoint(store, OTHER)
     store.overwrite(KEY, await readObject(store, manifestKey('orders', OTHER)))
     await refused('INTEGRITY')
   })
 
-  it('when it is signed and names artifacts of another point', async () => {
+  it('if it is signed but lists artifacts of another recovery point', async () => {
     const foreign = await putArtifact(store, 'orders', OTHER)
     store.overwrite(KEY, canonicalBytes(signer.sign(manifestOf('orders', ID, [foreign]))))
     await refused('INTEGRITY')
   })
 
-  it('when it is cut, no JSON or no manifest', async () => {
+  it('if it is truncated, empty or not a manifest', async () => {
     await addPoint(store, ID)
     const whole = await readObject(store, KEY)
     for (const [bytes, code] of [
@@ -155,7 +155,7 @@ describe('a manifest is refused, naming its key,', () => {
     }
   })
 
-  it('when there is none', async () => {
+  it('if it does not exist, or the source name or ID is invalid', async () => {
     await expect(catalog.readManifest('orders', ID)).rejects.toMatchObject({ code: 'NOT_FOUND', object: ID, next: 'holdfast list orders' })
     expect(await catalog.findManifest('orders', ID)).toBeUndefined()
     await expect(catalog.readManifest('orders', '../../etc')).rejects.toMatchObject({ code: 'INPUT_INVALID' })
@@ -163,7 +163,7 @@ describe('a manifest is refused, naming its key,', () => {
   })
 })
 
-it('artifacts that changed places are found by the store’s own checksums', async () => {
+it('store checksums detect swapped artifacts', async () => {
   const parts = [
     await putArtifact(store, 'orders', ID, 'one', Buffer.from('11')),
     await putArtifact(store, 'orders', ID, 'two', Buffer.from('22')),

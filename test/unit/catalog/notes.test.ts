@@ -6,7 +6,7 @@ import { holdsPrefix, manifestKey, verificationsPrefix } from '../../../src/repo
 import type { Hold, Manifest, VerificationRecord } from '../../../src/core/records.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
-import { addPoint, catalogOn, keysIn, proofOf, signer, stranger, verifier } from '../../support/catalog.ts'
+import { addPoint, catalogOn, keysIn, buildTestVerificationRecord, signer, stranger, verifier } from '../../support/catalog.ts'
 
 const ID = '20251018_214530_manual'
 const OTHER = '20251019_214530_manual'
@@ -22,8 +22,8 @@ beforeEach(async () => {
   digest = (await catalog.readManifest('orders', ID)).digest
 })
 const at = (minute: number) => new Date(Date.UTC(2026, 0, 2, 3, minute)).toISOString()
-const prove = (minute: number, depth: VerificationRecord['depth'], ok = true) =>
-  catalog.appendProof(proofOf(manifest, digest, { depth, ok, completedAt: at(minute) }))
+const recordVerification = (minute: number, depth: VerificationRecord['depth'], ok = true) =>
+  catalog.appendProof(buildTestVerificationRecord(manifest, digest, { depth, ok, completedAt: at(minute) }))
 const shown = async () => (await catalog.survey('orders')).points.find(({ id }) => id === ID)
 const hold = (minute: number, held: boolean): Hold => ({
   format: 'holdfast/v1',
@@ -36,65 +36,65 @@ const hold = (minute: number, held: boolean): Hold => ({
   at: at(minute),
 })
 
-describe('proofs', () => {
-  it('make a point good from the depth restore on', async () => {
+describe('verification records', () => {
+  it('mark a recovery point as verified only at restore depth or deeper', async () => {
     expect(await shown()).toMatchObject({ good: false })
-    await prove(1, 'list')
-    await prove(2, 'read')
+    await recordVerification(1, 'list')
+    await recordVerification(2, 'read')
     expect(await shown()).toMatchObject({ good: false, proof: { depth: 'read', ok: true } })
-    await prove(3, 'restore')
+    await recordVerification(3, 'restore')
     expect(await shown()).toMatchObject({ good: true, proof: { depth: 'restore', at: at(3) } })
-    await prove(4, 'list')
+    await recordVerification(4, 'list')
     expect(await shown()).toMatchObject({ good: true, proof: { depth: 'restore', at: at(3) } })
   })
 
-  it('that failed take back what passed before, until a new one of that depth passes', async () => {
-    await prove(1, 'full')
-    await prove(2, 'list', false)
+  it('that failed invalidate earlier passes until a new restore verification passes', async () => {
+    await recordVerification(1, 'full')
+    await recordVerification(2, 'list', false)
     expect(await shown()).toMatchObject({ good: false, proof: { depth: 'list', ok: false } })
-    await prove(3, 'list')
+    await recordVerification(3, 'list')
     expect(await shown()).toMatchObject({ good: false, proof: { depth: 'list', ok: true } })
-    await prove(4, 'restore')
+    await recordVerification(4, 'restore')
     expect(await shown()).toMatchObject({ good: true, proof: { depth: 'restore', ok: true } })
   })
 
-  it('that failed are not taken back by a shallower one, only by one of the same depth or a deeper one', async () => {
-    await prove(1, 'full', false)
+  it('that failed are superseded only by a pass of at least the same depth', async () => {
+    await recordVerification(1, 'full', false)
     for (const [minute, depth] of [
       [2, 'list'],
       [3, 'read'],
       [4, 'restore'],
     ] as const) {
-      await prove(minute, depth)
+      await recordVerification(minute, depth)
       expect(await shown()).toMatchObject({ good: false, proof: { depth: 'full', ok: false, at: at(1) } })
     }
-    await prove(5, 'full')
+    await recordVerification(5, 'full')
     expect(await shown()).toMatchObject({ good: true, proof: { depth: 'full', ok: true, at: at(5) } })
-    await prove(6, 'read', false)
-    await prove(7, 'full')
+    await recordVerification(6, 'read', false)
+    await recordVerification(7, 'full')
     expect(await shown()).toMatchObject({ good: true, proof: { depth: 'full', at: at(7) } })
   })
 
-  it('that failed at two depths stand until both are outdone', async () => {
-    await prove(1, 'full', false)
-    await prove(2, 'list', false)
+  it('that failed at two depths apply until both are superseded', async () => {
+    await recordVerification(1, 'full', false)
+    await recordVerification(2, 'list', false)
     expect(await shown()).toMatchObject({ good: false, proof: { depth: 'full', ok: false, at: at(2) } })
-    await prove(3, 'read')
+    await recordVerification(3, 'read')
     expect(await shown()).toMatchObject({ good: false, proof: { depth: 'full', ok: false, at: at(1) } })
   })
 
-  it('without a single assertion count for nothing', async () => {
+  it('are ignored if they contain no checks', async () => {
     const empty = (minute: number, depth: VerificationRecord['depth']) =>
-      catalog.appendProof(proofOf(manifest, digest, { depth, assertions: [], completedAt: at(minute) }))
+      catalog.appendProof(buildTestVerificationRecord(manifest, digest, { depth, assertions: [], completedAt: at(minute) }))
     await empty(1, 'full')
     expect((await shown())?.proof).toBeUndefined()
-    await prove(2, 'read', false)
+    await recordVerification(2, 'read', false)
     await empty(3, 'full')
     expect(await shown()).toMatchObject({ good: false, proof: { depth: 'read', ok: false } })
   })
 
-  it('are judged anew where an older Holdfast kept another verdict in its index', async () => {
-    await prove(1, 'full', false)
+  it('are evaluated again if an older Holdfast version stored a different result in the index', async () => {
+    await recordVerification(1, 'full', false)
     const { number } = await readGeneration({ store, verifier })
     const [point] = (await catalog.survey()).points
     if (!point) throw new Error('no point')
@@ -108,24 +108,24 @@ describe('proofs', () => {
     expect(await shown()).toMatchObject({ good: false, proof: { depth: 'full', ok: false } })
   })
 
-  it('are appended: two of one moment both stay, the same one twice is one', async () => {
-    await prove(1, 'list')
-    await prove(1, 'full')
-    await prove(1, 'list')
+  it('are both kept if they differ but share a timestamp, and duplicates are stored once', async () => {
+    await recordVerification(1, 'list')
+    await recordVerification(1, 'full')
+    await recordVerification(1, 'list')
     expect(await keysIn(store, verificationsPrefix('orders', ID))).toHaveLength(2)
     expect((await catalog.proofsOf('orders', ID)).map(({ depth }) => depth).sort()).toEqual(['full', 'list'])
   })
 
-  it('do not count, and are told, when they are of another manifest, another point, another time or another hand', async () => {
+  it('are ignored and reported if the manifest, recovery point, timestamp or signer does not match', async () => {
     await addPoint(store, OTHER)
     const otherDigest = (await catalog.readManifest('orders', OTHER)).digest
-    await catalog.appendProof(proofOf({ ...manifest, id: OTHER }, otherDigest))
+    await catalog.appendProof(buildTestVerificationRecord({ ...manifest, id: OTHER }, otherDigest))
     const [moved = ''] = await keysIn(store, verificationsPrefix('orders', OTHER))
     const plant = async (name: string, bytes: Buffer) => store.put(`${verificationsPrefix('orders', ID)}${name}`, bytes, { ifAbsent: true })
 
-    await catalog.appendProof(proofOf(manifest, otherDigest, { completedAt: at(1) }))
+    await catalog.appendProof(buildTestVerificationRecord(manifest, otherDigest, { completedAt: at(1) }))
     await plant('20260102T030405678Z.json', await readObject(store, moved))
-    await catalogOn(store, stranger).appendProof(proofOf(manifest, digest, { completedAt: at(2) }))
+    await catalogOn(store, stranger).appendProof(buildTestVerificationRecord(manifest, digest, { completedAt: at(2) }))
     await plant('20990101T000000000Z.json', await readObject(store, `${verificationsPrefix('orders', ID)}20260102T030100000Z.json`))
 
     const { points, problems } = await catalog.survey('orders')
@@ -135,14 +135,14 @@ describe('proofs', () => {
     await expect(catalog.proofsOf('orders', ID)).rejects.toMatchObject({ object: expect.stringContaining('/proofs/') })
   })
 
-  it('need a point to be about', async () => {
+  it('cannot be added to a recovery point that does not exist', async () => {
     await store.delete(manifestKey('orders', ID))
-    await expect(prove(1, 'full')).rejects.toMatchObject({ code: 'NOT_FOUND', object: ID })
+    await expect(recordVerification(1, 'full')).rejects.toMatchObject({ code: 'NOT_FOUND', object: ID })
   })
 })
 
 describe('holds', () => {
-  it('hold until they are released, the newest decides', async () => {
+  it('apply until released, and the newest record decides', async () => {
     expect(await shown()).toMatchObject({ held: false })
     await catalog.addHold(hold(1, true))
     expect(await shown()).toMatchObject({ held: true })
@@ -153,7 +153,7 @@ describe('holds', () => {
     expect(await catalog.holdsOf('orders', ID)).toMatchObject([{ held: true }, { held: false }, { held: true, actor: 'ann' }])
   })
 
-  it('of another point hold nothing here, and are told', async () => {
+  it('are ignored and reported if they belong to another recovery point', async () => {
     await addPoint(store, OTHER)
     const key = await catalog.addHold({ ...hold(1, true), id: OTHER })
     const moved = key.replace(OTHER, ID)
@@ -162,7 +162,7 @@ describe('holds', () => {
     expect((await catalog.survey()).problems).toMatchObject([{ key: moved, code: 'INTEGRITY' }])
   })
 
-  it('are not lifted by an old release under a new name, nor by a stranger', async () => {
+  it('are not released by a replayed old release or by an untrusted signer', async () => {
     await catalog.addHold(hold(1, false))
     await catalog.addHold(hold(2, true))
     const [release = ''] = await keysIn(store, holdsPrefix('orders', ID))

@@ -1,4 +1,4 @@
-/** The catalogue on a real S3 server over TLS, opened as a config opens it. */
+/** Tests the catalog against a real S3 server over TLS, with the store opened from a configuration. */
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
@@ -12,7 +12,7 @@ import { createFolderStore } from '../../../src/repository/stores/folder.ts'
 import { initRepository, openStore } from '../../../src/repository/stores/open.ts'
 import { createS3Store } from '../../../src/repository/stores/s3.ts'
 import { readObject, type Store } from '../../../src/repository/stores/store.ts'
-import { addPoint, catalogOn, keysIn, manifestOf, proofOf, putArtifact, verifier } from '../../support/catalog.ts'
+import { addPoint, catalogOn, keysIn, manifestOf, buildTestVerificationRecord, putArtifact, verifier } from '../../support/catalog.ts'
 import { createFaultyStore } from '../../support/faulty.ts'
 
 let server: S3Server
@@ -40,7 +40,7 @@ afterAll(async () => {
   await server?.stop()
 })
 
-it('a point goes its whole way: reserved, published, listed, proved, held, deleted', async () => {
+it('a recovery point can be published, listed, verified, held and deleted on S3', async () => {
   const catalog = catalogOn(store)
   const ids = Array.from({ length: 20 }, (_, number) => formatPointId(new Date(Date.UTC(2025, 0, 1, number)), 'scheduled'))
   for (const id of ids) await addPoint(store, id, {}, catalog)
@@ -48,7 +48,7 @@ it('a point goes its whole way: reserved, published, listed, proved, held, delet
 
   const [id = ''] = ids
   const { manifest, digest } = await catalog.readManifest('orders', id)
-  await catalog.appendProof(proofOf(manifest, digest))
+  await catalog.appendProof(buildTestVerificationRecord(manifest, digest))
   await catalog.addHold({
     format: 'holdfast/v1',
     type: 'hold',
@@ -87,10 +87,10 @@ it('a point goes its whole way: reserved, published, listed, proved, held, delet
   expect(await catalog.verifyEvidence('worker')).toMatchObject({ records: 3, problems: [] })
 })
 
-// From a real S3 server over TLS to a folder and back into another bucket: the checksums of one store, and none of the other.
-describe('copies', () => {
+// Replicates from S3 to a folder and on to another bucket. S3 stores checksums and a folder does not.
+describe('replication', () => {
   const ID = '20260115_120000_manual'
-  /** Two parts of an upload. */
+  /** Large enough for an upload in two parts. */
   const LARGE = Buffer.alloc(20 * 1024 * 1024, 'large')
 
   let dir: string
@@ -114,7 +114,7 @@ describe('copies', () => {
 
   const copy = (from: Store, to: Store) => replicatePoint({ store: from, verifier }, to, { source: 'orders', id: ID })
 
-  it('a point goes from S3 to a folder and from there into another bucket, and stays what it was', async () => {
+  it('preserves all objects from S3 to a folder and on to another bucket', async () => {
     const [hot, folder, dr] = [await bucket('backups-hot'), await createFolderStore(dir), await bucket('backups-dr')]
     const artifacts = [await putArtifact(hot, 'orders', ID, 'small'), await putArtifact(hot, 'orders', ID, 'large', LARGE)]
     await catalogOn(hot).publishManifest(manifestOf('orders', ID, artifacts))
@@ -128,7 +128,7 @@ describe('copies', () => {
     expect((await dr.head(artifacts[1]?.key ?? ''))?.crc32).toBe(artifacts[1]?.storeChecksum?.value)
   })
 
-  it('what a killed try left in a bucket is believed by its checksum, and not read again', async () => {
+  it('checks objects left by a killed attempt by their checksum, without downloading them', async () => {
     const [folder, late] = [await createFolderStore(dir), await bucket('backups-late')]
     const { artifacts } = (await catalogOn(folder).readManifest('orders', ID)).manifest
     for (const { key } of artifacts) await late.put(key, await readObject(folder, key), { ifAbsent: true })

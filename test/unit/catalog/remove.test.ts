@@ -3,7 +3,7 @@ import type { Catalog } from '../../../src/repository/catalog/catalog.ts'
 import { dataPrefix, manifestKey, pointPrefix, reservationKey } from '../../../src/repository/catalog/layout.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
 import type { Store } from '../../../src/repository/stores/store.ts'
-import { addPoint, catalogOn, keysIn, manifestOf, proofOf, putArtifact } from '../../support/catalog.ts'
+import { addPoint, catalogOn, keysIn, manifestOf, buildTestVerificationRecord, putArtifact } from '../../support/catalog.ts'
 
 const ID = '20251018_214530_manual'
 const OTHER = '20251019_214530_manual'
@@ -20,7 +20,7 @@ beforeEach(() => {
 async function fullPoint(id: string): Promise<void> {
   const artifacts = [await putArtifact(store, 'orders', id, 'database'), await putArtifact(store, 'orders', id, 'globals')]
   const { manifest, digest } = await catalog.publishManifest(manifestOf('orders', id, artifacts))
-  await catalog.appendProof(proofOf(manifest, digest))
+  await catalog.appendProof(buildTestVerificationRecord(manifest, digest))
   await catalog.addHold({
     format: 'holdfast/v1',
     type: 'hold',
@@ -33,7 +33,7 @@ async function fullPoint(id: string): Promise<void> {
   })
 }
 
-/** Dies at the n-th delete, before its effect. */
+/** Returns a store that throws at the n-th delete, before it takes effect. */
 function dyingAt(step: number): Store {
   let deletes = 0
   return {
@@ -45,8 +45,8 @@ function dyingAt(step: number): Store {
   }
 }
 
-describe('deleting a point', () => {
-  it('takes everything of it and nothing else, and may be repeated', async () => {
+describe('deleting a recovery point', () => {
+  it('removes all of its objects and no others, and is idempotent', async () => {
     await fullPoint(ID)
     await fullPoint(OTHER)
     const removed = await catalog.deletePoint('orders', ID)
@@ -58,7 +58,7 @@ describe('deleting a point', () => {
     expect(await catalog.deletePoint('orders', ID)).toEqual({ deleted: [], locked: [] })
   })
 
-  it('interrupted at any step never leaves a listed point without its data, and goes on when repeated', async () => {
+  it('never leaves it listed without data if interrupted, and completes on retry', async () => {
     for (let step = 1; step <= 5; step++) {
       store = createMemoryStore()
       catalog = catalogOn(store)
@@ -72,7 +72,7 @@ describe('deleting a point', () => {
     }
   })
 
-  it('keeps all of a point whose manifest is locked, and reports other locked objects', async () => {
+  it('deletes nothing if the manifest is locked, and reports other locked objects', async () => {
     await fullPoint(ID)
     const [data = ''] = await keysIn(store, dataPrefix('orders', ID))
     store.locked.add(manifestKey('orders', ID)).add(data)
@@ -102,7 +102,7 @@ describe('deleting a point', () => {
     expect(await catalog.listPoints()).toHaveLength(1)
   })
 
-  it('does not touch what a run is still writing', async () => {
+  it('does not delete objects that a run is still writing', async () => {
     const id = await catalog.reserveId('orders', 'manual', new Date('2025-10-18T21:45:30Z'))
     await putArtifact(store, 'orders', id)
     await expect(catalog.deletePoint('orders', id)).rejects.toMatchObject({ code: 'NOT_FOUND', object: id })
@@ -120,17 +120,17 @@ describe('discarding', () => {
     for await (const pending of store.pendingUploads('')) expect.fail(`left: ${pending.key}`)
   })
 
-  it('leaves a published point alone', async () => {
+  it('does not delete a published recovery point', async () => {
     await fullPoint(ID)
     expect(await catalog.discard('orders', ID)).toEqual({ deleted: [], locked: [] })
     expect(await below(ID)).toHaveLength(5)
   })
 })
 
-describe('sweeping', () => {
+describe('sweeping orphans', () => {
   const sweep = (inUse: string[] = [], olderThan = LATER) => catalog.sweepOrphans('orders', { olderThan, inUse })
 
-  it('takes what runs left that died, and uploads that nobody completes; never a point', async () => {
+  it('removes objects and incomplete uploads of dead runs, but no recovery points', async () => {
     await fullPoint(OTHER)
     await putArtifact(store, 'orders', ID)
     await store.startUpload(`${dataPrefix('orders', ID)}a.zst.age`)
@@ -144,7 +144,7 @@ describe('sweeping', () => {
     expect(await keysIn(store, pointPrefix('users', ID))).toHaveLength(1)
   })
 
-  it('leaves a run that is under way, and what is young, alone', async () => {
+  it('skips runs in progress and recent objects', async () => {
     await putArtifact(store, 'orders', ID)
     await store.startUpload(`${dataPrefix('orders', ID)}a.zst.age`)
     const nothing = { deleted: [], locked: [], abortedUploads: [] }
@@ -152,7 +152,7 @@ describe('sweeping', () => {
     expect(await sweep([], new Date(Date.now() - 60_000))).toEqual(nothing)
   })
 
-  it('leaves a point alone that was published since it looked', async () => {
+  it('skips a recovery point that was published after the listing', async () => {
     const artifact = await putArtifact(store, 'orders', ID)
     const late: Store = {
       ...store,
@@ -167,29 +167,29 @@ describe('sweeping', () => {
   })
 })
 
-describe('reserving an id', () => {
+describe('reserving an ID', () => {
   const AT = new Date('2025-10-18T21:45:30Z')
   const reserve = (owner?: string) => catalog.reserveId('orders', 'manual', AT, owner)
 
-  it('gives each run of one second its own', async () => {
+  it('gives distinct IDs to runs that start in the same second', async () => {
     const ids = await Promise.all(Array.from({ length: 5 }, () => reserve()))
     expect(ids.sort()).toEqual([ID, ...[2, 3, 4, 5].map((number) => `${ID}_${number}`)])
   })
 
-  it('gives a run that asks again the same', async () => {
+  it('returns the same ID if the same run retries', async () => {
     expect(await reserve('run-1')).toBe(ID)
     expect(await reserve('run-2')).toBe(`${ID}_2`)
     expect(await reserve('run-1')).toBe(ID)
   })
 
-  it('never gives one that was published or is half deleted', async () => {
+  it('skips IDs that are published or partially deleted', async () => {
     await addPoint(store, ID)
     await putArtifact(store, 'orders', `${ID}_2`)
     expect(await reserve()).toBe(`${ID}_3`)
     expect(await store.head(reservationKey('orders', ID))).toBeUndefined()
   })
 
-  it('gives it again after a discard', async () => {
+  it('reuses an ID after a discard', async () => {
     await catalog.discard('orders', await reserve())
     expect(await reserve()).toBe(ID)
   })

@@ -1,4 +1,4 @@
-/** Points whose keys were rotated: read by whoever a note lets in, and kept, deleted and trusted as all notes are. */
+/** Tests key rotation records: who can decrypt a recovery point, and how the records are validated and deleted. */
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -53,7 +53,7 @@ async function noteFor(recipients: string[], at = '2026-01-02T03:04:05.678Z', fr
   return { format: 'holdfast/v1', type: 'keys', source: 'orders', id: ID, at, recipients, headers, workflowId: 'rotate', runId: 'run' }
 }
 
-/** What somebody with this identity reads. */
+/** Returns the artifact's content, decrypted with this identity. */
 async function readBy({ file }: Identity, wanted = artifact): Promise<string> {
   const source = createArtifactSource({ store, identityFile: file, headersOf: catalog.headers() })
   const chunks: Buffer[] = []
@@ -62,8 +62,8 @@ async function readBy({ file }: Identity, wanted = artifact): Promise<string> {
 }
 const WRONG = { code: 'KEY_WRONG', object: expect.stringContaining('database') }
 
-describe('a note of keys', () => {
-  it('lets its recipients read the point, and keeps nobody out who could before', async () => {
+describe('a key rotation record', () => {
+  it('lets its recipients decrypt the recovery point, and the original recipients still can', async () => {
     await expect(readBy(next)).rejects.toMatchObject(WRONG)
     await catalog.addKeys(await noteFor([next.recipient]))
     expect(await readBy(next)).toBe(TEXT)
@@ -71,7 +71,7 @@ describe('a note of keys', () => {
     await expect(readBy(other)).rejects.toMatchObject(WRONG)
   })
 
-  it('counts beside those after it: whom an earlier one lets in stays in', async () => {
+  it('stays valid after a later rotation', async () => {
     await catalog.addKeys(await noteFor([next.recipient]))
     await catalog.addKeys(await noteFor([other.recipient], '2026-02-02T03:04:05.678Z'))
     expect(await readBy(next)).toBe(TEXT)
@@ -79,7 +79,7 @@ describe('a note of keys', () => {
     expect(listPointRecipients(manifest, await catalog.keysOf('orders', ID))).toEqual([old.recipient, next.recipient, other.recipient])
   })
 
-  it('opens the objects that a later point shares, for it as well', async () => {
+  it('also applies to objects that a later recovery point shares', async () => {
     const own = await stored(CHILD, 'added')
     const child = manifestOf('orders', CHILD, [artifact, own], { parents: [ID] })
     expect(listOwnEncryptedArtifacts(child)).toEqual([own])
@@ -88,7 +88,7 @@ describe('a note of keys', () => {
     await expect(readBy(next, own)).rejects.toMatchObject({ code: 'KEY_WRONG', object: own.key })
   })
 
-  it('changes nothing about damage: what is stored is compared with the manifest all the same', async () => {
+  it('does not bypass the integrity check against the manifest', async () => {
     await catalog.addKeys(await noteFor([next.recipient]))
     await readAndDiscardArtifact(store, artifact, { identityFile: next.file, headersOf: catalog.headers() })
     const body = Buffer.from(await readObject(store, artifact.key))
@@ -99,7 +99,7 @@ describe('a note of keys', () => {
     await expect(reading).rejects.toMatchObject({ code: 'INTEGRITY', object: artifact.key })
   })
 
-  it('is read once for all artifacts of a point, and not at all where the object itself opens', async () => {
+  it('is read only once, and not at all if the original header can be decrypted', async () => {
     await catalog.addKeys(await noteFor([next.recipient]))
     const asked: string[] = []
     const log = (key: string, options?: object) => {
@@ -116,14 +116,14 @@ describe('a note of keys', () => {
     expect(notes()).toBe(1)
   })
 
-  it('is refused for a point that is not there', async () => {
+  it('is rejected for a recovery point that does not exist', async () => {
     const note = { ...(await noteFor([next.recipient])), id: CHILD }
     await expect(catalog.addKeys(note)).rejects.toMatchObject({ code: 'NOT_FOUND', object: CHILD })
   })
 })
 
-describe('a note that cannot be trusted', () => {
-  it('keeps nobody from a point that opens without it, and is named where nothing else does', async () => {
+describe('an untrusted key rotation record', () => {
+  it('does not block other identities, and is reported if no other header can be decrypted', async () => {
     const planted = await catalogOn(store, stranger).addKeys(await noteFor([other.recipient], '2026-03-02T03:04:05.678Z'))
     expect(await readBy(old)).toBe(TEXT)
     await expect(readBy(other)).rejects.toMatchObject({ code: 'SIGNATURE_INVALID', object: planted })
@@ -132,7 +132,7 @@ describe('a note that cannot be trusted', () => {
     await expect(catalog.keysOf('orders', ID)).rejects.toMatchObject({ code: 'SIGNATURE_INVALID' })
   })
 
-  it('of another point, or of another time than its name says, is misplaced', async () => {
+  it('causes INTEGRITY if its timestamp differs from its object key', async () => {
     const elsewhere = await catalog.addKeys(await noteFor([next.recipient]))
     await store.put(elsewhere.replace('20260102', '20270102'), Buffer.from(await text(elsewhere)), { ifAbsent: true })
     await expect(catalog.keysOf('orders', ID)).rejects.toMatchObject({
@@ -142,8 +142,8 @@ describe('a note that cannot be trusted', () => {
   })
 })
 
-describe('what becomes of a point', () => {
-  it('its notes stay when leftovers are cleared, and go with it', async () => {
+describe('a recovery point with rotated keys', () => {
+  it('keeps its rotation records during cleanup, and they are deleted with it', async () => {
     const key = await catalog.addKeys(await noteFor([next.recipient]))
     await catalog.settle('orders', ID)
     expect(await keysIn(store)).toContain(key)
@@ -153,7 +153,7 @@ describe('what becomes of a point', () => {
     expect(await keysIn(store)).toEqual([])
   })
 
-  it('an identity file that age cannot use is still told as such', async () => {
+  it('fails with KEY_WRONG if the identity file is invalid', async () => {
     await catalog.addKeys(await noteFor([next.recipient]))
     const file = join(dir, 'nonsense')
     await writeFile(file, 'nonsense\n')

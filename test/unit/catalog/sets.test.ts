@@ -21,7 +21,7 @@ const record = (day: number, more: Partial<SetRecord> = {}): SetRecord => ({
   ...more,
 })
 
-it('records of sets are listed newest first, by set, and are no recovery points', async () => {
+it('set records are listed newest first, can be filtered by set, and are not listed as recovery points', async () => {
   const store = createMemoryStore()
   const catalog = catalogOn(store)
   await addPoint(store, '20251018_214530_manual')
@@ -31,7 +31,7 @@ it('records of sets are listed newest first, by set, and are no recovery points'
   expect((await catalog.listPoints()).map(({ id }) => id)).toEqual(['20251018_214530_manual'])
 })
 
-it('a run that records its set again finds its own; another run of that second is refused', async () => {
+it('publishing a set record is idempotent for one run and fails for another run with the same ID', async () => {
   const catalog = catalogOn(createMemoryStore())
   await catalog.publishSet(record(18))
   await catalog.publishSet(record(18))
@@ -39,7 +39,7 @@ it('a run that records its set again finds its own; another run of that second i
   expect(await catalog.listSets()).toHaveLength(1)
 })
 
-it('a record that a stranger signed, or that was moved, is not taken for one', async () => {
+it('rejects a set record that has an untrusted signature or was moved to another key', async () => {
   const store = createMemoryStore()
   await catalogOn(store, stranger).publishSet(record(18))
   await expect(catalogOn(store).listSets()).rejects.toMatchObject({ code: 'SIGNATURE_INVALID' })

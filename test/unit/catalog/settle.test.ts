@@ -3,7 +3,7 @@ import type { Catalog } from '../../../src/repository/catalog/catalog.ts'
 import { dataPrefix, manifestKey, pointPrefix, reservationKey } from '../../../src/repository/catalog/layout.ts'
 import { type StagedBackup, writeStagedBackup } from '../../../src/repository/catalog/pending-backup.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
-import { catalogOn, keysIn, manifestOf, proofOf, putArtifact } from '../../support/catalog.ts'
+import { catalogOn, keysIn, manifestOf, buildTestVerificationRecord, putArtifact } from '../../support/catalog.ts'
 
 const AT = new Date('2025-10-18T21:45:30Z')
 const ID = '20251018_214530_manual'
@@ -22,8 +22,8 @@ beforeEach(async () => {
   await catalog.reserveId('orders', 'manual', AT, 'run')
 })
 
-/** All that a try may leave: an object, an upload, the record of its capture. */
-async function leave(attempt: number): Promise<void> {
+/** Writes everything that an attempt can leave behind: an object, an incomplete upload and a staged backup record. */
+async function writeAttemptLeftovers(attempt: number): Promise<void> {
   const key = `${dataPrefix('orders', ID)}database.${attempt}.zst.age`
   await store.put(key, Buffer.from('of another try'), { ifAbsent: false })
   await store.startUpload(`${key}.more`)
@@ -33,37 +33,37 @@ async function leave(attempt: number): Promise<void> {
 async function publish(): Promise<string[]> {
   const artifact = await putArtifact(store, 'orders', ID)
   const { manifest, digest } = await catalog.publishManifest(manifestOf('orders', ID, [artifact]))
-  const proof = await catalog.appendProof(proofOf(manifest, digest))
+  const proof = await catalog.appendProof(buildTestVerificationRecord(manifest, digest))
   return [artifact.key, manifestKey('orders', ID), proof].sort()
 }
 
-it('below a published point stays what its manifest names, and what was said of it', async () => {
-  await leave(2)
+it('keeps only the manifest, its artifacts and the annotations of a published recovery point', async () => {
+  await writeAttemptLeftovers(2)
   const whole = await publish()
   await catalog.settle('orders', ID)
   expect(await below()).toEqual(whole)
   expect(await uploads()).toEqual([])
 })
 
-it('a try that writes on after its run was published takes back what it wrote', async () => {
+it('removes objects that a stale attempt wrote after the run was published', async () => {
   const whole = await publish()
   await catalog.settle('orders', ID)
-  await leave(1)
+  await writeAttemptLeftovers(1)
   await catalog.settle('orders', ID)
   expect(await below()).toEqual(whole)
   expect(await uploads()).toEqual([])
 })
 
-it('a try that writes on after its run was given up leaves nothing', async () => {
+it('removes objects that a stale attempt wrote after the run was discarded', async () => {
   await catalog.discard('orders', ID)
-  await leave(1)
+  await writeAttemptLeftovers(1)
   await catalog.settle('orders', ID)
   expect(await below()).toEqual([])
   expect(await uploads()).toEqual([])
 })
 
-it('a run under way is not touched, whoever looks', async () => {
-  await leave(1)
+it('does not remove anything of a run in progress', async () => {
+  await writeAttemptLeftovers(1)
   const before = await below()
   expect(await catalog.settle('orders', ID)).toEqual({ deleted: [], locked: [] })
   expect(await below()).toEqual(before)

@@ -1,4 +1,4 @@
-/** An incremental point whose artifacts are partly those of the point before it. */
+/** Tests an incremental recovery point that shares artifacts with its parent. */
 import { beforeEach, expect, it } from 'vitest'
 import { dataPrefix, manifestKey } from '../../../src/repository/catalog/layout.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
@@ -20,14 +20,14 @@ async function incremental(parents: string[]) {
   return manifestOf('orders', NEXT, [...artifacts, await putArtifact(store, 'orders', NEXT, 'b')], { parents })
 }
 
-it('is published with objects of a point that it says it needs, and of no other', async () => {
+it('a manifest may list objects of another recovery point only if it names it as a parent', async () => {
   const catalog = catalogOn(store)
   await expect(catalog.publishManifest(await incremental([]))).rejects.toMatchObject({ code: 'INTEGRITY' })
   await catalog.publishManifest(await incremental([FULL]))
   expect((await catalog.readManifest('orders', NEXT)).manifest.artifacts).toHaveLength(2)
 })
 
-it('keeps the point that it needs from being deleted until it has gone itself', async () => {
+it('a parent cannot be deleted until its child is deleted', async () => {
   const catalog = catalogOn(store)
   await catalog.publishManifest(await incremental([FULL]))
   await expect(catalog.deletePoint('orders', FULL)).rejects.toMatchObject({ code: 'POINT_PROTECTED', object: FULL })
@@ -36,7 +36,7 @@ it('keeps the point that it needs from being deleted until it has gone itself', 
   expect(await keysIn(store, 'holdfast/v1/orders/')).toEqual([])
 })
 
-it('keeps it for one that cannot be trusted, too: with the key that signed it put back it is a point again', async () => {
+it('an untrusted child also protects its parent, because its signing key may be trusted again', async () => {
   await catalogOn(store, stranger).publishManifest(await incremental([FULL]))
   const catalog = catalogOn(store)
   expect((await catalog.listPoints('orders')).map(({ id }) => id)).toEqual([FULL])
@@ -51,7 +51,7 @@ it('keeps it for one that cannot be trusted, too: with the key that signed it pu
   expect(await keysIn(store, dataPrefix('orders', FULL))).toEqual([])
 })
 
-it('published while the other is being deleted, it finds it again: the manifest goes back, no object has gone', async () => {
+it('restores the manifest of a parent if a child is published while the parent is being deleted', async () => {
   const manifest = await incremental([FULL])
   const racing: Store = {
     ...store,
@@ -66,7 +66,7 @@ it('published while the other is being deleted, it finds it again: the manifest 
   expect(await keysIn(store, dataPrefix('orders', FULL))).toHaveLength(1)
 })
 
-it('keeps the objects of a point whose deletion was cut short, from a repeated deletion and from a sweep', async () => {
+it('keeps shared objects of a partially deleted parent during a repeated deletion and a sweep', async () => {
   const catalog = catalogOn(store)
   await catalog.publishManifest(await incremental([FULL]))
   await store.delete(manifestKey('orders', FULL))

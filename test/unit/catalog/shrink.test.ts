@@ -1,4 +1,4 @@
-/** Retention and the shrink guard through the real activities, on a repository in memory. */
+/** Tests retention and the shrink guard with the real activities and an in-memory repository. */
 import { afterEach, describe, expect, it, vi } from 'vitest'
 import { createPointSelectionActivities } from '../../../activities/restore/select-point.ts'
 import { createPublishActivities } from '../../../activities/backup/publish.ts'
@@ -10,7 +10,7 @@ import type { PointKind } from '../../../src/core/ids.ts'
 import { computeSourceStatus } from '../../../src/status/source-status.ts'
 import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
 import { inActivity } from '../../support/activity.ts'
-import { catalogOn, proofOf, putArtifact } from '../../support/catalog.ts'
+import { catalogOn, buildTestVerificationRecord, putArtifact } from '../../support/catalog.ts'
 
 const source = 'orders'
 afterEach(() => void vi.useRealTimers())
@@ -47,7 +47,9 @@ function openRepository(settings: object = {}) {
     const input = { ...place, digest, kind, tags: [], description: 'by hand', workflowId: 'w', runId: 'r' }
     await inActivity(() => createPublishActivities(services).publish(input))
     const published = await catalog.readManifest(source, place.id)
-    await catalog.appendProof(proofOf(published.manifest, published.digest, { depth: 'full', ok: passes, completedAt: time }))
+    await catalog.appendProof(
+      buildTestVerificationRecord(published.manifest, published.digest, { depth: 'full', ok: passes, completedAt: time }),
+    )
     await inActivity(async () => retention.deletePoints(await retention.planRetention({ source })))
     return place.id
   }
@@ -76,7 +78,7 @@ it('recovery points that are dated in the future do not displace new backups', a
   expect((await ids()).sort()).toEqual([...taken.slice(1), ...future])
 })
 
-it('a restore passes over a recovery point that is dated in the future, unless there is no other', async () => {
+it('a restore skips a recovery point that is dated in the future, unless there is no other', async () => {
   const { backUp, latest } = openRepository()
   const future = await backUp(10, { hoursLater: 8760 })
   vi.setSystemTime(Date.now() - 8760 * 3_600_000)
@@ -206,7 +208,7 @@ describe('the shrink guard', () => {
     expect(await inActivity(() => retention.deletePoints(stalePlan))).toMatchObject({ held: [id] })
   })
 
-  it('warns a restore of the latest recovery point, until the shrink is accepted', async () => {
+  it('warns when restoring the latest recovery point, until the shrink is accepted', async () => {
     const { backUp, accept, latest } = openRepository()
     const full = await backUp(10)
     const empty = await backUp(0)

@@ -3,7 +3,7 @@ import { createCatalog } from '../../../src/repository/catalog/catalog.ts'
 import { manifestKey } from '../../../src/repository/catalog/layout.ts'
 import { createSigner, createVerifier, generateSigningKey } from '../../../src/repository/catalog/signing.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
-import { addPoint, proofOf } from '../../support/catalog.ts'
+import { addPoint, buildTestVerificationRecord } from '../../support/catalog.ts'
 
 const OLD = { keyId: 'key-2026', ...generateSigningKey() }
 const NEW = { keyId: 'key-2027', ...generateSigningKey() }
@@ -18,13 +18,13 @@ let store: MemoryStore
 const worker = (signing: Key, ...trusted: Key[]) =>
   createCatalog({ store, signer: createSigner(signing), verifier: publicKeys(...trusted) })
 
-/** A proved and held point of the old key; then the key is rotated, and a point of the new one comes. */
+/** Creates a verified recovery point with the old key, rotates the key, and creates another recovery point with the new key. */
 beforeEach(async () => {
   store = createMemoryStore()
   const former = worker(OLD, OLD)
   await addPoint(store, BEFORE, {}, former)
   const { manifest, digest } = await former.readManifest('orders', BEFORE)
-  await former.appendProof(proofOf(manifest, digest))
+  await former.appendProof(buildTestVerificationRecord(manifest, digest))
   await former.appendEvidence(WRITER, { ...EVIDENCE, runId: 'before' })
   await former.rebuildIndex()
   const present = worker(NEW, OLD, NEW)
@@ -33,7 +33,7 @@ beforeEach(async () => {
 })
 
 describe('after a rotation of the signing key', () => {
-  it('what the old key signed is verified by it, also by a worker that signs with the new one', async () => {
+  it('a worker that signs with the new key still trusts records signed with the old key', async () => {
     const present = worker(NEW, OLD, NEW)
     const { points, problems } = await present.survey()
     expect([points.map(({ id, good, signers }) => ({ id, good, signers })), problems]).toEqual([
@@ -47,20 +47,20 @@ describe('after a rotation of the signing key', () => {
     expect(await present.verifyEvidence(WRITER)).toMatchObject({ records: 2, problems: [] })
   })
 
-  it('a proof of the new key makes a point of the old one good, and both are named', async () => {
+  it('a verification signed with the new key applies to an old recovery point, and both signers are listed', async () => {
     const present = worker(NEW, OLD, NEW)
     const { manifest, digest } = await present.readManifest('orders', BEFORE)
-    await present.appendProof(proofOf(manifest, digest, { completedAt: '2027-01-02T03:04:05.678Z' }))
+    await present.appendProof(buildTestVerificationRecord(manifest, digest, { completedAt: '2027-01-02T03:04:05.678Z' }))
     expect((await present.survey()).points[0]).toMatchObject({ good: true, signers: ['key-2026', 'key-2027'] })
   })
 
-  it('a worker that does not know the new key yet trusts nothing of it, and says so', async () => {
+  it('a worker without the new public key omits and reports recovery points signed with it', async () => {
     const { points, problems } = await worker(OLD, OLD).survey()
     expect(points.map(({ id }) => id)).toEqual([BEFORE])
     expect(problems).toMatchObject([{ key: manifestKey('orders', AFTER), code: 'SIGNATURE_INVALID' }])
   })
 
-  it('once the old key is trusted no more, its points are none, though an index of the new key has them', async () => {
+  it('removing the old public key invalidates its recovery points, even if a trusted index lists them', async () => {
     await worker(NEW, OLD, NEW).rebuildIndex()
     const { points, problems } = await worker(NEW, NEW).survey()
     expect(points.map(({ id }) => id)).toEqual([AFTER])

@@ -10,14 +10,14 @@ import { signer, SIGNING, stranger, verifier } from '../../support/catalog.ts'
 
 const record = { type: 'thing', b: [1, 2.5, { z: null, a: 'ü "quoted" \n' }], a: true }
 
-describe('a signature', () => {
-  it('holds for the record that was signed, whatever the order of its keys', () => {
+describe('signing', () => {
+  it('verifies a signed record regardless of property order', () => {
     const signed = signer.sign(record)
     expect(verifier.verify(signed, 'x')).toBe(SIGNING.keyId)
     expect(verifier.verify(JSON.parse(JSON.stringify(Object.fromEntries(Object.entries(signed).reverse()))), 'x')).toBe(SIGNING.keyId)
   })
 
-  it('is the same each time, so that a repeated publication is the same bytes', () => {
+  it('is deterministic, so publishing again writes the same bytes', () => {
     expect(canonicalBytes(signer.sign(record))).toEqual(canonicalBytes(signer.sign(signer.sign(record))))
   })
 
@@ -33,21 +33,21 @@ describe('a signature', () => {
       'an empty signature',
       (r: Record<string, unknown>) => ({ ...r, signature: { keyId: SIGNING.keyId, algorithm: 'ed25519', value: '' } }),
     ],
-  ])('does not hold with %s', (_, change) => {
+  ])('rejects a record with %s', (_, change) => {
     const signed = JSON.parse(JSON.stringify(signer.sign(record))) as Record<string, unknown>
     expect(() => verifier.verify(change(signed), 'some/key.json')).toThrow(
       expect.objectContaining({ code: 'SIGNATURE_INVALID', object: 'some/key.json' }),
     )
   })
 
-  it('refuses keys of another kind, naming them', () => {
+  it('rejects malformed keys and names the key ID', () => {
     expect(() => createSigner({ keyId: 'k', privateKeyPem: 'nonsense' })).toThrow(
       expect.objectContaining({ code: 'CONFIG_INVALID', object: 'k' }),
     )
     expect(() => createVerifier({ k: 'c2hvcnQ=' })).toThrow(expect.objectContaining({ code: 'CONFIG_INVALID', object: 'k' }))
   })
 
-  it('tells the public key of a private one', () => {
+  it('derives the public key from a private key', () => {
     const made = generateSigningKey()
     expect(derivePublicKey(made.privateKeyPem, { keyId: 'k' })).toBe(made.publicKey)
     expect(Buffer.from(made.publicKey, 'base64')).toHaveLength(32)

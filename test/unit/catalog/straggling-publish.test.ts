@@ -1,4 +1,4 @@
-/** A publish that was frozen and thaws after its run was given up: whatever the moment, no point without data is listed. */
+/** Tests the race between a stale publish attempt and the discard of its run. No interleaving may list a recovery point without data. */
 import { beforeEach, describe, expect, it } from 'vitest'
 import { dataPrefix, manifestKey } from '../../../src/repository/catalog/layout.ts'
 import type { Manifest } from '../../../src/core/records.ts'
@@ -19,8 +19,8 @@ beforeEach(async () => {
 })
 const discard = () => catalogOn(store).discard('orders', ID)
 
-/** The same store to somebody who is frozen before the n-th call, while `meanwhile` happens. */
-function frozenBefore(step: number, meanwhile: () => Promise<unknown>): { store: Store; calls: () => number } {
+/** Wraps the store so that it pauses before the n-th call and runs `meanwhile`. */
+function pauseBeforeCall(step: number, meanwhile: () => Promise<unknown>): { store: Store; calls: () => number } {
   let calls = 0
   const next = async () => {
     if (++calls === step) await meanwhile()
@@ -37,23 +37,23 @@ function frozenBefore(step: number, meanwhile: () => Promise<unknown>): { store:
   }
   return { store: slow, calls: () => calls }
 }
-/** Frozen right before the manifest is put, as the worst of moments is. */
-const frozenBeforePut = (): Store => ({
+/** Runs the discard immediately before the manifest is written, which is the worst case. */
+const discardBeforeManifestWrite = (): Store => ({
   ...store,
   put: async (key, body, options) => {
     if (key === KEY) await discard()
     return store.put(key, body, options)
   },
 })
-async function expectHonest(step: number): Promise<void> {
+async function expectNoPointWithoutData(step: number): Promise<void> {
   const listed = await catalogOn(store).listPoints('orders')
   const data = await keysIn(store, dataPrefix('orders', ID))
   if (listed.length > 0) expect({ step, parts: data.length }).toEqual({ step, parts: PARTS.length })
 }
 
-describe('a manifest that is put after its objects were discarded', () => {
-  it('is withdrawn at once, and the try fails naming what is missing', async () => {
-    await expect(catalogOn(frozenBeforePut()).publishManifest(manifest)).rejects.toMatchObject({
+describe('a manifest that is written after its objects were discarded', () => {
+  it('is withdrawn immediately, and the attempt fails with the missing objects', async () => {
+    await expect(catalogOn(discardBeforeManifestWrite()).publishManifest(manifest)).rejects.toMatchObject({
       code: 'INTEGRITY',
       object: KEY,
       message: expect.stringMatching(/it was withdrawn: .*database.*no object/),
@@ -62,16 +62,16 @@ describe('a manifest that is put after its objects were discarded', () => {
     expect(await catalogOn(store).listPoints('orders')).toEqual([])
   })
 
-  it('says so where the store has locked it already', async () => {
+  it('is reported as not withdrawn if the store has already locked it', async () => {
     store.locked.add(KEY)
-    await expect(catalogOn(frozenBeforePut()).publishManifest(manifest)).rejects.toMatchObject({
+    await expect(catalogOn(discardBeforeManifestWrite()).publishManifest(manifest)).rejects.toMatchObject({
       code: 'INTEGRITY',
       message: expect.stringContaining('could not be withdrawn'),
       next: expect.stringContaining(`do not restore ${ID}`),
     })
   })
 
-  it('is not even put by a try that learns in time that it was given up', async () => {
+  it('is not written if the attempt learns in time that the run was abandoned', async () => {
     const stillWanted = async () => {
       throw new Error('given up')
     }
@@ -80,23 +80,23 @@ describe('a manifest that is put after its objects were discarded', () => {
   })
 })
 
-describe('no point without data is listed, wherever', () => {
-  it('the publish was frozen while the discard went by', async () => {
+describe('no recovery point is listed without its data', () => {
+  it('if the discard runs before any step of the publish', async () => {
     let reached = 0
     for (let step = 1; reached === step - 1; step++) {
       store = createMemoryStore()
       for (const part of PARTS) await putArtifact(store, 'orders', ID, part)
-      const frozen = frozenBefore(step, discard)
+      const frozen = pauseBeforeCall(step, discard)
       await catalogOn(frozen.store)
         .publishManifest(manifest)
         .catch((error: unknown) => expect(error).toMatchObject({ code: 'INTEGRITY' }))
       if (frozen.calls() >= step) reached = step
-      await expectHonest(step)
+      await expectNoPointWithoutData(step)
     }
     expect(reached).toBeGreaterThan(4)
   })
 
-  it('the discard was, while the publish went by', async () => {
+  it('if the publish runs before any step of the discard', async () => {
     let reached = 0
     for (let step = 1; reached === step - 1; step++) {
       store = createMemoryStore()
@@ -106,16 +106,16 @@ describe('no point without data is listed, wherever', () => {
         catalogOn(store)
           .publishManifest(manifest)
           .catch((error: unknown) => expect(error).toMatchObject({ code: 'INTEGRITY' }))
-      const frozen = frozenBefore(step, publish)
+      const frozen = pauseBeforeCall(step, publish)
       await catalogOn(frozen.store).discard('orders', ID)
       if (frozen.calls() >= step) reached = step
-      await expectHonest(step)
+      await expectNoPointWithoutData(step)
     }
     expect(reached).toBeGreaterThan(4)
   })
 })
 
-it('a publish that an earlier try of the same run had done is not withdrawn', async () => {
+it('a retry does not withdraw the manifest that an earlier attempt of the same run published', async () => {
   await catalogOn(store).publishManifest(manifest)
   await catalogOn(store).publishManifest(manifest)
   expect(await catalogOn(store).listPoints('orders')).toHaveLength(1)

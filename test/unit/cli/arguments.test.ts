@@ -13,7 +13,7 @@ const { command: program } = createProgram({ serve: async () => {}, dev: async (
 const NOWHERE = ['--config', '/nowhere/holdfast.yaml']
 
 describe('--help', () => {
-  it.each(['', ...program.commands.map((command) => command.name())])('of "%s" documents every exit code', async (name) => {
+  it.each(['', ...program.commands.map((command) => command.name())])('for command [%s] documents every exit code', async (name) => {
     const { code, stdout } = await holdfast(...(name ? [name] : []), '--help')
     expect(code).toBe(EXIT.ok)
     for (const [key, meaning] of Object.entries(EXIT_MEANINGS)) expect(stdout).toContain(`${EXIT[key as keyof typeof EXIT]}  ${meaning}`)
@@ -26,16 +26,16 @@ describe('--help', () => {
     }
   })
 
-  it('says each thing in at most 80 characters', () => {
+  it('keeps every description within 80 characters', () => {
     const texts = program.commands.flatMap((command) => [command.description(), ...command.options.map(({ description }) => description)])
     expect(texts.filter((text) => text.length > 80)).toEqual([])
   })
 
-  it('is what docs/cli.md says: else run node scripts/cli-reference.ts', () => {
+  it('matches docs/cli.md (regenerate with node scripts/cli-reference.ts)', () => {
     expect(readFileSync(new URL('../../../docs/cli.md', import.meta.url), 'utf8')).toBe(renderCliReference())
   })
 
-  it('has a verb for every update', () => {
+  it('has a command for every workflow update', () => {
     const verbs = program.commands.map((command) => command.name().replace(/-(.)/g, (_, letter: string) => letter.toUpperCase()))
     for (const update of Object.keys(UPDATES)) expect(verbs).toContain(update)
   })
@@ -49,7 +49,7 @@ it('refuses --unverified together with a recovery point, and names the command t
   })
 })
 
-describe('wrong words', () => {
+describe('invalid arguments', () => {
   it.each([
     [['bakcup'], /unknown command/],
     [[], /a command is missing/],
@@ -76,7 +76,7 @@ describe('wrong words', () => {
     [['pitr', 'orders', '--time', '2026-01-15 12:00'], 'pointInTimeRecovery'],
     [['pitr', 'orders', '--latest', '--xid', '7'], 'pointInTimeRecovery'],
     [['failover', 'orders', '--reason', 'x', '--failed-at', 'noon'], 'failover'],
-  ] as const)('%j are refused before any server is asked, with an example that works', async (args, type) => {
+  ] as const)('%j are refused before connecting to a server, with a valid example', async (args, type) => {
     const { code, stderr } = await holdfast('--json', ...NOWHERE, ...args)
     expect(code).toBe(EXIT.usage)
     expect(JSON.parse(stderr).error).toMatchObject({ code: 'INPUT_INVALID', object: type })
@@ -86,7 +86,7 @@ describe('wrong words', () => {
   it.each([
     [['restore', '--offline']],
     [['restore', 'orders', '--offline', '--repository', 'folder:/b', '--identity', 'i', '--into', '/r']],
-  ])('%j says all that it needs, and shows a whole example', async (args) => {
+  ])('%j list all required options and show a complete example', async (args) => {
     const { code, stderr } = await holdfast(...args)
     expect(code).toBe(EXIT.usage)
     expect(stderr).toContain('needs a source, --repository, --identity, --public-key and --into')
@@ -105,7 +105,7 @@ describe('wrong words', () => {
     [['--no-safety-backup'], '--no-safety-backup needs --in-place'],
     [['--offline', '--confirm', 'abc'], '--confirm needs --in-place'],
     [['--offline', '--in-place'], '--in-place and --offline cannot be combined'],
-  ])('restore with %j is refused: an option is never ignored', async (args, message) => {
+  ])('restore with %j is refused instead of ignoring the option', async (args, message) => {
     const { code, stderr } = await holdfast('--json', ...NOWHERE, 'restore', 'orders', ...args)
     expect([code, JSON.parse(stderr).error.message]).toEqual([EXIT.usage, message])
   })
@@ -115,19 +115,19 @@ describe('wrong words', () => {
     [['--xid', 'zz'], 'like 7431'],
     [['--latest', '--timeline', 'x'], 'a timeline must be a whole number from 1, like 2'],
     [['--latest', '--timeline', '0'], 'a timeline must be a whole number from 1, like 2'],
-  ])('pitr with %j says what such a value looks like', async (args, looksLike) => {
+  ])('pitr with %j shows the expected format', async (args, looksLike) => {
     const { stderr } = await holdfast('--json', ...NOWHERE, 'pitr', 'orders', ...args)
     const { message } = JSON.parse(stderr).error
     expect(message).toContain(looksLike)
     expect(message).not.toMatch(/NaN|pattern/)
   })
 
-  it('a run without an id is refused before any server is asked', async () => {
+  it('an empty run ID is refused before connecting to a server', async () => {
     const { code, stderr } = await holdfast('--json', ...NOWHERE, 'status', '--run', '')
     expect([code, JSON.parse(stderr).error.code]).toEqual([EXIT.usage, 'INPUT_INVALID'])
   })
 
-  it('a wrong configuration is looked at again where it lies', async () => {
+  it('an invalid configuration suggests running doctor with the same file', async () => {
     const dir = mkdtempSync(join(tmpdir(), 'holdfast-arguments-'))
     const file = join(dir, 'other.yaml')
     try {
@@ -142,7 +142,7 @@ describe('wrong words', () => {
     }
   })
 
-  it('a missing configuration is named, with how to give it', async () => {
+  it('a missing configuration file is named, with a hint to use --config', async () => {
     const { code, stderr } = await holdfast('--json', ...NOWHERE, 'list')
     expect(code).toBe(EXIT.usage)
     expect(JSON.parse(stderr).error).toMatchObject({
@@ -152,18 +152,18 @@ describe('wrong words', () => {
     })
   })
 
-  it('doctor knows its areas', async () => {
+  it('doctor lists the valid areas if --only is unknown', async () => {
     expect(await holdfast('doctor', '--only', 'moon')).toMatchObject({ code: EXIT.usage, stderr: expect.stringContaining('repositories') })
   })
 })
 
-describe('words in any order', () => {
-  it('global options may stand behind the command', async () => {
+describe('argument order', () => {
+  it('global options may follow the command', async () => {
     const { stderr } = await holdfast('list', '--json', ...NOWHERE)
     expect(JSON.parse(stderr).error.object).toBe('/nowhere/holdfast.yaml')
   })
 
-  it('an option that may be given again does not swallow what follows', async () => {
+  it('a repeatable option does not consume the following argument', async () => {
     const offline = ['restore', '--offline', '--repository', 'folder:/nowhere', '--identity', '/nowhere/id', '--into', '/nowhere/new']
     const { stderr } = await holdfast(...offline, '--public-key', 'a=YQ==', 'orders')
     expect(stderr).not.toContain('missing required argument')

@@ -50,7 +50,7 @@ async function install(...programs: string[]): Promise<void> {
   for (const program of programs) await writeFile(join(dir, 'bin', program), '', { mode: 0o755 })
 }
 
-it('doctor --bare lists what has to come from outside, and says what of it is missing here', async () => {
+it('doctor --bare lists external requirements and marks those that are missing on this machine', async () => {
   const file = join(dir, 'holdfast.yaml')
   vi.stubEnv('PATH', join(dir, 'bin'))
   await writeFile(file, config('identity.txt', 'dsn'))

@@ -1,4 +1,4 @@
-/** What the command line says of points that are in more than one repository, on folders. */
+/** Tests CLI output for recovery points that are in several folder repositories. */
 import { mkdir, mkdtemp, rename, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -7,7 +7,7 @@ import { createProgram } from '../../../src/cli/program.ts'
 import { formatPointId } from '../../../src/core/ids.ts'
 import { createFolderStore } from '../../../src/repository/stores/folder.ts'
 import { openServices } from '../../../workers/services.ts'
-import { addPoint, catalogOn, proofOf, SIGNING } from '../../support/catalog.ts'
+import { addPoint, catalogOn, buildTestVerificationRecord, SIGNING } from '../../support/catalog.ts'
 import { catchStreams, holdfast } from './support.ts'
 
 const daysAgo = (days: number) => formatPointId(new Date(Date.now() - days * 86_400_000), 'manual')
@@ -29,17 +29,17 @@ afterEach(() => rm(dir, { recursive: true, force: true }))
 
 const storeOf = (repository: string) => createFolderStore(join(dir, repository))
 
-/** The young point is in both, the old one only where the copies are. */
+/** Puts the new recovery point in both repositories and the old one only in the replica repository. */
 async function fill(): Promise<void> {
   await addPoint(await storeOf('hot'), YOUNG)
   for (const id of [OLD, YOUNG]) await addPoint(await storeOf('dr'), id)
-  for (const repository of ['hot', 'dr']) await prove(repository, YOUNG)
+  for (const repository of ['hot', 'dr']) await recordVerification(repository, YOUNG)
 }
 
-async function prove(repository: string, id: string, ok = true, completedAt = new Date().toISOString()): Promise<void> {
+async function recordVerification(repository: string, id: string, ok = true, completedAt = new Date().toISOString()): Promise<void> {
   const catalog = catalogOn(await storeOf(repository))
   const { manifest, digest } = await catalog.readManifest('orders', id)
-  await catalog.appendProof(proofOf(manifest, digest, { ok, completedAt }))
+  await catalog.appendProof(buildTestVerificationRecord(manifest, digest, { ok, completedAt }))
 }
 
 async function run(...args: string[]) {
@@ -53,7 +53,7 @@ async function run(...args: string[]) {
 }
 
 describe('list', () => {
-  it('has each point once, and the repositories that it is in', async () => {
+  it('shows each recovery point once, with its repositories', async () => {
     await fill()
     const { code, stdout } = await run('list', 'orders')
     expect(code).toBe(0)
@@ -70,7 +70,7 @@ describe('list', () => {
     expect(copies).toMatchObject({ orders: [{ repository: 'dr', points: 2, newest: YOUNG }] })
   })
 
-  it('goes on with the copies where the repository of the source is gone, and is degraded', async () => {
+  it('lists replicas and exits as degraded if the source repository is missing', async () => {
     await fill()
     await rename(join(dir, 'hot'), join(dir, 'gone'))
     const { code, stdout } = await run('list', 'orders')
@@ -81,7 +81,7 @@ describe('list', () => {
     expect((await run('list', 'orders')).code).toBe(6)
   })
 
-  it('names the points that a key has signed something of, and show says whose the manifest is', async () => {
+  it('filters by signing key with --signed-by, and show names the signer', async () => {
     await fill()
     const { keyId } = SIGNING
     expect(JSON.parse((await run('--json', 'list', 'orders', '--signed-by', keyId)).stdout)).toMatchObject({ total: 2 })
@@ -90,28 +90,28 @@ describe('list', () => {
     expect((await run('show', 'orders', YOUNG)).stdout).toContain(`signed by ${keyId}`)
   })
 
-  it('says of a point what its own repository says', async () => {
+  it('takes the verification state from the source repository, not from a replica', async () => {
     await fill()
-    await prove('dr', YOUNG, false, '2100-01-01T00:00:00Z')
+    await recordVerification('dr', YOUNG, false, '2100-01-01T00:00:00Z')
     expect(JSON.parse((await run('--json', 'list', 'orders')).stdout).points[1]).toMatchObject({ id: YOUNG, good: true })
   })
 })
 
 describe('status', () => {
-  it('tells how old the newest copy is', async () => {
+  it('shows the age of the newest replica', async () => {
     await fill()
     const { code, stdout } = await run('status', '--repo-only')
     expect(stdout).toMatch(new RegExp(`^copies of orders in dr: 2, the newest ${YOUNG}, 24\\.\\d h old$`, 'm'))
     expect(code).toBe(0)
   })
 
-  it('is degraded without any copy, and while the proof of one has failed', async () => {
+  it('is degraded if there is no replica or a replica failed verification', async () => {
     await addPoint(await storeOf('hot'), YOUNG)
-    await prove('hot', YOUNG)
+    await recordVerification('hot', YOUNG)
     expect(await run('status', '--repo-only')).toMatchObject({ code: 3, stdout: expect.stringContaining('copies of orders in dr: NONE') })
     await addPoint(await storeOf('dr'), YOUNG)
     expect(await run('status', '--repo-only')).toMatchObject({ code: 0 })
-    await prove('dr', YOUNG, false)
+    await recordVerification('dr', YOUNG, false)
     expect(await run('status', '--repo-only')).toMatchObject({
       code: 3,
       stdout: expect.stringContaining(`orders: the verification of ${YOUNG} in dr failed\n  next: holdfast copy orders --to dr`),
@@ -120,7 +120,7 @@ describe('status', () => {
 })
 
 describe('show', () => {
-  it('says where else a point is, and finds one that is kept there only', async () => {
+  it('lists the other repositories of a recovery point, and finds one that exists only as a replica', async () => {
     await fill()
     expect((await run('show', 'orders', YOUNG)).stdout).toContain('in hot; also in dr')
     expect((await run('show', 'orders', YOUNG, '--repository', 'dr')).stdout).toContain('in dr; also in hot')
@@ -130,11 +130,11 @@ describe('show', () => {
   })
 })
 
-it('a restore takes a repository by its name; a place needs --offline', async () => {
+it('restore --repository accepts a name, and a location only with --offline', async () => {
   const { code, stderr } = await holdfast('restore', 'orders', '--repository', 'folder:/b')
   expect(code).toBe(2)
   expect(stderr).toContain('--repository needs --offline')
-  // A name is for the run to judge, which asks for the configuration first.
+  // A name passes argument validation, so the command goes on to load the configuration.
   expect((await holdfast('restore', 'orders', '--repository', 'dr', '--config', '/nowhere/holdfast.yaml')).stderr).toContain(
     '/nowhere/holdfast.yaml',
   )

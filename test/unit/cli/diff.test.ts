@@ -1,4 +1,4 @@
-/** `holdfast diff`: what a restore would change, with no Temporal and nothing written. */
+/** Tests `holdfast diff`, which shows what a restore would change without using Temporal or writing anything. */
 import { cp, mkdir, mkdtemp, readdir, rename, rm, stat, truncate, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -18,7 +18,7 @@ import { describeTree } from '../../support/files/tree.ts'
 import { catchStreams } from './support.ts'
 
 const ID = '20260101_000000_manual'
-/** Left in a copy only. */
+/** Exists only in the replica repository. */
 const OLD = '20250101_000000_manual'
 let dir: string
 let configFile: string
@@ -77,7 +77,7 @@ async function holdfast(...args: string[]): Promise<{ code: number; stdout: stri
   return { code, stdout: streams.stdout, stderr: streams.stderr }
 }
 
-it('names what would be added, changed and removed, and writes nothing', async () => {
+it('lists the files that a restore would add, change and remove, and writes nothing', async () => {
   const before = await describeTree(dir)
   const { code, stdout } = await holdfast('diff', 'conf')
   expect(code).toBe(0)
@@ -86,7 +86,7 @@ it('names what would be added, changed and removed, and writes nothing', async (
   expect(await describeTree(dir)).toBe(before)
 })
 
-it('as one document with --json, of a part and of a point that is named', async () => {
+it('prints one JSON document for a given recovery point and part', async () => {
   const { code, stdout } = await holdfast('--json', 'diff', 'conf', ID, '--part', 'changed')
   expect(code).toBe(0)
   expect(JSON.parse(stdout)).toMatchObject({ id: ID, target: root(), added: 0, changed: 1, removed: 0, changes: [{ name: 'changed' }] })
@@ -96,13 +96,13 @@ it.each([
   ['nothing', 6, 'NOT_FOUND: There is no source "nothing"'],
   ['empty', 6, 'NOT_FOUND: empty has no recovery point'],
   ['orders', 2, 'Cannot compare orders with the live data'],
-])('of %s ends with %d', async (source, exitCode, message) => {
+])('for source %s exits with %d', async (source, exitCode, message) => {
   const { code, stderr } = await holdfast('diff', source)
   expect(code).toBe(exitCode)
   expect(stderr).toContain(message)
 })
 
-/** All artifacts there, cut by a byte. */
+/** Truncates every artifact in the source repository by one byte. */
 async function damage(): Promise<void> {
   const folder = join(hot(), dataPrefix('conf', ID))
   for (const name of await readdir(folder)) await truncate(join(folder, name), (await stat(join(folder, name))).size - 1)
@@ -111,7 +111,7 @@ async function damage(): Promise<void> {
 it.each([
   ['gone', () => rename(hot(), `${hot()}-gone`)],
   ['without the objects of the point', damage],
-])('is told by a copy where the repository of the source is %s, which is said', async (_, harm) => {
+])('falls back to a replica with a warning if the source repository is %s', async (_, harm) => {
   await cp(hot(), `${hot()}-whole`, { recursive: true })
   await harm()
   try {
@@ -126,7 +126,7 @@ it.each([
   }
 })
 
-it('of two points has each from where it is', async () => {
+it('compares two recovery points from different repositories', async () => {
   const { code, stdout } = await holdfast('--json', 'diff', 'conf', OLD, ID)
   expect(code).toBe(0)
   expect(JSON.parse(stdout)).toMatchObject({
@@ -137,7 +137,7 @@ it('of two points has each from where it is', async () => {
   expect((await holdfast('diff', 'conf', OLD, ID, '--repository', 'dr')).stdout).not.toContain('warning')
 })
 
-it('by copies that there are none of is refused', async () => {
+it('refuses a repository that the source does not use', async () => {
   for (const points of [[ID], [OLD, ID]])
     expect(await holdfast('diff', 'conf', ...points, '--repository', 'far')).toMatchObject({
       code: 6,

@@ -39,7 +39,7 @@ sources:
 })
 afterAll(() => rm(dir, { recursive: true, force: true }))
 
-async function findings(
+async function runChecks(
   examine: (config: Config, into: ReturnType<typeof createDoctorRecorder>) => Promise<void>,
   of = config,
 ): Promise<DoctorCheck[]> {
@@ -47,14 +47,14 @@ async function findings(
   await examine(of, into)
   return into.all
 }
-const ill = (all: DoctorCheck[]) => all.filter(({ ok }) => !ok)
+const failedChecks = (all: DoctorCheck[]) => all.filter(({ ok }) => !ok)
 
-describe('doctor on keys', () => {
-  it('is content with keys that fit', async () => {
-    expect(ill(await findings(checkConfig))).toEqual([])
+describe('doctor configuration checks', () => {
+  it('pass if the keys match', async () => {
+    expect(failedChecks(await runChecks(checkConfig))).toEqual([])
   })
 
-  it('finds a signing key of another id, an identity of nobody, and a key that every user can read', async () => {
+  it('detect a mismatched signing key, an identity that is not a recipient, and a world-readable key', async () => {
     const other = {
       ...config,
       signing: { ...config.signing, publicKeys: { k: generateSigningKey().publicKey } },
@@ -62,7 +62,7 @@ describe('doctor on keys', () => {
     }
     await chmod(join(dir, 'signing.pem'), 0o644)
     try {
-      const all = ill(await findings(checkConfig, other))
+      const all = failedChecks(await runChecks(checkConfig, other))
       expect(all.map(({ object, name }) => `${object} ${name}`)).toEqual([
         'signing private key',
         'signing file mode',
@@ -75,18 +75,18 @@ describe('doctor on keys', () => {
     }
   })
 
-  it('finds recipients that age does not encrypt for, and names none in full', async () => {
+  it('detect recipients that age rejects, without printing them in full', async () => {
     const pq = `age1pq1${'q'.repeat(1900)}`
     const encryption = { ...config.encryption, recipients: [...config.encryption.recipients, pq] }
-    const all = ill(await findings(checkConfig, { ...config, encryption }))
+    const all = failedChecks(await runChecks(checkConfig, { ...config, encryption }))
     expect(all[0]).toMatchObject({ object: 'encryption', name: 'recipients' })
     expect(all.map(({ detail }) => detail).join()).not.toContain(pq)
   })
 
-  it('names the runs of the coming year that a clock change moves', async () => {
+  it('list the scheduled runs of the next year that a clock change moves', async () => {
     const schedules = { logical: { calendar: 'daily 02:30', timezone: 'Europe/Berlin', retention: [] } }
     const orders = { ...config.sources['orders'], schedules } as unknown as Config['sources'][string]
-    const all = await findings(checkConfig, { ...config, sources: { orders } })
+    const all = await runChecks(checkConfig, { ...config, sources: { orders } })
     const said = all.filter(({ name }) => name === 'clock change').map(({ object, ok, detail }) => `${object} ${ok} ${detail.slice(11)}`)
     expect(said.sort()).toEqual([
       'orders/logical true 02:30 comes twice in Europe/Berlin: it runs once, at 03:30',
@@ -94,8 +94,10 @@ describe('doctor on keys', () => {
     ])
   })
 
-  it('finds a key that is not there', async () => {
-    const all = ill(await findings(checkConfig, { ...config, encryption: { ...config.encryption, identityFile: '/nowhere/identity' } }))
+  it('detect a missing identity file', async () => {
+    const all = failedChecks(
+      await runChecks(checkConfig, { ...config, encryption: { ...config.encryption, identityFile: '/nowhere/identity' } }),
+    )
     expect(all).toMatchObject([
       {
         object: 'encryption',
@@ -105,23 +107,23 @@ describe('doctor on keys', () => {
     ])
   })
 
-  it('names a signing key that is none by its id and its file', async () => {
+  it('report an invalid signing key with its ID and file', async () => {
     const privateKeyFile = join(dir, 'dsn')
-    const all = ill(await findings(checkConfig, { ...config, signing: { ...config.signing, privateKeyFile } }))
+    const all = failedChecks(await runChecks(checkConfig, { ...config, signing: { ...config.signing, privateKeyFile } }))
     expect(all).toMatchObject([
       { name: 'private key', detail: expect.stringContaining(`the private signing key "k" in ${privateKeyFile} is not an ed25519 key`) },
     ])
   })
 })
 
-describe('doctor on a log', () => {
-  it('finds a rule that no retention goes by', async () => {
+describe('doctor WAL archive checks', () => {
+  it('detect a keep setting on an archive that no source uses', async () => {
     const pages = { driver: 'raft-cluster', repository: 'hot', nodes: { a: { url: 'http://a:1', dataDir: '/pages' } } }
     const archives = { old: { repository: 'hot', keep: '30d' }, now: { repository: 'hot', keep: '30d' }, forever: { repository: 'hot' } }
     const services = { driver: async () => Promise.reject(new Error('not asked here')) } as never
     const of = (wal: object) => parseConfig(JSON.stringify({ ...config, archives, sources: { pages: { ...pages, wal } } }), 'x')
     const about = async (wal: object) =>
-      (await findings((shown, into) => checkSources(shown, into, services), of(wal)))
+      (await runChecks((shown, into) => checkSources(shown, into, services), of(wal)))
         .filter(({ name }) => name === 'keep')
         .map(({ object, ok }) => [object, ok])
     expect(await about({ archive: 'now' })).toEqual([
@@ -136,9 +138,9 @@ describe('doctor on a log', () => {
   })
 })
 
-describe('doctor on secrets', () => {
-  it('looks up every reference, warns of a password in the configuration, and shows none', async () => {
-    const all = await findings(checkSecrets)
+describe('doctor secret checks', () => {
+  it('resolve every reference and warn about a literal password without printing it', async () => {
+    const all = await runChecks(checkSecrets)
     expect(all.map(({ object, name, ok }) => [object, name, ok])).toEqual([
       ['sources.orders.connection', 'reference', true],
       ['sources.cluster.connection', 'literal', false],
@@ -146,14 +148,14 @@ describe('doctor on secrets', () => {
     expect(JSON.stringify(all)).not.toContain('hunter2')
   })
 
-  it('warns of an API key in the configuration', async () => {
+  it('warn about a literal API key', async () => {
     const vectors = { driver: 'qdrant', url: 'http://127.0.0.1:6333', repository: 'hot', apiKey: 'hunter2' }
-    const all = ill(await findings(checkSecrets, parseConfig(JSON.stringify({ ...config, sources: { vectors } }), 'x')))
+    const all = failedChecks(await runChecks(checkSecrets, parseConfig(JSON.stringify({ ...config, sources: { vectors } }), 'x')))
     expect(all).toMatchObject([{ object: 'sources.vectors.apiKey', name: 'literal' }])
     expect(JSON.stringify(all)).not.toContain('hunter2')
   })
 
-  it('warns of the tokens of Vault, keys and seeds, also in a list, and of passwords inside of addresses', async () => {
+  it('warn about literal Vault tokens, unseal keys, seeds and passwords in URLs', async () => {
     const sources = {
       secrets: {
         driver: 'vault',
@@ -163,7 +165,7 @@ describe('doctor on secrets', () => {
       streams: { driver: 'nats', servers: ['nats://one:4222'], nkeySeed: 'hunter2', repository: 'hot' },
       graph: { driver: 'redis', url: 'redis://:hunter2@graph:6379', repository: 'hot' },
     }
-    const all = ill(await findings(checkSecrets, parseConfig(JSON.stringify({ ...config, sources }), 'x')))
+    const all = failedChecks(await runChecks(checkSecrets, parseConfig(JSON.stringify({ ...config, sources }), 'x')))
     expect(all.map(({ object }) => object)).toEqual([
       'sources.secrets.token',
       'sources.secrets.scratch.restoredToken',
@@ -174,19 +176,19 @@ describe('doctor on secrets', () => {
     expect(JSON.stringify(all)).not.toContain('hunter2')
   })
 
-  it('names a reference that leads nowhere', async () => {
+  it('report a reference that cannot be resolved', async () => {
     const lost = parseConfig(
       JSON.stringify({ ...config, sources: { orders: { ...config.sources['orders'], connection: '${env:HOLDFAST_NO_SUCH_THING}' } } }),
       'x',
     )
-    expect(ill(await findings(checkSecrets, lost))).toMatchObject([
+    expect(failedChecks(await runChecks(checkSecrets, lost))).toMatchObject([
       { detail: expect.stringContaining('SECRET_MISSING'), next: expect.stringContaining('HOLDFAST_NO_SUCH_THING') },
     ])
   })
 })
 
-describe('doctor on the rest', () => {
-  it('asks for the tools that this configuration needs, and no others', async () => {
+describe('other doctor checks', () => {
+  it('require only the tools that the configuration needs', async () => {
     const programs = listRequiredTools(config, '/usr/lib/postgresql/15/bin').map(({ program }) => program)
     expect(programs).toEqual(expect.arrayContaining(['age', 'zstd', 'pgbackrest', '/usr/lib/postgresql/15/bin/pg_dump']))
     expect(programs).not.toContain('nsupdate')
@@ -197,23 +199,23 @@ describe('doctor on the rest', () => {
     const ofCache = listRequiredTools({ ...config, sources: { cache } }).map(({ program }) => program)
     expect(ofCache).toEqual(expect.arrayContaining(['redis-server', 'redis-cli', '/opt/check']))
     const missing = { ...config, sources: { orders: { ...config.sources['orders'], binDir: '/nowhere' } } } as Config
-    expect(ill(await findings(checkTools, missing))).toContainEqual(
+    expect(failedChecks(await runChecks(checkTools, missing))).toContainEqual(
       expect.objectContaining({ object: '/nowhere/pg_dump', detail: expect.stringContaining('TOOL_MISSING') }),
     )
   })
 
-  it('tells a repository that is away in one finding, not once for each probe', async () => {
+  it('report an unreachable repository once, not once per probe', async () => {
     const away = `repositories: { gone: { type: s3, bucket: b, endpoint: "http://127.0.0.1:1", accessKeyId: "\${file:${dir}/dsn}", secretAccessKey: "\${file:${dir}/dsn}" } }`
     const { repositories } = parseConfig(
       `${away}\nencryption: { recipients: [age1x] }\nsigning: { keyId: k, publicKeys: { k: k } }\nsources: {}`,
       'x',
     )
-    expect(ill(await findings(checkRepositories, { ...config, repositories }))).toMatchObject([
+    expect(failedChecks(await runChecks(checkRepositories, { ...config, repositories }))).toMatchObject([
       { object: 'gone', name: 'reachable', detail: expect.stringContaining('STORE_UNREACHABLE') },
     ])
   })
 
-  it('knows every queue that a run needs, and how to start its worker', () => {
+  it('list every required task queue with its worker role', () => {
     expect(listRequiredQueues(config)).toEqual([
       { queue: 'holdfast', roles: 'control' },
       { queue: 'holdfast-data', roles: 'data' },
@@ -221,8 +223,8 @@ describe('doctor on the rest', () => {
     ])
   })
 
-  it('a check that throws is a finding with the next step of its error', async () => {
-    const all = await findings((_, into) =>
+  it('report a thrown error as a failed check with its next step', async () => {
+    const all = await runChecks((_, into) =>
       into.guard('it', 'check', () => Promise.reject(new HoldfastError('BUSY', 'held', { next: 'wait' }))),
     )
     expect(all).toEqual([{ area: 'config', object: 'it', name: 'check', ok: false, detail: 'BUSY: held', next: 'wait' }])
@@ -230,7 +232,7 @@ describe('doctor on the rest', () => {
   })
 })
 
-describe('doctor on encryption', () => {
+describe('doctor TLS checks', () => {
   it.each([
     ['/run/postgresql', 'disable', false, true],
     ['127.0.0.2', 'prefer', false, true],
@@ -240,7 +242,7 @@ describe('doctor on encryption', () => {
     ['db.example.com', 'prefer', true, false],
     ['db.example.com', 'prefer', false, false],
     ['db.example.com', 'disable', false, false],
-  ])('PostgreSQL at %s with sslmode=%s, encrypted %s: well %s', (host, sslmode, encrypted, well) => {
+  ])('PostgreSQL at %s with sslmode=%s, encrypted %s: passes is %s', (host, sslmode, encrypted, well) => {
     expect(checkPostgresTls({ host, sslmode, encrypted }).next === undefined).toBe(well)
   })
 
@@ -250,7 +252,7 @@ describe('doctor on encryption', () => {
     ['http://[::1]:9000', true],
     ['http://s3.example.com', false],
     ['http://127.example.com', false],
-  ])('the endpoint %s: well %s', (url, well) => {
+  ])('endpoint %s: passes is %s', (url, well) => {
     expect(checkUrlTls(url).next === undefined).toBe(well)
   })
 
@@ -258,13 +260,13 @@ describe('doctor on encryption', () => {
     ['127.0.0.1:7233', false, true],
     ['temporal.example.com:7233', true, true],
     ['temporal.example.com:7233', false, false],
-  ])('Temporal at %s with TLS %s: well %s', (address, tls, well) => {
+  ])('Temporal at %s with TLS %s: passes is %s', (address, tls, well) => {
     expect(checkTemporalTls(address, tls).next === undefined).toBe(well)
   })
 })
 
-describe('doctor on clocks', () => {
-  it('blames only what the time of the answer cannot explain', () => {
+describe('doctor clock check', () => {
+  it('reports only an offset that the round-trip time cannot explain', () => {
     expect(checkClockOffset({ server: 10_100, sent: 10_000, answered: 10_200 }).ok).toBe(true)
     expect(checkClockOffset({ server: 14_900, sent: 10_000, answered: 15_000 }).ok).toBe(true)
     expect(checkClockOffset({ server: 12_000, sent: 10_000, answered: 10_200 })).toEqual({

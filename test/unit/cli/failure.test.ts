@@ -8,8 +8,8 @@ import { catchStreams, holdfast } from './support.ts'
 
 const failed = (cause: Error) => new WorkflowFailedError('Workflow execution failed', cause, 'NON_RETRYABLE_FAILURE' as never)
 
-describe('an error as the user sees it', () => {
-  it.each(Object.keys(ERRORS) as ErrorCode[])('%s has the exit code of the registry, thrown here or in a run', (code) => {
+describe('an error reported by the CLI', () => {
+  it.each(Object.keys(ERRORS) as ErrorCode[])('%s has its registered exit code, whether thrown locally or in a workflow', (code) => {
     const here = failureOf(new HoldfastError(code, 'what and where', { object: 'it' }))
     const carried = asFailure('what and where', { object: 'it', next: ERRORS[code].next })
     const inRun = failureOf(failed(ApplicationFailure.create({ type: code, ...carried })))
@@ -17,12 +17,12 @@ describe('an error as the user sees it', () => {
     expect(inRun).toEqual(here)
   })
 
-  it('is found beneath every layer that is put around it', () => {
+  it('is found in a chain of nested causes', () => {
     const cause = new HoldfastError('SPACE_SHORT', 'no space left')
     expect(failureOf(new Error('outer', { cause: new Error('inner', { cause }) })).code).toBe('SPACE_SHORT')
   })
 
-  it('is NOT_FOUND where there is no such run', () => {
+  it('is NOT_FOUND if the run does not exist', () => {
     expect(failureOf(new WorkflowNotFoundError('gone', 'backup/x', undefined))).toMatchObject({
       code: 'NOT_FOUND',
       object: 'backup/x',
@@ -30,16 +30,16 @@ describe('an error as the user sees it', () => {
     })
   })
 
-  it('is CANCELLED where the run was', () => {
+  it('is CANCELLED if the run was cancelled', () => {
     expect(failureOf(failed(new CancelledFailure('cancelled')))).toMatchObject({ code: 'CANCELLED', exitCode: 130 })
   })
 
-  it('is TEMPORAL_UNREACHABLE where the server went away in the middle', () => {
+  it('is TEMPORAL_UNREACHABLE if the connection to the server is lost', () => {
     const grpc = Object.assign(new Error('14 UNAVAILABLE: connection lost'), { code: 14 })
     expect(failureOf(new Error('failed', { cause: grpc }))).toMatchObject({ code: 'TEMPORAL_UNREACHABLE', exitCode: 8 })
   })
 
-  it('is CONFIG_INVALID where Temporal has no such namespace, with the command that makes it', () => {
+  it('is CONFIG_INVALID if the namespace does not exist, with the command to create it', () => {
     expect(failureOf(new NamespaceNotFoundError('defalt'))).toMatchObject({
       code: 'CONFIG_INVALID',
       object: 'temporal.namespace',
@@ -47,12 +47,12 @@ describe('an error as the user sees it', () => {
     })
   })
 
-  it('is INPUT_INVALID where Temporal does not take what it was given', () => {
+  it('is INPUT_INVALID if Temporal rejects an argument', () => {
     const grpc = Object.assign(new Error('3 INVALID_ARGUMENT: WorkflowId is not set on request.'), { code: 3 })
     expect(failureOf(new Error('failed', { cause: grpc }))).toMatchObject({ code: 'INPUT_INVALID', exitCode: 2 })
   })
 
-  it('is UNEXPECTED and says itself where nobody foresaw it', () => {
+  it('is UNEXPECTED with the original message for an unknown error', () => {
     expect(failureOf(new TypeError('x is not a function'))).toMatchObject({
       code: 'UNEXPECTED',
       message: 'x is not a function',
@@ -60,11 +60,11 @@ describe('an error as the user sees it', () => {
     })
   })
 
-  it('is in the registry, and so in docs/errors.md, also where nobody foresaw it', () => {
+  it('has a registered code even for an unknown error', () => {
     expect(Object.keys(ERRORS)).toContain(failureOf(new TypeError('x is not a function')).code)
   })
 
-  it('of a target outside of the window sends to where the window is shown', async () => {
+  it('for TARGET_OUT_OF_RANGE suggests the status option that shows the recoverable window', async () => {
     const { stdout } = await holdfast('status', '--help')
     const [, option = 'none'] = /holdfast status (--\S+)/.exec(failureOf(new HoldfastError('TARGET_OUT_OF_RANGE', 'too early')).next) ?? []
     expect(stdout).toMatch(new RegExp(`${option} .*recoverable window`))

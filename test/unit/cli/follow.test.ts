@@ -1,4 +1,4 @@
-/** The end of what is followed, against a run whose answers come in a fixed order. */
+/** Tests the end of `holdfast follow` with a fake run that answers queries in a fixed order. */
 import type { WorkflowHandle } from '@temporalio/client'
 import { expect, test } from 'vitest'
 import type { CommandContext } from '../../../src/cli/context.ts'
@@ -8,7 +8,7 @@ import { catchStreams } from './support.ts'
 
 const view = (status: string) => ({ phase: 'capture', steps: [{ name: 'publish', status, seconds: 0.2 }] })
 
-/** The run ends while its first view is looked at: `publish` is running there, and done in the next. */
+/** Returns a run that ends during the first query. `publish` is running in that answer and done in the next. */
 function runThatEnds(): WorkflowHandle {
   const end = Promise.withResolvers<string>()
   let looked = 0
@@ -24,7 +24,7 @@ function runThatEnds(): WorkflowHandle {
   return { workflowId: 'backup/x', client: { connection }, result: () => end.promise, query } as unknown as WorkflowHandle
 }
 
-test('the last steps are told even where the run ends between two looks', async () => {
+test('prints the final steps even if the run ends between two polls', async () => {
   const streams = catchStreams()
   const context = { output: createOutput(false, streams) } as CommandContext
   expect(await followRun(context, runThatEnds())).toBe('a point')

@@ -20,7 +20,7 @@ beforeEach(async () => {
 afterEach(() => rm(dir, { recursive: true, force: true }))
 
 describe('holdfast init', () => {
-  it('writes a configuration that is valid and fits the keys, which only the owner may read', async () => {
+  it('writes a valid configuration and matching keys that only the owner can read', async () => {
     const { code, stdout } = await holdfast('init', '--no-connection', '--json', '--config', config)
     expect(code).toBe(0)
     const { identityFile, signingKeyFile } = JSON.parse(stdout)
@@ -30,7 +30,7 @@ describe('holdfast init', () => {
     for (const file of [identityFile, signingKeyFile]) expect((await stat(file)).mode & 0o777).toBe(0o600)
   })
 
-  it('tries the keys, and leaves neither key nor configuration if age cannot use them', async () => {
+  it('leaves no identity or configuration file if age cannot use the keys', async () => {
     await writeFile(join(dir, 'age'), '#!/bin/sh\necho unknown recipient type >&2; exit 1\n', { mode: 0o755 })
     vi.stubEnv('PATH', `${dir}:${process.env['PATH']}`)
     const { code, stderr } = await holdfast('init', '--no-connection', '--config', config).finally(() => vi.unstubAllEnvs())
@@ -39,14 +39,14 @@ describe('holdfast init', () => {
     for (const file of [config, join(dir, 'new/keys/identity.txt')]) await expect(stat(file)).rejects.toThrow('ENOENT')
   })
 
-  it('says what to keep safe, and shows no secret', async () => {
+  it('tells the user which file to keep safe, and prints no secret', async () => {
     const { stdout, stderr } = await holdfast('init', '--no-connection', '--config', config)
     expect(stdout).toMatch(/identity\.txt: without it nobody can read the backups/)
     expect(stdout + stderr).not.toMatch(/AGE-SECRET-KEY|PRIVATE KEY/)
     expect(await readFile(config, 'utf8')).not.toMatch(/AGE-SECRET-KEY|PRIVATE KEY/)
   })
 
-  it('backs up the configuration itself, and of the keys and the repository beside it nothing', async () => {
+  it('adds a source that backs up the configuration but not the keys or the repository', async () => {
     await holdfast('init', '--no-connection', '--config', config)
     const { sources } = await loadConfig(config)
     const source = sources['holdfast-config']
@@ -56,7 +56,7 @@ describe('holdfast init', () => {
     expect(found).toEqual(['.', 'holdfast.yaml'])
   })
 
-  it('overwrites nothing, and writes nothing at all where one file is there', async () => {
+  it('writes nothing if any of its files already exists', async () => {
     const keys = join(dir, 'keys')
     await holdfast('init', '--no-connection', '--config', join(dir, 'other.yaml'), '--keys', keys)
     const before = await readFile(join(keys, 'identity.txt'), 'utf8')
@@ -75,7 +75,7 @@ describe('holdfast init', () => {
   })
 })
 
-describe('the sources for the databases of a server', () => {
+describe('the sources generated for the databases of a server', () => {
   const NAMES: [database: string, source: string][] = [
     ['orders', 'orders'],
     ['ORDERS', 'orders-2'],
@@ -91,7 +91,7 @@ describe('the sources for the databases of a server', () => {
     [`${'x'.repeat(62)}ä`, `${'x'.repeat(62)}a`],
   ]
 
-  it('have valid names, each once, and lead to the databases, whatever these are called', async () => {
+  it('have valid, unique names and the right connection settings for any database name', async () => {
     const databases = NAMES.map(([name]) => ({ name }))
     expect(nameSources(databases).map(({ name, source }) => [name, source])).toEqual(NAMES)
     const password = `it's \\a "secret" \${x}`
@@ -109,7 +109,7 @@ describe('the sources for the databases of a server', () => {
     expect((await stat(passwordFile)).mode & 0o777).toBe(0o600)
   })
 
-  it('leave out databases that are not worth a backup', () => {
+  it('omit databases that are marked as left out', () => {
     expect(nameSources([{ name: 'postgres', leftOut: 'it is empty' }, { name: 'shop' }])).toEqual([{ name: 'shop', source: 'shop' }])
   })
 })

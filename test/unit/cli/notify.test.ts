@@ -41,7 +41,7 @@ afterAll(async () => {
 const notify = (...args: string[]) => holdfast('--config', join(folder, 'holdfast.yaml'), 'notify', ...args)
 
 describe('holdfast notify --test', () => {
-  it('says of each channel whether the message was sent, and ends with 3 where one was not', async () => {
+  it('reports the result of each channel, and exits with 3 if one failed', async () => {
     const { code, stdout } = await notify('--test')
     expect(stdout.trim().split('\n').sort()).toEqual([
       expect.stringMatching(/^FAILED {2}chat: 127\.0\.0\.1:\d+ answers with status 404: no_service$/),
@@ -52,7 +52,7 @@ describe('holdfast notify --test', () => {
     expect(headerOf(mail.mails[0] ?? '', 'Subject')).toBe('[P4] Test message of Holdfast')
   })
 
-  it('leaves nobody an incident to close', async () => {
+  it('resolves the test incident that it triggers', async () => {
     pager.received.length = 0
     expect(await notify('--test', '--channel', 'pager')).toMatchObject({ code: 0 })
     expect(pager.received.map(({ body }) => [body.event_action, body.dedup_key])).toEqual([
@@ -61,7 +61,7 @@ describe('holdfast notify --test', () => {
     ])
   })
 
-  it('names the channels that there are, or says where one is configured', async () => {
+  it('lists the channels if the name is unknown, and refers to the docs if none is configured', async () => {
     expect(await notify('--test', '--channel', 'ops-mail')).toMatchObject({
       code: 6,
       stderr: expect.stringContaining('choose one of chat, pager, ops'),

@@ -6,7 +6,7 @@ import { manifestOf } from '../../support/catalog.ts'
 
 const others = Object.keys(DRIVERS).filter((driver) => !driver.startsWith('postgres-'))
 
-it.each(others)('what follows an offline restore of %s is no dump of PostgreSQL, and the page that it names is there', async (driver) => {
+it.each(others)('the manual steps after an offline restore of %s use no PostgreSQL tools and refer to an existing page', async (driver) => {
   const next = listManualSteps(manifestOf('it', '20260101_000000_manual', [], { driver }), '/restored').join('\n')
   expect(next).not.toMatch(/pg_|psql|PGHOST/)
   const [page] = /src\/drivers\/\S+\.md/.exec(next) ?? []

@@ -10,7 +10,7 @@ import { run } from '../../../src/process/run.ts'
 import { computeCrc32 } from '../../../src/repository/stores/store.ts'
 import { createFolderStore } from '../../../src/repository/stores/folder.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'
-import { addPoint, catalogOn, manifestOf, proofOf, SIGNING, stranger } from '../../support/catalog.ts'
+import { addPoint, catalogOn, manifestOf, buildTestVerificationRecord, SIGNING, stranger } from '../../support/catalog.ts'
 import { holdfast } from './support.ts'
 
 const OLD = '20260101_000000_manual'
@@ -20,7 +20,7 @@ let repository: string
 let mine: Identity
 let count = 0
 
-/** Compressed and encrypted as the pipeline does it. */
+/** Stores an artifact, compressed and encrypted like the backup pipeline does. */
 async function put(id: string, part: string, role: string, plain: string): Promise<Artifact> {
   const file = join(dir, 'sealed')
   await run({ program: 'bash', args: ['-o', 'pipefail', '-c', `zstd -q -c | age -r ${mine.recipient} > ${file}`], stdin: plain })
@@ -64,7 +64,7 @@ const signed = `${SIGNING.keyId}=${SIGNING.publicKey}`
 const errorOf = ({ stderr }: { stderr: string }) => JSON.parse(stderr).error
 
 describe('restore --offline', () => {
-  it('gives the newest point as plain files in a private folder, with the commands that load them', async () => {
+  it('writes the newest recovery point as plain files in a private folder and prints the load commands', async () => {
     const into = fresh()
     const { code, stdout } = await offline(into, '--public-key', signed, 'orders')
     expect(code).toBe(0)
@@ -82,13 +82,13 @@ describe('restore --offline', () => {
     expect((await stat(into)).mode & 0o777).toBe(0o700)
   })
 
-  it('gives the point that was named', async () => {
+  it('restores the given recovery point', async () => {
     const into = fresh()
     expect((await offline(into, '--public-key', signed, 'orders', OLD)).code).toBe(0)
     expect(await readFile(join(into, 'directory', 'toc.dat'), 'utf8')).toBe('the old rows')
   })
 
-  it('believes nothing that the given keys did not sign', async () => {
+  it('rejects manifests that are not signed with the given keys', async () => {
     const failed = await offline(fresh(), '--public-key', `other=${generateSigningKey().publicKey}`, 'orders')
     expect([failed.code, errorOf(failed).code, errorOf(failed).next]).toEqual([
       7,
@@ -97,7 +97,7 @@ describe('restore --offline', () => {
     ])
   })
 
-  it('leaves no folder behind where the identity does not open it', async () => {
+  it('leaves no folder behind if the identity is wrong', async () => {
     const into = fresh()
     const other = await makeIdentity(dir, 'other.txt')
     const failed = await offline(into, '--public-key', signed, '--identity', other.file, 'orders')
@@ -105,7 +105,7 @@ describe('restore --offline', () => {
     expect(await readdir(dir)).not.toContain(into.split('/').at(-1))
   })
 
-  it('leaves no folder behind where an artifact was altered, and says which', async () => {
+  it('names a corrupt artifact and leaves no folder behind', async () => {
     const broken = '20260103_000000_manual'
     await publish(broken, 'the broken rows')
     const key = `holdfast/v1/orders/${broken}/data/directory/toc.dat.zst.age`
@@ -118,25 +118,25 @@ describe('restore --offline', () => {
     expect(await readdir(dir)).not.toContain(into.split('/').at(-1))
   })
 
-  it('names the newest points where the one that was named is not there: nobody has a configuration to list them with', async () => {
+  it('lists the newest recovery points if the given one does not exist', async () => {
     const failed = await offline(fresh(), '--public-key', signed, 'orders', '20250101_000000_manual')
     expect(errorOf(failed)).toMatchObject({ code: 'NOT_FOUND', object: '20250101_000000_manual' })
     expect(errorOf(failed).next).toMatch(new RegExp(`${NEW}, ${OLD}$`))
   })
 
-  it('asks for the id of a public key that came without, and repeats no key', async () => {
+  it('rejects a public key without an ID, and does not print the key', async () => {
     const failed = await offline(fresh(), '--public-key', SIGNING.publicKey, 'orders')
     expect(errorOf(failed)).toMatchObject({ code: 'INPUT_INVALID', message: expect.stringContaining('id=base64') })
     expect(failed.stderr).not.toContain(SIGNING.publicKey.slice(0, 10))
   })
 
-  it('says of a public key that was cut where a whole one stands, not how to make another', async () => {
+  it('refers to signing.publicKeys, not to init, if a public key is truncated', async () => {
     const failed = await offline(fresh(), '--public-key', `mine=${SIGNING.publicKey.slice(0, 20)}`, 'orders')
     expect(errorOf(failed)).toMatchObject({ object: 'mine', next: expect.stringContaining('signing.publicKeys') })
     expect(errorOf(failed).next).not.toContain('init')
   })
 
-  it('never writes into a folder that is there', async () => {
+  it('refuses a target folder that already exists', async () => {
     const failed = await offline(dir, '--public-key', signed, 'orders')
     expect([failed.code, errorOf(failed).code, errorOf(failed).object]).toEqual([2, 'INPUT_INVALID', dir])
   })
@@ -148,22 +148,22 @@ describe('restore --offline', () => {
     [['--public-key', signed, '--identity', '/nowhere/identity', 'orders'], 4, 'KEY_MISSING'],
     [['--public-key', signed, '--repository', 'ftp://x', 'orders'], 2, 'INPUT_INVALID'],
     [['--public-key', signed, '--repository', 'folder:/nowhere/at/all', 'orders'], 6, 'NOT_FOUND'],
-  ])('%j ends with %d and %s', async (args, code, name) => {
+  ])('%j exits with %d and %s', async (args, code, name) => {
     const failed = await offline(fresh(), ...args)
     expect([failed.code, errorOf(failed).code]).toEqual([code, name])
     expect(errorOf(failed).next).not.toBe('')
   })
 })
 
-describe('a planted point', () => {
-  it('is told by list and status with exit code 3, and is no point', async () => {
+describe('a forged recovery point', () => {
+  it('is reported by list and status with exit code 3, and is not listed', async () => {
     const other = join(dir, 'planted')
     await mkdir(other)
     const store = await createFolderStore(other)
     const catalog = catalogOn(store)
-    // Good and proved: nothing else asks for attention.
+    // The genuine recovery point is verified, so the forged one is the only cause of exit code 3.
     const manifest = await addPoint(store, OLD, { source: 'orders' })
-    await catalog.appendProof(proofOf(manifest, (await catalog.readManifest('orders', OLD)).digest))
+    await catalog.appendProof(buildTestVerificationRecord(manifest, (await catalog.readManifest('orders', OLD)).digest))
     await addPoint(store, NEW, { source: 'orders' }, catalogOn(store, stranger))
     const { openServices } = await import('../../../workers/services.ts')
     const { createProgram } = await import('../../../src/cli/program.ts')
@@ -198,7 +198,7 @@ describe('the commands that load the files', () => {
   const named = (...roles: string[]) => roles.map((role) => ({ role, part: role })) as unknown as Artifact[]
   const consistency = { time: '2026-01-01T00:00:00Z', database: { name: "it's" } }
 
-  it('make the database first where the archive cannot, and quote what the shell would read', () => {
+  it('create the database first if pg_restore cannot, and quote shell characters', () => {
     expect(
       listDumpLoadCommands({ artifacts: named('database'), consistency: { ...consistency, selection: { tables: ['a'] } } }, '/new place'),
     ).toEqual([`createdb 'it'\\''s'`, `pg_restore --dbname='it'\\''s' '/new place/database'`])
@@ -224,7 +224,7 @@ describe('the commands that load the files', () => {
 })
 
 describe('--repository', () => {
-  it('is a folder, or a bucket with what the environment says of its server', () => {
+  it('accepts ssh, folder and s3 locations', () => {
     expect(parseRepository('ssh://vault/srv/b')).toEqual({ type: 'ssh', host: 'vault', path: '/srv/b' })
     expect(parseRepository('ssh://me@vault:2222/srv/b')).toEqual({ type: 'ssh', user: 'me', host: 'vault', port: 2222, path: '/srv/b' })
     expect(parseRepository('folder:/srv/b')).toEqual({ type: 'folder', path: '/srv/b' })
@@ -232,13 +232,13 @@ describe('--repository', () => {
   })
 })
 
-// Last: a proof stays.
-it('newer points whose proofs failed are passed over, which ends with 3', async () => {
+// Must run last, because it adds failed verifications to the shared repository.
+it('restore --offline skips newer recovery points that failed verification and exits with 3', async () => {
   const catalog = catalogOn(await createFolderStore(repository))
   const newer = (await catalog.listPoints('orders')).map(({ id }) => id).filter((id) => id !== OLD)
   for (const id of newer) {
     const { manifest, digest } = await catalog.readManifest('orders', id)
-    await catalog.appendProof(proofOf(manifest, digest, { ok: false }))
+    await catalog.appendProof(buildTestVerificationRecord(manifest, digest, { ok: false }))
   }
   const { code, stdout } = await offline(fresh(), '--public-key', signed, 'orders')
   const warnings = newer.map((id) => expect.stringMatching(`${id} is newer, but was not used`))

@@ -7,7 +7,7 @@ import type { RunView } from '../../../src/contract/messages.ts'
 import { catchStreams } from './support.ts'
 
 describe('in a pipe', () => {
-  it('each line of progress comes once, plain, on stderr', () => {
+  it('prints each progress line once, as plain text on stderr', () => {
     const caught = catchStreams()
     const output = createOutput(false, caught)
     for (const line of ['capture', 'capture: dump', 'capture', 'capture: dump']) output.progress(line)
@@ -20,7 +20,7 @@ describe('in a pipe', () => {
 })
 
 describe('in a terminal', () => {
-  it('a line of progress replaces the one before, and fits the width', () => {
+  it('a progress line replaces the previous one and fits the width', () => {
     const caught = catchStreams({ isTTY: true, columns: 30 })
     const output = createOutput(false, caught)
     output.progress('capture: dump: 1.0 MB')
@@ -31,7 +31,7 @@ describe('in a terminal', () => {
     expect(caught.stderr).not.toContain('\n')
   })
 
-  it('what is done stays, above the live line; the live line is gone before the result', () => {
+  it('finished steps remain, and the progress line is cleared before the result', () => {
     const caught = catchStreams({ isTTY: true })
     const output = createOutput(false, caught)
     output.progress('dump')
@@ -54,27 +54,27 @@ describe('with --json', () => {
     expect(caught.stderr).toBe('')
   })
 
-  it('a command without a result answers null', () => {
+  it('a command without a result prints null', () => {
     const caught = catchStreams()
     createOutput(true, caught).result(undefined, [])
     expect(JSON.parse(caught.stdout)).toBeNull()
   })
 })
 
-describe('what a run shows', () => {
+describe('the progress of a run', () => {
   const view: RunView = { phase: 'fence', steps: [], paused: false, log: [], noReturn: false }
 
-  it('is whom it waits for, before anything else', () => {
+  it('shows a pending operator decision instead of the phase', () => {
     const awaiting = { what: 'fence', why: 'the host is gone', can: ['attestFenced', 'abort'] }
     expect(formatRunPhase({ ...view, awaiting })).toBe('waiting for you: fence: the host is gone (attestFenced, abort)')
   })
 
-  it('is the plan and how many approvals it has, while it awaits them', () => {
+  it('shows the plan and the approval count while awaiting approval', () => {
     const plan = { hash: 'abc', text: ['fence east', 'promote west'], approvals: [], needed: 1 }
     expect(formatRunPhase({ ...view, phase: 'approval', plan })).toBe('approval: plan abc: fence east; promote west (0 of 1)')
   })
 
-  it('is the phase and the step that runs', () => {
+  it('shows the phase and the running step', () => {
     const steps = [
       { name: 'stop', status: 'done' as const },
       { name: 'pin', status: 'running' as const },
@@ -83,14 +83,14 @@ describe('what a run shows', () => {
     expect(formatRunPhase({ ...view, steps, paused: true })).toBe('paused: pin')
   })
 
-  it('has steps with time and detail, and bytes with an estimate', () => {
+  it('shows steps with duration and detail, and bytes with an estimated total', () => {
     expect(formatStep({ name: 'dump', status: 'done', seconds: 1.26, detail: '3 objects' })).toBe('  done     dump 1.3 s: 3 objects')
     expect(formatProgress({ phase: 'dump', bytes: 1_500_000, totalBytes: 30_000_000 })).toBe('dump 1.5 MB of about 30.0 MB')
   })
 })
 
-describe('a run that was left', () => {
-  it('goes on, and says how to watch and to stop it', () => {
+describe('a detached run', () => {
+  it('prints the commands to follow and cancel it', () => {
     expect(new Detached('backup/orders/1').answer().lines).toEqual([
       'backup/orders/1 continues without you',
       'to watch it: holdfast follow backup/orders/1',
@@ -98,7 +98,7 @@ describe('a run that was left', () => {
     ])
   })
 
-  it.each(['failover/shop', 'failback/shop', 'rebuild-standby/shop'])('is aborted, not cancelled, where %s waits for operators', (id) => {
+  it.each(['failover/shop', 'failback/shop', 'rebuild-standby/shop'])('suggests abort instead of cancel for %s', (id) => {
     expect(new Detached(id).answer().value).toMatchObject({ stop: `holdfast abort ${id} --reason <text>` })
   })
 })
@@ -107,7 +107,7 @@ describe('numbers and tables', () => {
   it('bytes have a unit', () => {
     expect([0, 999, 1000, 1_234_567, 5e12].map(formatBytes)).toEqual(['0 B', '999 B', '1.0 kB', '1.2 MB', '5.0 TB'])
   })
-  it('columns are as wide as they need', () => {
+  it('columns are padded to their widest cell', () => {
     expect(
       formatColumns([
         ['a', 'bb'],

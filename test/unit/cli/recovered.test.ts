@@ -1,7 +1,7 @@
 import { expect, it } from 'vitest'
 import { formatRecoveryReport } from '../../../src/temporal/runs/format.ts'
 
-it('a recovery names what was not there without a command for it, and prints each command as it is to be run', () => {
+it('a recovery report prints runnable commands, and only a warning for a table that did not exist', () => {
   const copyBack = 'holdfast copy-back shop pitr-1 --table public.kept'
   const lines = formatRecoveryReport({
     source: 'shop',

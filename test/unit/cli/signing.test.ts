@@ -27,7 +27,7 @@ async function rotate(publicKey: string, privateKeyFile: string): Promise<void> 
 const opened = async () => openSigner((await loadConfig(config)).signing)
 
 describe('a new signing key', () => {
-  it('is made for its owner only, and signs once it stands in the configuration', async () => {
+  it('is readable only by its owner, and is used once it is configured', async () => {
     const { stdout } = await make('--id', 'next')
     const { keyId, publicKey } = JSON.parse(stdout) as { keyId: string; publicKey: string }
     expect((await stat(file())).mode & 0o777).toBe(0o600)
@@ -36,7 +36,7 @@ describe('a new signing key', () => {
     expect([keyId, (await opened())?.keyId]).toEqual(['next', 'next'])
   })
 
-  it('takes the name of no other, and the place of no file', async () => {
+  it('cannot reuse an existing key ID or overwrite a file', async () => {
     const { signing } = await loadConfig(config)
     expect(await make('--id', signing.keyId)).toMatchObject({ code: 2, stderr: expect.stringContaining('has a key') })
     expect((await make('--id', 'next')).code).toBe(0)
@@ -61,25 +61,25 @@ describe('a new signing key', () => {
     'esc\u001b[31m',
     'ключ',
     'x'.repeat(64),
-  ])('is not called %j: nothing is made, and the refusal says what a name is', async (id) => {
+  ])('with the invalid ID %j is refused with the naming rule, and no file is created', async (id) => {
     const { code, stderr } = await make(`--id=${id}`)
     expect(code).toBe(2)
     expect(JSON.parse(stderr).error).toMatchObject({ code: 'INPUT_INVALID', message: expect.stringContaining('use a letter') })
     await expect(stat(file())).rejects.toThrow('ENOENT')
   })
 
-  it.each(['key-2027', 'Db1', 'host.example.com', 'a_b'])('may be called %s', async (id) => {
+  it.each(['key-2027', 'Db1', 'host.example.com', 'a_b'])('may have the ID %s', async (id) => {
     expect(await make('--id', id)).toMatchObject({ code: 0, stdout: expect.stringContaining(`"keyId": "${id}"`) })
   })
 
-  it('that openssl makes does as well', async () => {
+  it('can also be generated with openssl', async () => {
     await run({ program: 'openssl', args: ['genpkey', '-algorithm', 'ed25519', '-out', file()] })
     const shown = await run({ program: 'sh', args: ['-c', 'openssl pkey -in "$0" -pubout -outform DER | tail -c 32 | base64', file()] })
     await rotate(shown.stdout.trim(), 'signing-next.pem')
     expect((await opened())?.keyId).toBe('next')
   })
 
-  it('under the id of another is refused before anything is signed', async () => {
+  it('is refused if the private key does not match the configured key ID', async () => {
     const { stdout } = await make('--id', 'next')
     const { signing } = await loadConfig(config)
     await rotate((JSON.parse(stdout) as { publicKey: string }).publicKey, signing.privateKeyFile ?? '')

@@ -13,7 +13,7 @@ const POINTS = [
 ]
 
 describe('statistics of a source', () => {
-  it('count points by kind, with their sizes, the oldest, the newest and how many are proved', () => {
+  it('count recovery points by kind and verification state, with sizes and the oldest and newest time', () => {
     expect(computeSourceStats(POINTS, {}, NOW)).toEqual({
       total_backups: 3,
       total_size_bytes: 3000,
@@ -35,7 +35,7 @@ describe('statistics of a source', () => {
     [{ autoVerify: false }, POINTS, []],
     [{ sizeLimit: '100GB' }, [point('2025-10-18T21:00:00Z', 'manual', true, 101 * 1024 ** 3)], ['Backup size 101.00GB exceeds threshold']],
     [{ sizeLimit: '100GB' }, [point('2025-10-18T21:00:00Z', 'manual', true, 100 * 1024 ** 3)], []],
-  ])('with %j alert where a threshold is passed', (thresholds, points, alerts) => {
+  ])('with %j raise an alert only if a threshold is exceeded', (thresholds, points, alerts) => {
     expect(computeSourceStats(points, thresholds, NOW).alerts).toEqual(alerts)
   })
 
@@ -49,11 +49,11 @@ describe('statistics of a source', () => {
     ['so small that shares say nothing', [sized('1', 'full', 1e5), sized('2', 'full', 9e5)], []],
     ['as the one before by now', [sized('1', 'full', 1e6), sized('2', 'full', 3e6), sized('3', 'full', 3e6)], []],
     ['the same point in two repositories', [sized('1', 'full', 2e6), sized('2', 'full', 2e6), sized('2', 'full', 2e6)], []],
-  ])('alert of a newest point that is %s as they should', (_, points, said) => {
+  ])('raise a size change alert only if warranted, with a newest recovery point that is %s', (_, points, said) => {
     expect(computeSourceStats(points).alerts).toEqual(said.map((sizes) => `Backup size changed more than 50%: ${sizes}`))
   })
 
-  it('are shown with their alerts, and of nothing too', () => {
+  it('are formatted with their alerts, and also for an empty source', () => {
     const lines = formatSourceStats('store', computeSourceStats(POINTS, { autoVerify: true }, NOW))
     expect(lines).toContain('by kind: 2 scheduled, 1 manual')
     expect(lines).toContain('ALERT 1 unverified backups')

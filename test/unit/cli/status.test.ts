@@ -10,19 +10,19 @@ const point = (hoursAgo: number, good = false, source = 'orders'): PointSummary 
   return { source, id: `point-${hoursAgo}`, createdAt, good } as PointSummary
 }
 
-describe('how a source stands', () => {
-  it('is its newest point, its newest good one and whether the newest is fresh', () => {
+describe('the status of a source', () => {
+  it('has the newest recovery point, the newest verified one and the freshness', () => {
     const status = computeSourceStatus('orders', [point(30, true), point(2), point(1, true, 'others')], '25h', NOW)
     expect(status).toEqual({ source: 'orders', points: 2, newest: 'point-2', ageHours: 2, newestGood: 'point-30', fresh: true })
   })
 
-  it('is stale beyond its freshness, and where there is no point at all', () => {
+  it('is stale if the freshness limit is exceeded or there is no recovery point', () => {
     expect(computeSourceStatus('orders', [point(26)], '25h', NOW).fresh).toBe(false)
     expect(computeSourceStatus('orders', [], '25h', NOW).fresh).toBe(false)
     expect(computeSourceStatus('orders', [], undefined, NOW)).toEqual({ source: 'orders', points: 0 })
   })
 
-  it('is not well while a failed proof stands, however good an older point is', () => {
+  it('lists a failed verification until a newer one passes, even if an older recovery point is verified', () => {
     const proved = (hoursAgo: number, ok: boolean): PointSummary => {
       const at = new Date(NOW - (hoursAgo - 1) * 3_600_000).toISOString()
       return { ...point(hoursAgo, ok), proof: { depth: 'full', at, ok } }
@@ -32,7 +32,7 @@ describe('how a source stands', () => {
     expect(computeSourceStatus('orders', [proved(30, true), proved(4, false), proved(2, true)], '25h', NOW).failed).toBeUndefined()
   })
 
-  it('says loudly what is missing', () => {
+  it('shows UNVERIFIED, NONE and STALE in the table', () => {
     const { sources } = overviewOf({
       sources: [{ ...well, verified: undefined, ...computeSourceStatus('orders', [point(26)], '25h', NOW) }],
     })
@@ -47,7 +47,7 @@ describe('the recoverable window', () => {
     to: { lsn: '0/9000', time: '2026-01-15T11:59:00Z', wal: '0' },
   }
 
-  it('is told from moment to moment, with its gaps', () => {
+  it('is shown with its start, end and gaps', () => {
     const gaps = [{ timeline: 2, missing: 3, afterWal: '000000020000000000000004', beforeWal: '000000020000000000000008' }]
     expect(formatRecoveryWindows({ source: 'orders', points: 1, window: { windows: [stretch], gaps } })).toEqual([
       'window of orders: 2026-01-14T02:00:00Z (0/2000) to 2026-01-15T11:59:00Z (0/9000), timeline 2, from 20260114-020000F',
@@ -55,7 +55,7 @@ describe('the recoverable window', () => {
     ])
   })
 
-  it('names points that are left by themselves, and takes what has expired for no gap', () => {
+  it('shows isolated recovery points separately, and does not show expired WAL as a gap', () => {
     const from = { lsn: '0/1000', time: '2025-01-14T02:00:00Z', label: '20250114-020000F' }
     const old = { timeline: 2, from, to: stretch.to, alone: true as const }
     const gaps = [{ timeline: 2, missing: 900, afterWal: 'a', beforeWal: 'b', expired: true as const }]
@@ -65,7 +65,7 @@ describe('the recoverable window', () => {
     ])
   })
 
-  it('is NONE where no backup has its WAL, and not known where the engine does not answer', () => {
+  it('is NONE if no backup has its WAL, and UNKNOWN if the engine cannot be queried', () => {
     expect(formatRecoveryWindows({ source: 'orders', points: 0, window: { windows: [], gaps: [] } })).toEqual([
       'window of orders: NONE: there is no backup with its WAL',
     ])

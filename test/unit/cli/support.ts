@@ -1,13 +1,13 @@
-/** The program in this process, with its streams caught and nothing behind it. */
+/** Runs the CLI in this process with captured output streams and without services. */
 import { createProgram } from '../../../src/cli/program.ts'
 import type { Streams } from '../../../src/cli/output.ts'
 
-export interface Caught extends Streams {
+export interface CapturedStreams extends Streams {
   readonly stdout: string
   readonly stderr: string
 }
 
-export function catchStreams({ isTTY = false, columns = 80 } = {}): Caught {
+export function catchStreams({ isTTY = false, columns = 80 } = {}): CapturedStreams {
   const [stdout, stderr]: [string[], string[]] = [[], []]
   return {
     out: { write: (text: unknown) => stdout.push(String(text)) > 0 },

@@ -1,4 +1,7 @@
-/** What verify --unverified passes over and where it stops; test/workflows/backup-cases.slow.test.ts has the proofs themselves. */
+/**
+ * Tests which recovery points `verify --unverified` skips and when it stops. test/workflows/backup-cases.slow.test.ts covers the
+ * verifications themselves.
+ */
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -46,14 +49,14 @@ async function run({ problems = [] as CatalogProblem[], thaw = false, fails = []
   return { asked, exit: await ended.catch((error: HoldfastError) => error.code), stdout: streams.stdout }
 }
 
-it('points in an archive class, and what rests on one, are passed over and named, unless they are asked for', async () => {
+it('skips and reports archived recovery points and their dependents, unless retrieval is requested', async () => {
   const { asked, exit, stdout } = await run()
   expect([asked, exit]).toEqual([[warm.id], EXIT.degraded])
   for (const { id } of [cold, onCold]) expect(stdout).toContain(`Skipped ${id}: it is in an archive storage class`)
   expect(await run({ thaw: true })).toMatchObject({ asked: [warm.id, onCold.id, cold.id], exit: EXIT.ok })
 })
 
-it('a record that cannot be trusted is told, and asks for attention', async () => {
+it('reports an untrusted record and exits as degraded', async () => {
   const problem = { key: 'holdfast/v1/orders/x/manifest.json', code: 'SIGNATURE_INVALID', message: 'planted' }
   expect(await run({ thaw: true, problems: [problem] })).toMatchObject({
     exit: EXIT.degraded,
@@ -61,6 +64,6 @@ it('a record that cannot be trusted is told, and asks for attention', async () =
   })
 })
 
-it('where Temporal is away nothing more is asked of it', async () => {
+it('stops after the first recovery point if Temporal is unreachable', async () => {
   expect(await run({ thaw: true, fails: [warm.id] })).toMatchObject({ asked: [warm.id], exit: 'TEMPORAL_UNREACHABLE' })
 })

@@ -1,4 +1,4 @@
-/** What is to be seen of an archive: an engine that has stopped to ship its log, what is missing, what nobody can read. */
+/** Tests how `holdfast wal-list` reports stalled archiving, missing segments and unreadable records. */
 import { mkdir, mkdtemp, readFile, rm, utimes, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -39,14 +39,14 @@ afterAll(async () => {
 })
 const list = (...more: string[]) => holdfast('--config', config, 'wal-list', 'pages', ...more)
 
-it('nothing at all, and nothing for too long, end with 3; what is new enough ends with 0', async () => {
+it('--within exits with 3 if the archive is empty or stale, and with 0 if a segment is recent', async () => {
   expect(await list('--within', '5m')).toMatchObject({ code: 3, stdout: expect.stringContaining('STALE nothing is archived') })
   expect((await list()).code).toBe(0)
   const store = await openStore('near', await initFolderRepository(folder))
   for (const name of ['1-100.wal', '101-200.wal']) await pushWal(under.on(store, 'pages'), await under.file(name))
   store.close()
   expect(await list('--within', '5m')).toMatchObject({ code: 0, stdout: expect.not.stringContaining('STALE') })
-  // The older of the two makes no difference.
+  // Only the newest segment counts.
   const tenMinutesAgo = new Date(Date.now() - 600_000)
   const age = (name: string) => utimes(join(folder, walRecordKey('pages', parseWalName(name))), tenMinutesAgo, tenMinutesAgo)
   await age('1-100.wal')
@@ -56,7 +56,7 @@ it('nothing at all, and nothing for too long, end with 3; what is new enough end
   expect((await list('--within', '15m')).code).toBe(0)
 })
 
-it('what is missing between names that count is named and ends with 3; of others nobody says that none are', async () => {
+it('reports gaps in numbered names with exit code 3, and states that unnumbered files cannot be checked', async () => {
   const store = await openStore('near', await initFolderRepository(folder))
   for (const name of ['seg-001', 'seg-002', 'seg-004', 'notes', '000000010000000000000001.partial'])
     await pushWal(under.on(store, 'pages'), await under.file(name))
@@ -72,7 +72,7 @@ it('what is missing between names that count is named and ends with 3; of others
   ])
 })
 
-it('the source whose log it is says what its segments look like, where they follow upon nothing', async () => {
+it('uses the segment naming of the source to find gaps if the names alone are ambiguous', async () => {
   const store = await openStore('near', await initFolderRepository(folder))
   await pushWal(under.on(store, 'pages'), await under.file('301-400.wal'))
   await pushWal(under.on(store, 'pages'), await under.file('351-500.wal'))
@@ -85,7 +85,7 @@ it('the source whose log it is says what its segments look like, where they foll
 })
 
 describe('with --records', () => {
-  // Made with segments of 1 MiB: the size stands in a record.
+  // The segments are 1 MiB. Their size is stored in the records.
   const LOG = [1, 2, 3, 4].map((number) => `00000001000000000000000${number}`)
   const HISTORY = '00000002.history'
   const recordOf = (name: string) => join(folder, walRecordKey('shop', parseWalName(name)))
@@ -103,13 +103,13 @@ describe('with --records', () => {
     store.close()
   })
 
-  it('an archive whose every record can be read says so, and ends with 0', async () => {
+  it('reports that every record is readable and exits with 0', async () => {
     expect(await shop('--records')).toMatchObject({ code: 0, stdout: expect.stringMatching(/\nevery record was read\n$/) })
     expect(JSON.parse((await shop('--json', '--records')).stdout)).toMatchObject({ unreadable: [], segmentBytes: MIB })
     expect(JSON.parse((await shop('--json')).stdout)).not.toHaveProperty('unreadable')
   })
 
-  it('each file is named whose key is not known, whose record was altered or damaged, and it ends with 3', async () => {
+  it('lists each record that has an unknown key or is modified or corrupt, and exits with 3', async () => {
     const [first = '', second = '', , last = ''] = LOG
     const written = async (name: string) => JSON.parse(await readFile(recordOf(name), 'utf8'))
     const former = createSigner({ keyId: 'key-2026', ...generateSigningKey() })
@@ -137,6 +137,6 @@ describe('with --records', () => {
   })
 })
 
-it('a time that is none is refused before anything is opened', async () => {
+it('refuses an invalid --within duration', async () => {
   expect(await list('--within', 'soon')).toMatchObject({ code: 2, stderr: expect.stringContaining('like 15m') })
 })

@@ -1,4 +1,4 @@
-/** An archive that no source names is shortened by its owner, who says where the oldest base backup begins. */
+/** Tests `holdfast wal-prune`, which prunes an archive that no source uses. The user gives the start of the oldest base backup. */
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -52,13 +52,13 @@ const names = async () => {
   return held.map(({ name }) => name).sort()
 }
 
-it('a slip of the pen removes nothing: what is meant to stay has to be there', async () => {
+it('deletes nothing if the oldest segment to keep is invalid or not in the archive', async () => {
   expect(await prune(at(40))).toMatchObject({ code: 6, stderr: expect.stringContaining('wal-list pages') })
   expect(await prune('latest')).toMatchObject({ code: 2, stderr: expect.stringContaining('oldest segment to keep') })
   expect(await names()).toHaveLength(5)
 })
 
-it('the log of a source is refused: its points say what they need', async () => {
+it('refuses an archive that a source uses', async () => {
   const nodes = { one: { url: 'http://127.0.0.1:1', dataDir: '/pages' } }
   await configure({ sources: { book: { driver: 'raft-cluster', repository: 'near', nodes, wal: { archive: 'pages' } } } })
   expect(await prune(at(3))).toMatchObject({ code: 4, stderr: expect.stringContaining('archives.pages.keep') })
@@ -66,7 +66,7 @@ it('the log of a source is refused: its points say what they need', async () => 
   expect(await names()).toHaveLength(5)
 })
 
-it('what a dry run names goes, and what the base backup begins with stays', async () => {
+it('deletes the segments that a dry run lists, and keeps the first segment of the base backup', async () => {
   expect(await prune(LABEL, '--dry-run')).toMatchObject({ code: 0, stdout: expect.stringContaining(`would go: ${at(1)} to ${at(2)}`) })
   expect(await names()).toHaveLength(5)
   expect(await prune(LABEL)).toMatchObject({ code: 0, stdout: expect.stringContaining(`removed: ${at(1)} to ${at(2)}`) })

@@ -35,17 +35,17 @@ function problemsOf(text: string): { line: number; path: string; message: string
   return []
 }
 
-describe('copies of a source', () => {
-  it('are none where nothing is said', () => {
+describe('the replica targets of a source', () => {
+  it('are empty by default', () => {
     expect(listReplicaTargets(sourceOf())).toEqual([])
     expect(listSourceRepositories(sourceOf())).toEqual(['hot'])
   })
 
-  it('go to a repository that is named, after each backup, and are read there', () => {
+  it('default to replication after each backup, with WAL and read verification', () => {
     expect(listReplicaTargets(sourceOf('copies: [dr]'))).toEqual([{ to: 'dr', log: true, verify: 'read' }])
   })
 
-  it('go off-site weekly and stay for a year there, while the source keeps thirty days and goes to a second region at once', () => {
+  it('can each have their own schedule, kinds and retention', () => {
     const source = sourceOf(
       'schedules: { scheduled: { calendar: "daily 02:00" } }',
       'copies: [dr, { to: offsite, kinds: [scheduled], newest: 1, schedule: { calendar: "Sun 04:00" } }]',
@@ -60,7 +60,7 @@ describe('copies of a source', () => {
     expect(resolveRetentionRules(source, 'dr')).toMatchObject({ keepLast: 7, keepWithin: '30d' })
   })
 
-  it('with a calendar have a schedule, the others none', () => {
+  it('get a Temporal schedule only if they have a calendar', () => {
     const text = config('copies: [dr, { to: offsite, schedule: { calendar: "Sun 04:00", timezone: Europe/Berlin } }]')
     const copies = planSchedules(parseConfig(text, 'holdfast.yaml')).filter(({ workflowType }) => workflowType === 'copyPoints')
     expect(copies).toMatchObject([
@@ -73,7 +73,7 @@ describe('copies of a source', () => {
     ])
   })
 
-  it('name repositories that there are, each once, and not that of the source', () => {
+  it('must be existing, distinct repositories other than the source repository', () => {
     expect(problemsOf(config('copies: [rd, hot, dr, { to: dr }]'))).toMatchObject([
       { path: 'sources.store.copies[0]', message: expect.stringContaining('dr') },
       { path: 'sources.store.copies[1]', message: expect.stringContaining('repository of the source itself') },
@@ -81,7 +81,7 @@ describe('copies of a source', () => {
     ])
   })
 
-  it('have a calendar and a time zone that are understood', () => {
+  it('must have a valid calendar and time zone', () => {
     const problems = problemsOf(config('copies: [{ to: dr, schedule: { calendar: "someday", timezone: "Moon/Sea" } }]'))
     expect(problems.map(({ path }) => path)).toEqual([
       'sources.store.copies[0].schedule.calendar',
@@ -89,14 +89,14 @@ describe('copies of a source', () => {
     ])
   })
 
-  it('are refused for points that lie in the repository of pgBackRest, with what it has for that', () => {
+  it('are refused for pgBackRest sources, with a hint to use repo2-path', () => {
     const physical = config('host: db1', 'stanza: orders', 'connection: host=db1', 'pgbackrestConfig: /etc/pgbackrest.conf', 'copies: [dr]')
       .replace('driver: files', 'driver: postgres-physical')
       .replace('    root: /var/lib/store\n', '')
     expect(problemsOf(physical)).toMatchObject([{ path: 'sources.store.copies', message: expect.stringContaining('repo2-path') }])
   })
 
-  it('are where a command may look, and nowhere else', () => {
+  it('are the only other repositories that a command can select', () => {
     const source = sourceOf('copies: [dr]')
     expect(selectRepositories(source, 'store')).toEqual(['hot', 'dr'])
     expect(selectRepositories(source, 'store', 'dr')).toEqual(['dr'])

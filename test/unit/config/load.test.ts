@@ -21,37 +21,37 @@ sources:
     verify: { read: weekly, checks: [{ sql: select true }] }
 `
 
-interface Found {
+interface ConfigProblem {
   line: number
   path: string
   message: string
 }
 
-function problemsOf(text: string): Found[] {
+function problemsOf(text: string): ConfigProblem[] {
   try {
     parseConfig(text, 'holdfast.yaml')
   } catch (error) {
     const { code, details } = error as HoldfastError
     expect(code).toBe('CONFIG_INVALID')
-    return details.problems as Found[]
+    return details.problems as ConfigProblem[]
   }
   return []
 }
-const about = (text: string, path: string): Found | undefined => problemsOf(text).find((problem) => problem.path === path)
-/** The good configuration with one line written otherwise. */
-const but = (line: string, otherwise: string): string => {
+const findProblemAt = (text: string, path: string): ConfigProblem | undefined => problemsOf(text).find((problem) => problem.path === path)
+/** Returns the valid configuration with one piece of text replaced. */
+const configWith = (line: string, otherwise: string): string => {
   expect(good).toContain(line)
   return good.replace(line, otherwise)
 }
 
-describe('a configuration', () => {
-  it('is read with its defaults', () => {
+describe('loading a configuration', () => {
+  it('applies defaults', () => {
     const config = parseConfig(good, 'holdfast.yaml')
     expect(config.temporal).toEqual({ address: '127.0.0.1:7233', namespace: 'default' })
     expect(config.sources.orders).toMatchObject({ driver: 'postgres-logical', jobs: 2, connection: '$' + '{env:ORDERS_DSN}' })
   })
 
-  it('tells all problems at once, each with its line, key and what would be right', () => {
+  it('reports all problems at once, each with its line and key', () => {
     const problems = problemsOf(`repositories:
   hot: { type: s4 }
   x:
@@ -130,25 +130,25 @@ extra: 1
     ['{ sql: select true }', 'true', 'sources.orders.verify.checks[0]', 'must be a mapping of keys to values'],
     ['  orders:', '  Orders:', 'sources.Orders', 'lower case letters'],
     ['keyId: a', 'keyId: b', 'signing.publicKeys', 'no public key for keyId "b"'],
-  ])('says for %s written %s what would be right', (line, otherwise, path, message) => {
-    expect(about(but(line, otherwise), path)?.message).toContain(message)
+  ])('suggests a correction if %s is changed to %s', (line, otherwise, path, message) => {
+    expect(findProblemAt(configWith(line, otherwise), path)?.message).toContain(message)
   })
 
-  it('refuses post-quantum keys beside others, which age would refuse at each backup', () => {
-    const keys = (encryption: string) => about(but('{ recipients: [age1abc] }', encryption), 'encryption')?.message
+  it('refuses a mix of post-quantum and classic recipients, which age would reject at every backup', () => {
+    const keys = (encryption: string) => findProblemAt(configWith('{ recipients: [age1abc] }', encryption), 'encryption')?.message
     expect(keys('{ recipients: [age1pq1abc, age1abc] }')).toMatch(/post-quantum/)
     expect(keys('{ recipients: [age1pq1abc], breakGlass: age1abc }')).toMatch(/post-quantum.*breakGlass/)
     expect(keys('{ recipients: [age1pq1abc, age1tagpq1abc], breakGlass: age1pq1def }')).toBeUndefined()
     expect(keys('{ recipients: [age1abc], breakGlass: age1def }')).toBeUndefined()
   })
 
-  it('says in its message the file, each line and each key', () => {
-    expect(() => parseConfig(but('type: s3', 'type: s4'), '/etc/holdfast.yaml')).toThrow(
+  it('names the file, line and key in the error message', () => {
+    expect(() => parseConfig(configWith('type: s3', 'type: s4'), '/etc/holdfast.yaml')).toThrow(
       '/etc/holdfast.yaml has one problem:\n  line 2: repositories.hot.type: must be one of',
     )
   })
 
-  it('that is no YAML is told by line, all of it, without quoting what may be a secret', () => {
+  it('reports YAML errors by line without quoting possible secrets', () => {
     const text = `a: [1\nsecretAccessKey: "hunter2hunter2\n`
     expect(problemsOf(text).length).toBeGreaterThan(0)
     expect(JSON.stringify(problemsOf(text))).not.toContain('hunter2')
@@ -161,13 +161,13 @@ extra: 1
     expect(problemsOf('just a text')).toMatchObject([{ line: 1, message: 'must be a mapping of keys to values' }])
   })
 
-  it('shows no value that may be a secret', () => {
+  it('does not print an invalid value that may be a secret', () => {
     const text = good.replace('connection: $' + '{env:ORDERS_DSN}', 'connection: [hunter2hunter2]')
     expect(problemsOf(text)).toHaveLength(1)
     expect(JSON.stringify(problemsOf(text))).not.toContain('hunter2')
   })
 
-  it('is loaded from its file, or says that there is none', async () => {
+  it('reads the file, or reports that it does not exist', async () => {
     const dir = mkdtempSync(join(tmpdir(), 'holdfast-config-'))
     try {
       const file = join(dir, 'holdfast.yaml')

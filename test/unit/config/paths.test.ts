@@ -40,7 +40,7 @@ sources:
   return loadConfig('../holdfast.yaml')
 }
 
-it('a relative path begins in the folder of the configuration, wherever the program was started', async () => {
+it('relative paths are resolved against the configuration folder, not the working directory', async () => {
   const { encryption, signing, repositories, sources } = await load()
   expect(encryption.identityFile).toBe(join(home, 'keys/identity.txt'))
   expect(signing).toMatchObject({ privateKeyFile: join(home, 'keys/signing.pem'), publicKeys: { ofTheFile: 'QQ==' } })
@@ -56,13 +56,13 @@ it('a relative path begins in the folder of the configuration, wherever the prog
   expect(await resolveSecret(connection.split(' ')[0] ?? '')).toBe('host=db1')
 })
 
-it('of gpg.home too: a keyring that is only where the program was started is named', async () => {
+it('refuses a gpg.home that exists only relative to the working directory', async () => {
   await mkdir(join(elsewhere, 'keyring'))
   await expect(load()).rejects.toMatchObject({ details: { problems: [{ path: 'sources.notes.gpg.home' }] } })
   await rm(join(elsewhere, 'keyring'), { recursive: true })
 })
 
-it('a path that leads somewhere only from where the program was started is refused, with both places', async () => {
+it('refuses a path that exists only relative to the working directory, and names both locations', async () => {
   await expect(load('signing.pem')).rejects.toMatchObject({
     code: 'CONFIG_INVALID',
     details: { problems: [{ line: 3, path: 'signing.privateKeyFile' }] },
@@ -70,7 +70,7 @@ it('a path that leads somewhere only from where the program was started is refus
   })
 })
 
-it('a default path is not refused for a file of that name where the program was started', async () => {
+it('does not refuse a default path if the working directory has a file of the same name', async () => {
   await writeFile(join(elsewhere, 'tokens.json'), '{}')
   expect((await load()).access.tokensFile).toBe(join(home, 'tokens.json'))
 })

@@ -1,8 +1,8 @@
 import { describe, expect, it } from 'vitest'
 import { renderConfigDocs, findOutdatedDocs } from '../../../scripts/config-reference.ts'
 
-describe('the reference of holdfast.yaml', () => {
-  it('is what the schema gives: else run node scripts/config-reference.ts', () => {
+describe('the holdfast.yaml reference', () => {
+  it('matches the schema (regenerate with node scripts/config-reference.ts)', () => {
     expect(findOutdatedDocs()).toEqual([])
   })
 
@@ -17,7 +17,7 @@ describe('the reference of holdfast.yaml', () => {
     for (const key of keys) expect(page).toMatch(new RegExp(`\\b${key}\\b`))
   })
 
-  it('says once, and before the kinds of a part, what all of them have', () => {
+  it('lists settings common to all drivers once, before the driver-specific tables', () => {
     const { 'config.md': page = '' } = renderConfigDocs()
     const rows = page.split('\n').filter((line) => line.startsWith('| `retention.keepLast` |'))
     expect(rows).toHaveLength(1)

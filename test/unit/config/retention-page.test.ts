@@ -1,4 +1,4 @@
-/** docs/retention.md: what it shows is a configuration, and what the rules make of it is what it says. */
+/** Checks that the examples in docs/retention.md are valid configuration and produce the documented rules. */
 import { readFileSync } from 'node:fs'
 import { expect, it } from 'vitest'
 import { parseDocument } from 'yaml'
@@ -10,8 +10,8 @@ const [source = '', kinds = '', repositories = '', _shrink = '', limited = '', c
   ...page.matchAll(/```yaml\n([\s\S]*?)```/g),
 ].map(([, block]) => block ?? '')
 
-/** The fragment with what it leaves out. */
-function whole(fragment: string) {
+/** Completes a YAML fragment to a full configuration and parses it. */
+function parseFragment(fragment: string) {
   const shown = parseDocument(fragment).toJS() as { sources?: { orders: object }; repositories?: object }
   const orders = {
     connection: 'host=db1',
@@ -31,13 +31,13 @@ function whole(fragment: string) {
   )
 }
 const rulesIn = (text: string, repository = 'hot') => {
-  const { orders } = whole(text).sources
+  const { orders } = parseFragment(text).sources
   return orders && resolveRetentionRules(orders, repository)
 }
-/** A `retention` of the page in the source that it begins with. */
+/** Inserts a `retention` example into the page's first example source. */
 const inSource = (line: string) => source.replace(/^ {4}retention:.*\n/m, line).replace(/^ {4}schedules:\n( {6}.*\n)+/m, '')
 
-it('the source that it begins with has rules for its kinds, and others for the rest', () => {
+it('the first example has rules per kind and general rules', () => {
   expect(rulesIn(source)).toMatchObject({
     keepWithin: '30d',
     weekly: 52,
@@ -46,18 +46,18 @@ it('the source that it begins with has rules for its kinds, and others for the r
   })
 })
 
-it('what it shows for kinds and for another repository holds there', () => {
+it('the examples for kinds and for another repository produce the documented rules', () => {
   expect(rulesIn(inSource(kinds))?.kinds).toMatchObject({ scheduled: { keepLast: 7 }, incremental: { keepLast: 10 } })
   expect(rulesIn(inSource(repositories), 'dr')).toMatchObject({ keepLast: 1, weekly: 52 })
   expect(rulesIn(inSource(repositories))).toMatchObject({ keepWithin: '30d', weekly: 0 })
 })
 
-it('its limit is one', () => {
-  expect(whole(limited).repositories.hot).toMatchObject({ limit: { warn: '80GB', cap: '100GB' } })
+it('the limit example is valid', () => {
+  expect(parseFragment(limited).repositories.hot).toMatchObject({ limit: { warn: '80GB', cap: '100GB' } })
 })
 
-it('its storage classes are those of a repository', () => {
-  const { cold } = whole(classes).repositories
+it('the storage class example is valid', () => {
+  const { cold } = parseFragment(classes).repositories
   expect(cold).toMatchObject({
     transitions: [
       { after: '30d', storageClass: 'STANDARD_IA' },

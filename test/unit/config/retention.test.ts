@@ -33,8 +33,8 @@ function problemsOf(...lines: string[]): { line: number; path: string; message: 
   return []
 }
 
-describe('the rules of retention', () => {
-  it('are seven points of any kind where nothing is said, and the recoverable window', () => {
+describe('retention rules', () => {
+  it('default to seven recovery points of any kind and a PITR window of seven days', () => {
     expect(rulesOf('hot')).toEqual({
       keepLast: 7,
       byDefault: true,
@@ -47,20 +47,20 @@ describe('the rules of retention', () => {
     })
   })
 
-  it('are those of a kind, stated with the others or where its schedule is', () => {
+  it('for a kind can be set under retention or on its schedule', () => {
     const schedules = 'schedules: { full: { calendar: "Sun 02:00", retention: 90d, yearly: 7 }, incremental: { calendar: hourly } }'
     const rules = rulesOf('hot', schedules, 'retention: { keepLast: 3, kinds: { incremental: { keepLast: 10 } } }')
     expect(rules).toMatchObject({ keepLast: 3, kinds: { full: { keepWithin: '90d', yearly: 7 }, incremental: { keepLast: 10 } } })
   })
 
-  it('say of themselves what nobody asked for', () => {
+  it('are marked byDefault if keepLast is not set', () => {
     expect(rulesOf('hot', 'retention: { weekly: 4 }')).toMatchObject({ keepLast: 7, weekly: 4, byDefault: true })
     expect(rulesOf('hot', 'retention: { keepLast: 7 }')).not.toHaveProperty('byDefault')
     const there = rulesOf('dr', 'retention: { keepLast: 3, repositories: { dr: { yearly: 7 } } }')
     expect(there).toMatchObject({ keepLast: 7, yearly: 7, byDefault: true })
   })
 
-  it('are listed source by source where they hold by default, those of a driver as well', () => {
+  it('that apply by default are listed per source, including driver defaults', () => {
     const more = [
       '  store: { driver: rocksdb, host: db1, path: /srv/store, repository: hot }',
       '  other: { driver: rocksdb, host: db1, path: /srv/other, repository: hot, retention: { keepLast: 3, kinds: { scheduled: { keepLast: 7 } } } }',
@@ -72,7 +72,7 @@ describe('the rules of retention', () => {
     expect(listDefaultRetentionRules(parseConfig(config(), 'holdfast.yaml'))).toEqual({ orders: ['retention.keepLast: 7'] })
   })
 
-  it('of a repository stand instead of all the others', () => {
+  it('for a repository replace all other rules there', () => {
     const lines = [
       'schedules: { full: { calendar: "Sun 02:00", retention: 90d } }',
       'retention: { keepWithin: 30d, repositories: { dr: { keepLast: 1, weekly: 52, kinds: { manual: { keepLast: 2 } } } } }',
@@ -84,7 +84,7 @@ describe('the rules of retention', () => {
     expect(dr?.kinds).not.toHaveProperty('full')
   })
 
-  it('are refused where two places speak of one kind, and both are named', () => {
+  it('are refused if a kind is configured twice, and the error names both keys', () => {
     const problems = problemsOf('schedules: { full: { calendar: weekly, yearly: 7 } }', 'retention: { kinds: { full: { keepLast: 2 } } }')
     expect(problems).toEqual([
       {

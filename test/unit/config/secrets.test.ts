@@ -21,12 +21,12 @@ afterAll(() => {
 })
 
 describe('a secret', () => {
-  it('comes from the environment or from a file, without the newline at its end', async () => {
+  it('is read from the environment or a file, without the trailing newline', async () => {
     expect(await resolveSecret(env('HOLDFAST_TEST_SECRET'))).toBe('of-the-environment')
     expect(await resolveSecret(file(join(dir, 'dsn')))).toBe('host=db password=of-the-file')
   })
 
-  it('may be part of a value, and a value without a reference stands for itself', async () => {
+  it('may be embedded in a value, and a value without a reference is used literally', async () => {
     expect(await resolveSecret(`postgres://a:${env('HOLDFAST_TEST_SECRET')}@db/orders`)).toBe('postgres://a:of-the-environment@db/orders')
     expect(await resolveSecret('dbname=orders')).toBe('dbname=orders')
     expect([isLiteralSecret('dbname=orders'), isLiteralSecret(env('A')), isLiteralSecret(`x ${file('/a')}`)]).toEqual([true, false, false])
@@ -38,11 +38,11 @@ describe('a secret', () => {
     ['another kind of reference', '$' + '{vault:a}', 'not a reference'],
     ['an unknown form', '$' + '{NAME}', 'not a reference'],
     ['a reference without its end', '$' + '{env:NAME', 'closing brace'],
-  ])('that cannot be had is named by its reference: %s', async (_, ref, why) => {
+  ])('that cannot be resolved is reported by its reference: %s', async (_, ref, why) => {
     await expect(resolveSecret(ref)).rejects.toMatchObject({ code: 'SECRET_MISSING', object: ref, message: expect.stringContaining(why) })
   })
 
-  it('that is empty or unreadable is missing, and the error shows no other value', async () => {
+  it('that is empty or unreadable causes SECRET_MISSING, and the error contains no other secret', async () => {
     await expect(resolveSecret(file(join(dir, 'empty')))).rejects.toMatchObject({
       code: 'SECRET_MISSING',
       message: expect.stringContaining('empty'),
@@ -53,7 +53,7 @@ describe('a secret', () => {
     expect(JSON.stringify([failure, String(failure)])).not.toContain('of-the-environment')
   })
 
-  it('is hidden from the logs once it is resolved', async () => {
+  it('is redacted from logs once it is resolved', async () => {
     process.env.HOLDFAST_TEST_OTHER = 'resolved a moment ago'
     expect(redact('resolved a moment ago')).toBe('resolved a moment ago')
     await resolveSecret(env('HOLDFAST_TEST_OTHER'))

@@ -21,8 +21,8 @@ function problemsOf(...given: Parameters<typeof config>): string[] {
 
 const GLACIER = '{ after: 90d, storageClass: GLACIER }'
 
-describe('the storage classes of a repository', () => {
-  it('are said by age, with what a thaw costs and how often the run looks', () => {
+describe('storage class settings', () => {
+  it('accept transitions by age and apply retrieval defaults', () => {
     expect(read([`transitions: [${GLACIER}]`, 'retrieval: { tier: Bulk }'])).toMatchObject({
       transitions: [{ after: '90d', storageClass: 'GLACIER' }],
       retrieval: { tier: 'Bulk', days: 7, look: '15m' },
@@ -30,18 +30,18 @@ describe('the storage classes of a repository', () => {
     expect(problemsOf([`transitions: [{ after: 30d, storageClass: STANDARD_IA }, ${GLACIER}]`])).toEqual([])
   })
 
-  it('are those of S3, in a repository of S3', () => {
+  it('require an S3 storage class and an S3 repository', () => {
     expect(problemsOf(['transitions: [{ after: 90d, storageClass: COLD }]'])).toEqual([expect.stringContaining('storageClass')])
     expect(problemsOf([`transitions: [${GLACIER}]`], undefined, 'type: folder, path: /srv')).toEqual([
       expect.stringContaining('transitions'),
     ])
   })
 
-  it('are no archive for new points, whose proof reads them at once', () => {
+  it('refuse an archive class for new recovery points, which verification must read immediately', () => {
     expect(problemsOf(['storageClass: DEEP_ARCHIVE'])).toEqual([expect.stringContaining('use transitions to move old ones there')])
   })
 
-  it('end with an archive: nothing is moved out of it', () => {
+  it('refuse a transition out of an archive class', () => {
     const later = '{ after: 365d, storageClass: DEEP_ARCHIVE }'
     expect(problemsOf([`transitions: [${GLACIER}, ${later}]`])).toEqual([expect.stringContaining('cannot be moved from GLACIER')])
     const kinds = [
@@ -51,7 +51,7 @@ describe('the storage classes of a repository', () => {
     expect(problemsOf([`transitions: [${kinds.join(', ')}]`])).toEqual([])
   })
 
-  it('are refused where pgBackRest keeps the data', () => {
+  it('refuse transitions for pgBackRest sources', () => {
     const physical =
       'driver: postgres-physical, connection: "host=db1 dbname=orders", stanza: orders, pgbackrestConfig: /etc/pgbackrest.conf'
     expect(problemsOf([`transitions: [${GLACIER}]`], physical)).toContainEqual(
@@ -59,7 +59,7 @@ describe('the storage classes of a repository', () => {
     )
   })
 
-  it('name a tier that they have', () => {
+  it('refuse a retrieval tier that the storage class does not support', () => {
     expect(problemsOf(['transitions: [{ after: 90d, storageClass: DEEP_ARCHIVE }]', 'retrieval: { tier: Expedited }'])).toEqual([
       expect.stringContaining('retrieval.tier: for DEEP_ARCHIVE it must be Standard'),
     ])

@@ -3,7 +3,7 @@ import { longestInterval, parseCalendar } from '../../../src/core/calendar.ts'
 
 const hours = { start: 0, end: 23, step: 1 }
 
-describe('a calendar', () => {
+describe('parseCalendar', () => {
   it.each([
     ['Sun 02:00', { hour: 2, minute: 0, dayOfWeek: [{ start: 'SUNDAY', end: 'SUNDAY' }] }],
     ['Mon-Sat 02:05', { hour: 2, minute: 5, dayOfWeek: [{ start: 'MONDAY', end: 'SATURDAY' }] }],
@@ -49,7 +49,7 @@ describe('a calendar', () => {
     ['hourly :15', { hour: hours, minute: 15 }],
     ['every 15m', { hour: hours, minute: { start: 0, end: 59, step: 15 } }],
     ['every 6h', { hour: { start: 0, end: 23, step: 6 }, minute: 0 }],
-  ])('%s', (text, wanted) => {
+  ])('parses %s', (text, wanted) => {
     expect(parseCalendar(text)).toEqual({ ...wanted, comment: text })
   })
 
@@ -72,7 +72,7 @@ describe('a calendar', () => {
     ['every 0m', 'must divide the hour'],
     ['every day', 'must divide the hour'],
     ['0 2 * * 0', 'too much'],
-  ])('"%s" is refused with what would be right', (text, why) => {
+  ])('refuses [%s] with a reason and a valid example', (text, why) => {
     expect(() => parseCalendar(text)).toThrow(
       expect.objectContaining({
         code: 'CONFIG_INVALID',
@@ -91,6 +91,6 @@ it.each([
   ['Fri-Mon 02:00', 96],
   ['weekly', 168],
   ['monthly', 744],
-])('the longest interval of "%s" is %d hours', (calendar, hours) => {
+])('the longest interval of %s is %d hours', (calendar, hours) => {
   expect(longestInterval(parseCalendar(calendar))).toBe(hours * 3600)
 })

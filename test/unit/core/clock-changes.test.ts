@@ -7,7 +7,7 @@ const inYear = (calendar: string, timezone: string, year = 2027) =>
   )
 
 it.each([
-  // Local time, the one instead of it, and that moment in UTC: left out in spring, repeated in autumn.
+  // Scheduled local time, replacement local time, and replacement in UTC. The time is skipped in spring and repeated in autumn.
   [
     'daily 02:30',
     'Europe/Berlin',
@@ -23,7 +23,7 @@ it.each([
   ['daily 02:10', 'Australia/Lord_Howe', ['2027-10-03T02:10 2027-10-03T02:40 2027-10-02T15:40']],
   ['Mon-Sat 02:00', 'Europe/Berlin', []],
   ['daily 03:00', 'Europe/Berlin', []],
-  // What comes every hour loses nothing.
+  // Schedules that run at least hourly are not moved.
   ['hourly :15', 'Europe/Berlin', []],
   ['every 30m', 'Europe/Berlin', []],
   ['daily 02:30', 'UTC', []],

@@ -2,27 +2,27 @@ import { describe, expect, it } from 'vitest'
 import { type ReplicationRules, selectPointsToReplicate } from '../../../src/core/replicas.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 import { planRetention } from '../../../src/core/retention.ts'
-import { failed, NONE, NOW, point, proved } from '../../support/retention.ts'
+import { failed, NONE, NOW, point, verified } from '../../support/retention.ts'
 
 const choose = (here: PointSummary[], there: PointSummary[] = [], wish: Partial<ReplicationRules> = {}) =>
   selectPointsToReplicate(here, there, { rules: { ...NONE, keepWithin: '365d' }, most: 100, ...wish }, NOW)
 const idsOf = (...args: Parameters<typeof choose>) => choose(...args).points.map(({ id }) => id)
 
-describe('copies are made of', () => {
-  it('all points that are not there yet, the newest first', () => {
+describe('selecting recovery points to replicate', () => {
+  it('returns recovery points without a replica, newest first', () => {
     const here = [3, 2, 1].map((days) => point(days))
     expect(idsOf(here)).toEqual([here[2]?.id, here[1]?.id, here[0]?.id])
     expect(idsOf(here, [point(2)])).toEqual([here[2]?.id, here[0]?.id])
     expect(choose(here, here)).toEqual({ points: [], passedOver: [], unnamed: 0, left: 0 })
   })
 
-  it('the kinds that are named; without any, all but what a restore replaced', () => {
+  it('returns the configured kinds, and by default all except pre_restore', () => {
     const here = [point(1), point(2, { kind: 'full' }), point(3, { kind: 'pre_restore' })]
     expect(idsOf(here)).toEqual([here[0]?.id, here[1]?.id])
     expect(idsOf(here, [], { kinds: ['full'] })).toEqual([here[1]?.id])
   })
 
-  it('the newest only, where that is asked for: a weekly run leaves one of each week', () => {
+  it('with newest set to 1 makes a weekly run replicate one per week', () => {
     const there: PointSummary[] = []
     for (let week = 60; week >= 0; week--) {
       const here = Array.from({ length: 30 }, (_, days) => point(week * 7 + days))
@@ -34,7 +34,7 @@ describe('copies are made of', () => {
     expect(keep).toHaveLength(53)
   })
 
-  it('nothing that retention there would take away again', () => {
+  it('omits recovery points that retention in the destination would prune', () => {
     const here = Array.from({ length: 30 }, (_, days) => point(days))
     const rules = { ...NONE, keepLast: 2, weekly: 3 }
     const first = choose(here, [], { rules })
@@ -44,7 +44,7 @@ describe('copies are made of', () => {
     expect(choose(here, there, { rules }).points).toEqual([])
   })
 
-  it('what they need, before them, also where it would not be copied by itself', () => {
+  it('puts required parents first, even if they would not be selected themselves', () => {
     const full = point(9, { kind: 'full' })
     const first = point(8, { kind: 'incremental', parents: [full.id] })
     const second = point(1, { kind: 'incremental', parents: [full.id, first.id] })
@@ -52,10 +52,10 @@ describe('copies are made of', () => {
     expect(idsOf([full, first, second], [full], { newest: 1 })).toEqual([first.id, second.id])
   })
 
-  it('no point that something speaks against, which is told', () => {
+  it('skips and reports recovery points that failed verification or have a failed parent', () => {
     const broken = point(2, { kind: 'full', ...failed })
     const resting = point(1, { kind: 'incremental', parents: [broken.id] })
-    const sound = point(3, proved)
+    const sound = point(3, verified)
     expect(choose([sound, broken, resting])).toEqual({
       points: [{ id: sound.id }],
       passedOver: [
@@ -67,7 +67,7 @@ describe('copies are made of', () => {
     })
   })
 
-  it('of these, only what would have been brought otherwise is told: at most 50 by name, and how many more', () => {
+  it('reports only skipped candidates, at most 50 by name, and counts the rest', () => {
     const broken = Array.from({ length: 80 }, (_, days) => point(days, failed))
     const all = choose(broken)
     expect(all.passedOver.map(({ id }) => id)).toEqual(broken.slice(0, 50).map(({ id }) => id))
@@ -79,14 +79,14 @@ describe('copies are made of', () => {
     expect(choose([newest, sound, ...broken.slice(2)], [], { newest: 1 }).passedOver).toMatchObject([{ id: newest.id }])
   })
 
-  it('points whose copy was found damaged, again', () => {
+  it('selects a recovery point again if its replica failed read verification', () => {
     const [good, bad] = [point(1), point(2)]
     const damaged = { ...bad, proof: { depth: 'read' as const, at: NOW.toISOString(), ok: false } }
     expect(choose([good, bad], [good, damaged]).points).toEqual([{ id: bad.id, again: true }])
     expect(choose([good, bad], [good, { ...bad, ...failed }]).points).toEqual([])
   })
 
-  it('no more than a run may bring: the rest waits for the next', () => {
+  it('respects the limit per run and counts the remainder', () => {
     const here = [1, 2, 3, 4].map((days) => point(days))
     expect(choose(here, [], { most: 3 })).toMatchObject({ points: here.slice(0, 3).map(({ id }) => ({ id })), left: 1 })
   })

@@ -17,13 +17,13 @@ it.each([
   ['monthly 12 04:00', 'UTC', NOW, '2026-02-12T04:00:00.000Z'],
   ['daily 14:00', 'Asia/Kolkata', NOW, '2026-03-11T08:30:00.000Z'],
   ['daily 23:00', 'America/New_York', NOW, '2026-03-11T03:00:00.000Z'],
-  // That night the clocks went from 02:00 to 03:00: it runs at 03:30.
+  // That night the clocks moved from 02:00 to 03:00, so the run is at 03:30.
   ['daily 02:30', 'America/New_York', '2026-03-08T12:00:00Z', '2026-03-08T07:30:00.000Z'],
   ['daily 02:30', 'America/New_York', '2026-03-08T07:29:00Z', '2026-03-07T07:30:00.000Z'],
-  // That night 01:30 came twice: it runs at 02:30, and is not missed before.
+  // That night 01:30 occurred twice. The run is at 02:30 and is not due earlier.
   ['daily 01:30', 'America/New_York', '2026-11-01T07:00:00Z', '2026-10-31T05:30:00.000Z'],
   ['daily 01:30', 'America/New_York', '2026-11-01T12:00:00Z', '2026-11-01T07:30:00.000Z'],
   ['daily 01:30', 'America/New_York', '2026-11-02T12:00:00Z', '2026-11-02T06:30:00.000Z'],
-])('%s in %s was due last, at %s, at %s', (calendar, timezone, now, due) => {
+])('%s in %s, evaluated at %s, was last due at %s', (calendar, timezone, now, due) => {
   expect(new Date(findLastDueTime(parseCalendar(calendar), timezone, Date.parse(now)) ?? 0).toISOString()).toBe(due)
 })

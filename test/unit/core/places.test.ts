@@ -1,4 +1,4 @@
-/** Several repositories asked for the same. */
+/** Tests the fallback from one repository to the next. */
 import { describe, expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
 import { FALLBACK_ERROR_CODES, tryRepositories } from '../../../src/core/replicas.ts'
@@ -16,8 +16,8 @@ const ask = async (answers: Record<string, string | undefined | Error>) => {
   return { ...(await tryRepositories(Object.keys(answers), look, ({ code }) => FALLBACK_ERROR_CODES.includes(code))), asked }
 }
 
-describe('of several repositories', () => {
-  it('the first that gives it is taken, and no other is asked', async () => {
+describe('tryRepositories', () => {
+  it('returns the first result and does not query the remaining repositories', async () => {
     expect(await ask({ hot: 'own', dr: 'copy' })).toEqual({ given: 'own', failures: [], asked: ['hot'] })
     expect(await ask({ hot: away, dr: undefined, offsite: 'copy' })).toEqual({
       given: 'copy',
@@ -26,11 +26,11 @@ describe('of several repositories', () => {
     })
   })
 
-  it('each says what was wrong with it, where none gives it', async () => {
+  it('returns the failure of each repository if none has a result', async () => {
     expect(await ask({ hot: away, dr: away })).toMatchObject({ given: undefined, failures: [{ place: 'hot' }, { place: 'dr' }] })
   })
 
-  it('the next is not asked for what no other can mend', async () => {
+  it('rethrows an error that is not eligible for fallback', async () => {
     await expect(ask({ hot: stopped, dr: 'copy' })).rejects.toBe(stopped)
     await expect(ask({ hot: new TypeError('a mistake'), dr: 'copy' })).rejects.toThrow(TypeError)
   })

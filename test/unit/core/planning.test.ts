@@ -1,4 +1,4 @@
-/** Which base, which timeline, what is out of reach. */
+/** Tests point-in-time recovery planning: base backup selection, timelines and unreachable targets. */
 import fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
 import { choosePitrBase, type PitrBase, computePitrWindows } from '../../../src/core/pitr-plan.ts'
@@ -9,7 +9,7 @@ const at = (minute: number) => new Date(Date.UTC(2026, 0, 1) + minute * 60_000).
 const lsn = (segment: number, offset = 0x100) => formatLsn(BigInt(segment) * BigInt(SEGMENT) + BigInt(offset))
 const wal = (timeline: number, number: number) => segmentName({ timeline, number })
 
-/** A backup within one segment, ended in the minute of its number. */
+/** A backup within one WAL segment. The segment number is also the minute in which it ended. */
 const base = (label: string, number: number, more: Partial<PitrBase> = {}): PitrBase => ({
   label,
   timeline: 1,
@@ -31,23 +31,23 @@ const upTo = (from: number, to: number) => Array.from({ length: to - from + 1 },
 const refused = (code: string, message?: RegExp) =>
   expect.objectContaining({ code, ...(message ? { message: expect.stringMatching(message) } : {}) })
 
-describe('choosing a base', () => {
+describe('choosing a base backup', () => {
   const whole = archive({ 1: upTo(2, 20) })
   const bases = [base('a', 3), base('b', 8), base('c', 15)]
 
-  test('it is the newest that stopped before the target', () => {
+  test('selects the newest backup that ended before the target', () => {
     expect(choosePitrBase(bases, { time: at(10) }, whole)).toMatchObject({ label: 'b', timeline: 1 })
     expect(choosePitrBase(bases, { lsn: lsn(8) }, whole).label).toBe('b')
     expect(choosePitrBase(bases, { lsn: lsn(8, 0x80) }, whole).label).toBe('a')
     expect(choosePitrBase(bases, { latest: true }, whole).label).toBe('c')
   })
 
-  test('a backup that ended in the very second of the target is not before it', () => {
+  test('skips a backup that ended in the same second as the target', () => {
     expect(choosePitrBase(bases, { time: at(8) }, whole).label).toBe('a')
     expect(choosePitrBase(bases, { time: new Date(Date.parse(at(8)) + 1000).toISOString() }, whole).label).toBe('b')
   })
 
-  test('a transaction is after a base only if its number was given after it; a name where it is known', () => {
+  test('uses nextXid for a transaction target, and a recorded restore point for a named target', () => {
     const known = [
       base('a', 3, { nextXid: '700' }),
       base('b', 8, { nextXid: '900', restorePoint: { name: 'n', lsn: lsn(9) } }),
@@ -59,7 +59,7 @@ describe('choosing a base', () => {
     expect(choosePitrBase(known, { name: 'of others' }, whole).label).toBe('a')
   })
 
-  test('whatever the backups and holes: a chosen base stopped before the target, and all WAL between is there', () => {
+  test('for any backups and gaps, selects a backup before the target with complete WAL up to it', () => {
     fc.assert(
       fc.property(
         fc.uniqueArray(fc.integer({ min: 1, max: 40 }), { minLength: 1 }),
@@ -78,8 +78,8 @@ describe('choosing a base', () => {
   })
 })
 
-describe('out of reach', () => {
-  test('before the first and after the last moment: both are named', () => {
+describe('unreachable targets', () => {
+  test('a target outside the window is refused with the first and last recoverable time', () => {
     const whole = archive({ 1: upTo(2, 20) })
     for (const target of [{ time: at(1) }, { time: at(22) }, { lsn: lsn(2) }, { lsn: lsn(30) }]) {
       expect(() => choosePitrBase([base('a', 3)], target, whole)).toThrow(
@@ -88,7 +88,7 @@ describe('out of reach', () => {
     }
   })
 
-  test('a hole bars what is behind it, until the next base', () => {
+  test('a WAL gap makes later targets unreachable until the next base backup', () => {
     const holed = archive({ 1: [...upTo(2, 9), ...upTo(12, 20)] })
     expect(() => choosePitrBase([base('a', 3)], { latest: true }, holed)).toThrow(
       refused('TARGET_OUT_OF_RANGE', /2 WAL segments between 000000010000000000000009 and 00000001000000000000000C are missing/),
@@ -99,7 +99,7 @@ describe('out of reach', () => {
     expect(() => choosePitrBase([base('a', 3), base('b', 14)], { lsn: lsn(13) }, holed)).toThrow(refused('TARGET_OUT_OF_RANGE'))
   })
 
-  test('what retention took away is told apart from a loss, and no moment of it is promised', () => {
+  test('expired WAL is distinguished from lost WAL and is not part of a window', () => {
     const bases = [base('old', 3), base('b', 14)]
     const expired = archive({ 1: [3, ...upTo(14, 20)] })
     expect(computePitrWindows(expired, bases)).toMatchObject({
@@ -127,11 +127,11 @@ describe('out of reach', () => {
     })
   })
 
-  test('a hole before the oldest backup bars nothing and is not shown', () => {
+  test('a gap before the oldest backup is not reported', () => {
     expect(computePitrWindows(archive({ 1: [1, ...upTo(5, 9)] }), [base('a', 6)]).gaps).toEqual([])
   })
 
-  test('times without an offset, and targets that name nothing or two things, are refused', () => {
+  test('a time without an offset, and an empty, double or malformed target, are refused', () => {
     for (const target of [
       { time: '2026-01-01T00:05:00' },
       { time: '2026-01-01 00:05:00+00' },
@@ -143,7 +143,7 @@ describe('out of reach', () => {
     }
   })
 
-  test('backups of another database system are no bases', () => {
+  test('backups of another database system are not used', () => {
     expect(() => choosePitrBase([base('a', 3)], { latest: true }, archive({ 1: upTo(2, 9) }), { systemId: 'other' })).toThrow(
       refused('TARGET_AMBIGUOUS'),
     )
@@ -151,12 +151,12 @@ describe('out of reach', () => {
   })
 })
 
-describe('branches', () => {
+describe('forked timelines', () => {
   const history = { 2: [{ timeline: 1, lsn: lsn(10, 0x80_0000) }] }
   const forked = archive({ 1: upTo(2, 14), 2: upTo(10, 16) }, history)
   const bases = [base('a', 3), base('old', 12), base('new', 12, { timeline: 2 })]
 
-  test('where the old side went on after the fork, latest and what follows the fork need a timeline', () => {
+  test('a target after the fork requires a timeline if the old timeline continued', () => {
     for (const target of [{ latest: true }, { lsn: lsn(13) }, { time: at(13) }]) {
       expect(() => choosePitrBase(bases, target, forked)).toThrow(refused('TARGET_AMBIGUOUS', /timelines 1 and 2/))
     }
@@ -164,26 +164,26 @@ describe('branches', () => {
     expect(choosePitrBase(bases, { lsn: lsn(13), timeline: 1 }, forked)).toMatchObject({ label: 'old', timeline: 1 })
   })
 
-  test('before the fork both are one', () => {
+  test('a target before the fork needs no timeline', () => {
     expect(choosePitrBase(bases, { lsn: lsn(9) }, forked)).toMatchObject({ label: 'a', timeline: 1 })
     expect(choosePitrBase(bases, { time: at(9) }, forked)).toMatchObject({ label: 'a', timeline: 1 })
   })
 
-  test('after a clean switch there is one way, over both timelines, without a question', () => {
+  test('after a clean switchover, recovery follows the new timeline automatically', () => {
     const clean = archive({ 1: upTo(2, 9), 2: upTo(10, 16) }, history)
     expect(choosePitrBase([base('a', 3)], { latest: true }, clean)).toMatchObject({ label: 'a', timeline: 2 })
     expect(computePitrWindows(clean, [base('a', 3)]).windows.map(({ timeline }) => timeline)).toEqual([1, 2])
   })
 
-  test('a base of the old side that stopped after the fork leads nowhere on the new one', () => {
+  test('a backup taken on the old timeline after the fork cannot reach the new timeline', () => {
     expect(() => choosePitrBase([base('old', 12)], { lsn: lsn(15), timeline: 2 }, forked)).toThrow(refused('TARGET_OUT_OF_RANGE'))
   })
 
-  test('a timeline that is not there is refused', () => {
+  test('an unknown timeline is refused', () => {
     expect(() => choosePitrBase(bases, { lsn: lsn(9), timeline: 7 }, forked)).toThrow(refused('TARGET_OUT_OF_RANGE'))
   })
 
-  test('the base never lies after the target, on any way', () => {
+  test('the base backup never ends after the target, on any timeline', () => {
     fc.assert(
       fc.property(fc.integer({ min: 3, max: 17 }), fc.constantFrom(1, 2), (number, timeline) => {
         try {

@@ -18,8 +18,8 @@ const file = (part: string, content: string | undefined, bytes = 10, key = `${pa
 const point = (id: string, artifacts: Artifact[], more: Partial<Manifest> = {}): Manifest =>
   ({ source: 'store', id, artifacts, ...more }) as Manifest
 
-describe('between two points', () => {
-  it('files are added, changed and removed by their content, whatever their encryption made of it', () => {
+describe('comparing two recovery points', () => {
+  it('classifies files as added, changed or removed by content hash, regardless of encryption', () => {
     const before = point('a', [file('same', 'x', 10, 'one'), file('changed', 'x', 10), file('gone', 'x', 30)])
     const after = point('b', [file('same', 'x', 10, 'another'), file('changed', 'y', 20), file('new', 'z', 40)])
     expect(diffManifests(before, after)).toMatchObject({
@@ -36,7 +36,7 @@ describe('between two points', () => {
     })
   })
 
-  it('a dump whose content did not pass through Holdfast is called neither the same nor changed, unless it is the same object', () => {
+  it('reports a dump without a content hash as unknown, unless it is the same object', () => {
     const shared = file('shared', undefined, 10, 'one object')
     const found = diffManifests(
       point('a', [file('dump', undefined, 10, 'first'), shared]),
@@ -45,7 +45,7 @@ describe('between two points', () => {
     expect(found).toMatchObject({ unknown: ['dump'], files: { changed: [], same: 1 } })
   })
 
-  it('facts that differ are named: of the inventory, of tables, sequences and definitions, and the schema version', () => {
+  it('lists differences in inventory, tables, sequences and schema version', () => {
     const content = (rows: number) => ({
       tables: { 'public.orders': { rows, digest: `d${rows}` }, 'public.users': { rows: 1, digest: 'u' } },
       sequences: { s: { value: String(rows), increment: '1' } },
@@ -64,7 +64,7 @@ describe('between two points', () => {
     ])
   })
 
-  it('people see each change on a line, and how many are left out', () => {
+  it('formats one line per change and counts the omitted changes', () => {
     const many = Array.from({ length: 103 }, (_, n) => file(`f${n}`, 'x'))
     const lines = formatPointDifference(diffManifests(point('a', [file('old', 'x', 1500)]), point('b', many)))
     expect(lines[0]).toBe('store from a to b: 103 files added, 0 changed, 1 removed, 0 the same')

@@ -5,13 +5,13 @@ import type { PointSummary } from '../../../src/core/records.ts'
 const point = (day: number, kind: PointSummary['kind']) =>
   ({ id: `${day} ${kind}`, kind, parents: [] as string[], createdAt: `2026-01-0${day}T00:00:00Z` }) as unknown as PointSummary
 
-it('where no point is named the newest is meant, and not the copy of what a restore replaced, unless there is nothing else', () => {
+it('findNewestPoint skips pre_restore backups unless there are no others', () => {
   expect(findNewestPoint([point(1, 'manual'), point(3, 'pre_restore'), point(2, 'scheduled')])?.id).toBe('2 scheduled')
   expect(findNewestPoint([point(1, 'pre_restore'), point(2, 'pre_restore')])?.id).toBe('2 pre_restore')
   expect(findNewestPoint([])).toBeUndefined()
 })
 
-describe('what a restore takes where no point is named', () => {
+describe('the default recovery point of a restore', () => {
   const proved = (day: number, ok: boolean, more: Partial<PointSummary> = {}): PointSummary => ({
     ...point(day, 'manual'),
     proof: { depth: 'full', at: `2026-01-0${day}T01:00:00Z`, ok },
@@ -20,18 +20,18 @@ describe('what a restore takes where no point is named', () => {
   })
   const saying = (...words: string[]) => words.map((word) => expect.stringMatching(word))
 
-  it('is none whose proof failed while there is another, and it says what it passed over', () => {
+  it('is the newest that has not failed verification, with a warning for each skipped one', () => {
     const over = saying('^3 manual is newer, but was not used: .*FAILED')
     expect(selectDefaultPoint([proved(1, true), point(2, 'scheduled'), proved(3, false)])).toEqual({ id: '2 scheduled', warnings: over })
     expect(selectDefaultPoint([proved(1, false), proved(2, true)])).toEqual({ id: '2 manual', warnings: [] })
   })
 
-  it('is the newest where all failed, and it says so', () => {
+  it('is the newest, with a warning, if all failed verification', () => {
     expect(selectDefaultPoint([proved(1, false), proved(2, false)])).toEqual({ id: '2 manual', warnings: saying('^2 manual: .*FAILED') })
     expect(selectDefaultPoint([])).toBeUndefined()
   })
 
-  it('is none that rests on one whose proof failed, unless a restore of it was proved', () => {
+  it('does not depend on a failed parent, unless it passed a restore verification itself', () => {
     const incremental = (day: number, more: Partial<PointSummary> = {}) => ({
       ...point(day, 'incremental'),
       parents: ['2 manual'],
@@ -45,13 +45,13 @@ describe('what a restore takes where no point is named', () => {
     expect(selectDefaultPoint([...chain, incremental(3, proved(3, true))])?.warnings).toEqual([])
   })
 
-  it('is no copy of what a restore replaced, unless there is nothing else, and then it says so', () => {
+  it('is a pre_restore backup only if there is no other, and then with a warning', () => {
     expect(selectDefaultPoint([proved(1, false), point(2, 'pre_restore')])).toMatchObject({ id: '1 manual' })
     expect(selectDefaultPoint([point(2, 'pre_restore')])).toEqual({ id: '2 pre_restore', warnings: saying('safety backup of a restore') })
   })
 })
 
-it('a new point shares objects with the newest, unless a verification has failed since the oldest of them was stored', () => {
+it('the incremental base is the newest recovery point, unless a verification failed since its oldest parent', () => {
   const sharing = { ...point(4, 'scheduled'), parents: ['2 manual'] }
   const failed = (day: number) => ({ ...point(day, 'manual'), proof: { depth: 'full', at: '', ok: false } }) as PointSummary
   expect(selectIncrementalBase([point(1, 'manual'), point(2, 'manual'), sharing])?.id).toBe('4 scheduled')
@@ -61,7 +61,7 @@ it('a new point shares objects with the newest, unless a verification has failed
   expect(selectIncrementalBase([])).toBeUndefined()
 })
 
-it('a long chain of unverified incremental backups is judged without following every path through it', () => {
+it('a long chain of unverified incremental backups is evaluated without following every path', () => {
   let looks = 0
   const ids = Array.from({ length: 16 }, (_, index) => String(index + 10))
   const chain = ids.map((id, index) => ({

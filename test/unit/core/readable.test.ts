@@ -7,8 +7,8 @@ it.each([
   [95, '1 min 35 s'],
   [3600 * 26, '1 day 2 h'],
   [3600 * 24 * 10 + 5, '10 days'],
-])('%d seconds are %s', (seconds, words) => {
+])('formats %d seconds as %s', (seconds, words) => {
   expect(formatDuration(seconds)).toBe(words)
 })
 
-it('a size has its unit behind a space', () => expect(formatBytes(5e9)).toBe('5.0 GB'))
+it('formats a size with a space before the unit', () => expect(formatBytes(5e9)).toBe('5.0 GB'))

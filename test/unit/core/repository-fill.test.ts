@@ -1,4 +1,4 @@
-/** What a repository may hold: warned of first, then refused, and never deleted for. */
+/** Tests repository size limits: a warning threshold, and a cap that refuses backups. Nothing is deleted to free space. */
 import { describe, expect, it } from 'vitest'
 import { POINT_KINDS } from '../../../src/core/ids.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
@@ -9,7 +9,7 @@ const GB = 1024 ** 3
 const sized = (daysAgo: number, gigabytes: number, more: Partial<PointSummary> = {}) =>
   point(daysAgo, { storedBytes: gigabytes * GB, ...more })
 const LIMIT = { warn: '80GB', cap: '100GB' }
-const admitted = (points: PointSummary[], more: Partial<PlannedBackup> = {}, limit: { warn?: string; cap?: string } = LIMIT) =>
+const checkQuota = (points: PointSummary[], more: Partial<PlannedBackup> = {}, limit: { warn?: string; cap?: string } = LIMIT) =>
   checkRepositoryQuota(computeRepositoryUsage('hot', limit, points), points, {
     source: 'orders',
     kind: 'scheduled',
@@ -17,8 +17,8 @@ const admitted = (points: PointSummary[], more: Partial<PlannedBackup> = {}, lim
     ...more,
   })
 
-describe('a repository', () => {
-  it('is told by the bytes of its points, of whichever source', () => {
+describe('repository usage', () => {
+  it('is the sum of the stored bytes of all sources, compared with the limits', () => {
     const points = [sized(1, 50), sized(2, 29, { source: 'users' })]
     expect(computeRepositoryUsage('hot', LIMIT, points)).toEqual({
       repository: 'hot',
@@ -34,21 +34,21 @@ describe('a repository', () => {
 })
 
 describe('a backup', () => {
-  it('is begun without a word where it stays below the warning', () => {
-    expect(admitted([sized(1, 5), sized(2, 70)])).toBeUndefined()
-    expect(admitted([], {}, {})).toBeUndefined()
+  it('starts without a warning if it stays below the warning threshold', () => {
+    expect(checkQuota([sized(1, 5), sized(2, 70)])).toBeUndefined()
+    expect(checkQuota([], {}, {})).toBeUndefined()
   })
 
-  it('is warned of where it goes beyond, with what it will then be and where the end is', () => {
-    expect(admitted([sized(1, 10), sized(2, 64.5)])).toBe(
+  it('gets a warning with the projected size and the cap if it exceeds the warning threshold', () => {
+    expect(checkQuota([sized(1, 10), sized(2, 64.5)])).toBe(
       'the repository hot holds 74.5GB of recovery points, and about 84.5GB with this backup: more than 80GB. Backups stop at 100GB',
     )
-    expect(admitted([sized(1, 90)], {}, { warn: '80GB' })).toMatch(/more than 80GB$/)
+    expect(checkQuota([sized(1, 90)], {}, { warn: '80GB' })).toMatch(/more than 80GB$/)
   })
 
-  it('is refused where it would pass the cap, and is told what frees room', () => {
+  it('is refused with advice on freeing space if it would exceed the cap', () => {
     const points = [sized(1, 12), sized(2, 80)]
-    expect(() => admitted(points)).toThrow(
+    expect(() => checkQuota(points)).toThrow(
       expect.objectContaining({
         code: 'REPOSITORY_FULL',
         object: 'hot',
@@ -58,29 +58,29 @@ describe('a backup', () => {
     )
   })
 
-  it('is as large as the last of its kind, else as the largest of its source, else as the source itself', () => {
+  it('is estimated from the last backup of its kind, then the largest of its source, then the source size', () => {
     const points = [
       sized(1, 8, { kind: 'full' }),
       sized(2, 1, { kind: 'incremental' }),
       sized(3, 30, { kind: 'incremental' }),
       sized(1, 53, { source: 'users' }),
     ]
-    expect(admitted(points, { kind: 'incremental' })).toMatch(/about 93GB/)
-    expect(() => admitted(points, { kind: 'manual' })).toThrow(/about 122GB/)
-    expect(() => admitted(points, { source: 'new', estimateBytes: 9 * GB })).toThrow(/about 101GB/)
-    expect(admitted(points, { source: 'new', estimateBytes: 7 * GB })).toMatch(/about 99GB/)
+    expect(checkQuota(points, { kind: 'incremental' })).toMatch(/about 93GB/)
+    expect(() => checkQuota(points, { kind: 'manual' })).toThrow(/about 122GB/)
+    expect(() => checkQuota(points, { source: 'new', estimateBytes: 9 * GB })).toThrow(/about 101GB/)
+    expect(checkQuota(points, { source: 'new', estimateBytes: 7 * GB })).toMatch(/about 99GB/)
   })
 
-  it.each(POINT_KINDS)('of kind %s is refused only where it is not part of an incident', (kind) => {
-    const refused = () => admitted([sized(1, 120)], { kind })
+  it.each(POINT_KINDS)('of kind %s is refused above the cap unless it is part of an incident', (kind) => {
+    const refused = () => checkQuota([sized(1, 120)], { kind })
     if (kind === 'pre_restore' || kind === 'post_failover') expect(refused()).toMatch(/more than 80GB/)
     else expect(refused).toThrow(/its limit is 100GB/)
   })
 
-  it('is told whose failed proof keeps retention from freeing anything', () => {
+  it('that is refused names the source whose failed verification blocks pruning', () => {
     const next = (points: PointSummary[]) => {
       try {
-        return admitted(points)
+        return checkQuota(points)
       } catch (error) {
         return (error as { next: string }).next
       }

@@ -5,20 +5,20 @@ import { sortByDependencies, evaluateSetCheck } from '../../../src/core/sets.ts'
 const member = (name: string, ...after: string[]) => ({ name, after })
 const names = (members: { name: string }[]) => members.map(({ name }) => name).join(' ')
 
-describe('the order of a restore', () => {
-  it('puts each member after those that it names, and leaves the others as they were listed', () => {
+describe('restore order of set members', () => {
+  it('puts each member after its dependencies, and otherwise keeps the listed order', () => {
     expect(names(sortByDependencies([member('app', 'db', 'graph'), member('graph', 'db'), member('files'), member('db')]))).toBe(
       'files db graph app',
     )
     expect(names(sortByDependencies([member('a'), member('b'), member('c')]))).toBe('a b c')
   })
 
-  it('of members that wait for each other there is none', () => {
+  it('throws on a dependency cycle', () => {
     expect(() => sortByDependencies([member('a'), member('b', 'c'), member('c', 'b')])).toThrow(/^b, c wait for each other/)
   })
 })
 
-describe('a check between two members', () => {
+describe('a check between two set members', () => {
   const points = new Map<string, Manifest>([
     ['db', { content: { tables: { 'public.events': { rows: 7, digest: '' } }, sequences: {} } } as unknown as Manifest],
     ['bus', { inventory: { 'stream EVENTS': { messages: 9, digest: 'aa' } } } as unknown as Manifest],
@@ -29,7 +29,7 @@ describe('a check between two members', () => {
       points,
     )
 
-  it('compares what the manifests say of both', () => {
+  it('compares values from the two manifests', () => {
     expect([check('<=').ok, check('>=').ok, check('=').ok]).toEqual([true, false, false])
     expect(check('<=')).toMatchObject({
       expected: 'db public.events rows <= bus stream EVENTS messages 9',
@@ -37,7 +37,7 @@ describe('a check between two members', () => {
     })
   })
 
-  it('does not hold where one of the two is not known, or is no number', () => {
+  it('fails if a value is unknown or is not a number', () => {
     expect(check('<=', 'stream OTHER')).toMatchObject({ ok: false, expected: expect.stringContaining('not known') })
     expect(check('>=', 'stream EVENTS', 'digest').ok).toBe(false)
   })

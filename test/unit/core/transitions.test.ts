@@ -2,7 +2,7 @@ import { describe, expect, it } from 'vitest'
 import { selectPointsToReplicate } from '../../../src/core/replicas.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 import { findArchiveClass, planTransitions, type Transition } from '../../../src/core/storage-classes.ts'
-import { NONE, NOW, point, proved } from '../../support/retention.ts'
+import { NONE, NOW, point, verified } from '../../support/retention.ts'
 
 const WEEKLY: Transition[] = [
   { after: '30d', storageClass: 'STANDARD_IA' },
@@ -11,8 +11,8 @@ const WEEKLY: Transition[] = [
 const plan = (points: PointSummary[], rules = WEEKLY, healthy = true) => planTransitions(points, rules, NOW, { healthy })
 const movesOf = (...args: Parameters<typeof plan>) => plan(...args).move.map(({ id, storageClass }) => [id, storageClass])
 
-describe('a point goes into another storage class', () => {
-  it('by the rule of its age, and not again once all of it is there', () => {
+describe('storage class transitions', () => {
+  it('move a recovery point by age, unless all its objects are already in the target class', () => {
     const [old, middle, young] = [point(100), point(40), point(1)]
     expect(movesOf([old, middle, young])).toEqual([
       [middle.id, 'STANDARD_IA'],
@@ -24,7 +24,7 @@ describe('a point goes into another storage class', () => {
     expect(movesOf([half, young])).toEqual([[old.id, 'GLACIER']])
   })
 
-  it('of the kinds that a rule names; without rules none does', () => {
+  it('move only the backup kinds that a rule names, and nothing if there are no rules', () => {
     const [full, other, young] = [point(100, { kind: 'full' }), point(101), point(1)]
     const newer = point(2, { kind: 'full' })
     expect(movesOf([full, newer, other, young], [{ after: '90d', storageClass: 'GLACIER', kinds: ['full'] }])).toEqual([
@@ -33,15 +33,15 @@ describe('a point goes into another storage class', () => {
     expect(plan([full, other, young], [])).toEqual({ move: [], stay: [] })
   })
 
-  it('and from one archive into no other: it would have to be thawed first', () => {
+  it('do not move a recovery point between archive classes, which would require retrieval', () => {
     const rules: Transition[] = [{ after: '90d', storageClass: 'DEEP_ARCHIVE' }]
     expect(movesOf([point(100, { storageClasses: ['GLACIER'] }), point(1)], rules)).toEqual([])
   })
 })
 
-describe('out of an archive stays', () => {
-  it('the newest point of each kind, and the last good one', () => {
-    const [good, newest, manual] = [point(120, proved), point(95), point(200, { kind: 'manual' })]
+describe('transitions to an archive class', () => {
+  it('skip the newest recovery point of each kind and the last verified one', () => {
+    const [good, newest, manual] = [point(120, verified), point(95), point(200, { kind: 'manual' })]
     expect(plan([good, newest, manual, point(300)])).toEqual({
       move: [{ id: point(300).id, storageClass: 'GLACIER' }],
       stay: [
@@ -52,7 +52,7 @@ describe('out of an archive stays', () => {
     })
   })
 
-  it('what a point needs that stays; a class that can be read at once takes it', () => {
+  it('skip the parent of an unarchived recovery point, unless the class has instant retrieval', () => {
     const base = point(200)
     const young = point(1, { parents: [base.id] })
     expect(plan([base, young])).toEqual({ move: [], stay: [{ id: base.id, why: `${young.id} needs it` }] })
@@ -64,14 +64,14 @@ describe('out of an archive stays', () => {
     ])
   })
 
-  it('all of a source that has a failed proof', () => {
+  it('skip all recovery points of a source with a failed verification', () => {
     const old = point(100)
     expect(plan([old, point(1)], WEEKLY, false)).toEqual({ move: [], stay: [{ id: old.id, why: 'a verification of the source failed' }] })
   })
 })
 
-describe('a point that has to be thawed', () => {
-  it('is one whose own artifacts are in an archive, or those of a point that it needs', () => {
+describe('a recovery point', () => {
+  it('needs retrieval if its own artifacts or those of a parent are in an archive class', () => {
     const base = point(200, { storageClasses: ['GLACIER', 'STANDARD'] })
     const next = point(150, { parents: [base.id] })
     const infrequent = point(40, { storageClasses: ['STANDARD_IA'] })
@@ -82,7 +82,7 @@ describe('a point that has to be thawed', () => {
     ])
   })
 
-  it('is not copied as it is, and the run says so; where somebody has thawed it, it is', () => {
+  it('in an archive class is skipped by replication, with a reason, until it is retrieved', () => {
     const [cold, warm] = [point(100, { storageClasses: ['DEEP_ARCHIVE'] }), point(1)]
     const { points, passedOver } = selectPointsToReplicate([cold, warm], [], { rules: { ...NONE, keepWithin: '365d' }, most: 9 }, NOW)
     expect(points).toEqual([{ id: warm.id }])

@@ -1,4 +1,4 @@
-/** What WAL may go, and that no moment of the window goes with it. */
+/** Tests which WAL segments expire, and that expiry leaves the whole PITR window recoverable. */
 import fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
 import { choosePitrBase } from '../../../src/core/pitr-plan.ts'
@@ -11,7 +11,7 @@ const at = (count: number) => new Date(minute(count)).toISOString()
 const wal = (timeline: number, number: number) => segmentName({ timeline, number })
 const lsn = (segment: number) => formatLsn(BigInt(segment) * BigInt(SEGMENT) + 0x100n)
 
-/** A backup within one segment, ended in the minute of its number. */
+/** A backup contained in segment `number` that ends in minute `number`. */
 const backup = (number: number, more: Partial<ArchivedBackup> = {}): ArchivedBackup => ({
   label: `b${number}`,
   type: 'full',
@@ -38,10 +38,10 @@ const archive = (held: Record<number, number[]>, histories: WalArchiveListing['h
 })
 const names = (timeline: number, numbers: number[]) => numbers.map((number) => wal(timeline, number))
 
-describe('WAL that may go', () => {
+describe('WAL expiry', () => {
   const whole = archive({ 1: upTo(1, 40) })
 
-  test('is what lies before the newest full backup that the window begins with, but for what older ones need for themselves', () => {
+  test('expires WAL before the base backup of the window, except segments that make older backups consistent', () => {
     const backups = [backup(2), onTop(5, 2), backup(10, { walStop: wal(1, 11) }), backup(20), onTop(25, 20), backup(35)]
     expect(planWalExpiry(whole, backups, minute(30))).toEqual({
       keepFulls: 2,
@@ -50,7 +50,7 @@ describe('WAL that may go', () => {
     })
   })
 
-  test('is none while no point is older than the window, or only a backup that no point references', () => {
+  test('expires nothing without a recovery point older than the window, or without WAL inside the window', () => {
     expect(planWalExpiry(whole, [backup(10)], minute(5))).toEqual({ left: 'no recovery point on timeline 1 is older than the window' })
     expect(planWalExpiry(whole, [backup(10, { base: false }), backup(20)], minute(15))).toMatchObject({
       left: expect.stringMatching(/no recovery point/),
@@ -62,7 +62,7 @@ describe('WAL that may go', () => {
     expect(planWalExpiry(whole, [backup(10)], minute(100))).toEqual({ left: 'nothing was archived within the window' })
   })
 
-  test('is none where WAL is missing after the point that the window begins with', () => {
+  test('expires nothing if WAL is missing after the base backup of the window', () => {
     const holed = archive({ 1: upTo(1, 40).filter((number) => number !== 33) })
     expect(planWalExpiry(holed, [backup(2), backup(20)], minute(30))).toEqual({
       left: `WAL is missing on timeline 1 after ${wal(1, 20)}`,
@@ -74,7 +74,7 @@ describe('WAL that may go', () => {
     })
   })
 
-  test('is none of a timeline that a moment of the window is on, and all of one that ended before', () => {
+  test('expires an old timeline only if it ended before the window', () => {
     const forked = archive({ 1: upTo(1, 26), 2: upTo(25, 40) }, { 2: [{ timeline: 1, lsn: lsn(25) }] })
     expect(planWalExpiry(forked, [backup(10), backup(20), backup(28, { timeline: 2 })], minute(30))).toMatchObject({
       keepFulls: 1,
@@ -83,14 +83,14 @@ describe('WAL that may go', () => {
     expect(planWalExpiry(forked, [backup(10), backup(20), backup(28, { timeline: 2 })], minute(26.5))).toMatchObject({ keepFulls: 2 })
   })
 
-  test('is none where a branch of an old timeline is still in use, and replay on it begins before', () => {
+  test('keeps WAL that replay on an active branch of an old timeline needs', () => {
     const branched = archive({ 1: upTo(1, 40), 2: upTo(25, 40) }, { 2: [{ timeline: 1, lsn: lsn(25) }] })
     const backups = [backup(10), backup(28, { timeline: 2 }), backup(29)]
     expect(planWalExpiry(branched, backups, minute(35))).toMatchObject({ left: expect.stringMatching(/is needed/) })
     expect(planWalExpiry(branched, [backup(10), backup(28, { timeline: 2 })], minute(35))).toMatchObject({ keepFulls: 2 })
   })
 
-  test('is none where the backups are of more than one database system, or their full one is not listed', () => {
+  test('expires nothing if backups have different system identifiers, or their full backup is not listed', () => {
     expect(planWalExpiry(whole, [backup(2), backup(20, { systemId: 'other' })], minute(30))).toMatchObject({
       left: expect.stringMatching(/more than one/),
     })
@@ -98,7 +98,7 @@ describe('WAL that may go', () => {
   })
 })
 
-describe('whatever the backups, the window, the forks and the holes', () => {
+describe('WAL expiry with arbitrary backups, windows, timeline forks and gaps', () => {
   const histories = fc.record({
     numbers: fc.uniqueArray(fc.integer({ min: 2, max: 60 }), { minLength: 1, maxLength: 8 }),
     incremental: fc.array(fc.boolean(), { minLength: 8, maxLength: 8 }),
@@ -129,7 +129,7 @@ describe('whatever the backups, the window, the forks and the holes', () => {
     return { kept, backups }
   }
 
-  test('every moment of the window is reached from where it was, and each backup keeps what makes it consistent', () => {
+  test('keeps the base backup for every time in the window, and the WAL that makes each backup consistent', () => {
     let went = 0
     fc.assert(
       fc.property(histories, fc.integer({ min: 0, max: 60 }), (history, later) => {

@@ -1,4 +1,4 @@
-/** Arithmetic of the WAL, by properties and by the examples that PostgreSQL's own functions gave. */
+/** Tests LSN and WAL segment arithmetic, with properties and with results from PostgreSQL's own functions. */
 import fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
 import {
@@ -23,12 +23,12 @@ const MIB = 1024 * 1024
 const sizes = fc.constantFrom(1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024).map((mib) => mib * MIB)
 const lsns = fc.bigInt({ min: 0n, max: 0xffff_ffff_ffffn })
 
-describe('positions and segments', () => {
-  test('a position survives being written and read', () => {
+describe('LSNs and WAL segments', () => {
+  test('an LSN round-trips through formatting and parsing', () => {
     fc.assert(fc.property(fc.bigInt({ min: 0n, max: 0xffff_ffff_ffff_ffffn }), (lsn) => parseLsn(formatLsn(lsn)) === lsn))
   })
 
-  test('the segment of a name is the segment that was named, for every segment size', () => {
+  test('a segment name round-trips for every segment size', () => {
     fc.assert(
       fc.property(lsns, fc.integer({ min: 1, max: 0xffff_ffff }), sizes, (lsn, timeline, bytes) => {
         const segment = { timeline, number: segmentNumberAt(lsn, bytes) }
@@ -37,7 +37,7 @@ describe('positions and segments', () => {
     )
   })
 
-  test('the size of segments follows from a position and its name, unless that is the first of 4 GiB', () => {
+  test('infers the segment size from an LSN and its segment name, except in the first segment of each 4 GiB', () => {
     fc.assert(
       fc.property(lsns, sizes, (lsn, bytes) => {
         const wal = segmentName({ timeline: 3, number: segmentNumberAt(lsn, bytes) }, bytes)
@@ -48,7 +48,7 @@ describe('positions and segments', () => {
     )
   })
 
-  test('every position lies in its segment, and names sort as positions do', () => {
+  test('every LSN lies within its segment, and segment names sort in LSN order', () => {
     fc.assert(
       fc.property(lsns, lsns, sizes, (a, b, bytes) => {
         const at = segmentNumberAt(a, bytes)
@@ -59,17 +59,17 @@ describe('positions and segments', () => {
     )
   })
 
-  test("the names are PostgreSQL's", () => {
+  test('segment names match those of PostgreSQL', () => {
     expect(segmentName({ timeline: 1, number: segmentNumberAt(parseLsn('0/3000148')) })).toBe('000000010000000000000003')
     expect(segmentName({ timeline: 0x2a, number: segmentNumberAt(parseLsn('16/FF000000')) })).toBe('0000002A00000016000000FF')
-    // A record that ends at a boundary stands in the segment before it.
+    // A record that ends exactly at a segment boundary belongs to the previous segment.
     expect(segmentNumberBefore(parseLsn('1/0'))).toBe(255)
     expect(parseSegmentName('0000000100000000000000FF')).toEqual({ timeline: 1, number: 255 })
     for (const other of ['00000002.history', '000000010000000000000008.partial', '000000010000000000000100', 'x'])
       expect(parseSegmentName(other)).toBeUndefined()
   })
 
-  test('what is no position is refused with an example', () => {
+  test('rejects an invalid LSN and shows an example', () => {
     for (const text of ['', '0', '0/', 'G/1', '0/123456789'])
       expect(() => parseLsn(text)).toThrow(expect.objectContaining({ code: 'INPUT_INVALID', next: 'write it as 16/B374D848' }))
   })
@@ -86,8 +86,8 @@ const archiveOf = (names: Record<number, number[]>, histories: WalArchiveListing
   ),
 })
 
-describe('runs', () => {
-  test('runs and the holes between them are exactly what is there, whatever the order of the listing', () => {
+describe('WAL ranges and timelines', () => {
+  test('contiguous ranges cover exactly the archived segments, in any listing order', () => {
     fc.assert(
       fc.property(fc.uniqueArray(fc.integer({ min: 0, max: 60 }), { minLength: 1 }), (numbers) => {
         const runs = listContiguousRanges(1, archiveOf({ 1: numbers }))
@@ -101,7 +101,7 @@ describe('runs', () => {
     )
   })
 
-  test("at a fork the child holds the segment of the fork, and its parent's later segments are on another way", () => {
+  test('assigns the fork segment to the child timeline, and treats later parent segments as a separate branch', () => {
     const archive = archiveOf({ 1: [3, 4, 5, 6, 7], 2: [5, 6] }, { 2: [{ timeline: 1, lsn: '0/5800000' }] })
     expect(listTimelineSpans(2, archive)).toEqual([
       { timeline: 1, from: 0, to: 4 },
@@ -112,13 +112,13 @@ describe('runs', () => {
     expect(listBranchTimelines(archiveOf({ 1: [3, 4], 2: [5] }, archive.histories))).toEqual([2])
   })
 
-  test('a position belongs to the timeline that held it', () => {
+  test('finds the timeline that contains an LSN', () => {
     const histories = parseHistories({ 3: '1\t0/5000000\tx\n2\t0/7000000\ty\n' })
     expect(['0/4000000', '0/5000000', '0/5000001', '0/7000001'].map((lsn) => timelineAt(lsn, 3, histories))).toEqual([1, 1, 2, 3])
     expect(timelineAt('0/9000000', 1, histories)).toBe(1)
   })
 
-  test('where two timelines part', () => {
+  test('finds the LSN at which two timelines diverge', () => {
     const histories = parseHistories({
       2: '1\t0/5000000\tno recovery target specified\n',
       3: '1\t0/5000000\tx\n2\t0/7000000\ty\n',

@@ -1,4 +1,4 @@
-/** Each archive setting is judged by itself, with what would be right. */
+/** Tests that each WAL archiving setting is checked separately, and that a failed check names the fix. */
 import { expect, test } from 'vitest'
 import { type ArchiveHealth, checkArchiveHealth } from '../../../src/drivers/postgres-physical/archiver.ts'
 
@@ -14,14 +14,14 @@ const healthy: ArchiveHealth = {
   ageSeconds: 5,
   pendingBytes: 100,
 }
-const found = (change: Partial<ArchiveHealth>, rpoSeconds?: number) =>
+const failedChecks = (change: Partial<ArchiveHealth>, rpoSeconds?: number) =>
   checkArchiveHealth({ ...healthy, ...change }, { command, ...(rpoSeconds === undefined ? {} : { rpoSeconds }) }).filter(({ ok }) => !ok)
 
-test('a healthy archive has no finding against it', () => {
-  expect(found({})).toEqual([])
+test('a healthy WAL archive passes all checks', () => {
+  expect(failedChecks({})).toEqual([])
 })
 
-test('what keeps WAL from the archive refuses the backup, and says what to set', () => {
+test('a problem that prevents WAL archiving fails a required check, which names the fix', () => {
   const cases: [Partial<ArchiveHealth>, string, RegExp][] = [
     [{ walLevel: 'minimal' }, 'wal_level', /set wal_level = replica/],
     [{ archiveMode: 'off' }, 'archive_mode', /set archive_mode = on and restart/],
@@ -31,18 +31,18 @@ test('what keeps WAL from the archive refuses the backup, and says what to set',
     [{ failing: true, lastFailedWal: 'x', lastFailedAt: 'y' }, 'archiver', /log of PostgreSQL/],
   ]
   for (const [change, name, next] of cases)
-    expect(found(change)).toEqual([expect.objectContaining({ name, required: true, next: expect.stringMatching(next) })])
+    expect(failedChecks(change)).toEqual([expect.objectContaining({ name, required: true, next: expect.stringMatching(next) })])
 })
 
-test('archive_timeout is held against the objective, and does not refuse', () => {
-  expect(found({ archiveTimeoutSeconds: 0 })).toEqual([expect.objectContaining({ name: 'archive_timeout', required: false })])
-  expect(found({ archiveTimeoutSeconds: 900 }, 900)).toEqual([])
-  expect(found({ archiveTimeoutSeconds: 900 }, 300)).toEqual([
+test('compares archive_timeout with the RPO in an optional check', () => {
+  expect(failedChecks({ archiveTimeoutSeconds: 0 })).toEqual([expect.objectContaining({ name: 'archive_timeout', required: false })])
+  expect(failedChecks({ archiveTimeoutSeconds: 900 }, 900)).toEqual([])
+  expect(failedChecks({ archiveTimeoutSeconds: 900 }, 300)).toEqual([
     expect.objectContaining({ name: 'archive_timeout', next: expect.stringMatching(/at most 300 s/) }),
   ])
 })
 
-test('a cluster that has archived nothing yet is told so, without a refusal', () => {
+test('a cluster that has archived no WAL yet fails only an optional check', () => {
   const { lastArchivedWal, lastArchivedAt, ...fresh } = healthy
   expect([lastArchivedWal, lastArchivedAt]).toHaveLength(2)
   expect(checkArchiveHealth(fresh, { command }).find(({ name }) => name === 'archiver')).toMatchObject({ ok: false, required: false })

@@ -5,7 +5,7 @@ import { planWalPruning } from '../../../src/drivers/postgres-basebackup/prune-w
 
 const BLOCK = 512
 
-/** As pg_basebackup writes it; from 8 GiB on the size is a binary number. */
+/** Builds a tar member as pg_basebackup writes it. Sizes of 8 GiB and more are encoded in binary. */
 function member(name: string, content: Buffer, { binary = false } = {}): Buffer {
   const header = Buffer.alloc(BLOCK)
   header.write(name, 0)
@@ -16,7 +16,7 @@ function member(name: string, content: Buffer, { binary = false } = {}): Buffer 
   return Buffer.concat([header, content, Buffer.alloc((BLOCK - (content.length % BLOCK)) % BLOCK)])
 }
 
-it.each([1, 7, 512, 100_000])('the backup manifest is found in an archive that comes in pieces of %i bytes', (size) => {
+it.each([1, 7, 512, 100_000])('finds the backup manifest in a tar stream that arrives in chunks of %i bytes', (size) => {
   const manifest = Buffer.from('{"Files": []}')
   const archive = Buffer.concat([
     member('backup_label', Buffer.from('START WAL LOCATION')),
@@ -32,7 +32,7 @@ it.each([1, 7, 512, 100_000])('the backup manifest is found in an archive that c
   expect([reader.found(), Buffer.concat(found).toString()]).toEqual([true, manifest.toString()])
 })
 
-describe('the log that may go', () => {
+describe('WAL pruning', () => {
   const DAY = 86_400_000
   const now = Date.parse('2026-12-20T00:00:00Z')
   const ago = (days: number) => new Date(now - days * DAY)
@@ -52,24 +52,24 @@ describe('the log that may go', () => {
       now,
     )
 
-  it('is all before the backup with which a recovery to the first moment of the window begins', () => {
+  it('prunes all WAL before the base backup for the start of the PITR window', () => {
     const { go, needed } = plan([point('a', 20, 10), point('b', 10, 20), point('c', 3, 27)])
     expect(go).toEqual(held.slice(0, 20).map(({ name }) => name))
     expect(needed).toEqual({ segments: 5, by: 'b' })
   })
 
-  it('stays where a newer backup begins before it, since a restore went back', () => {
+  it('keeps WAL from the start of a newer backup that begins at an earlier segment after a restore', () => {
     expect(plan([point('b', 10, 20), point('c', 3, 12)])).toMatchObject({ go: { length: 12 }, needed: { by: 'c' } })
   })
 
-  it('stays for the backup before one whose verification failed', () => {
+  it('keeps WAL for the previous backup if verification of the base backup failed', () => {
     expect(plan([point('a', 20, 10), point('b', 10, 20), point('c', 3, 27)], ['b'])).toMatchObject({
       go: { length: 10 },
       needed: { by: 'a' },
     })
   })
 
-  it('stays as long as no recovery point uses it', () => {
+  it('prunes nothing until a recovery point uses the archive', () => {
     expect(plan([])).toEqual({ go: [], left: 'no recovery point uses it yet' })
   })
 })

@@ -20,7 +20,7 @@ async function folder(name: string): Promise<string> {
   return path
 }
 
-it('removes what a killed worker left a day ago, and nothing that is used or is of others', async () => {
+it('removes directories abandoned for a day, but not those in use or with another prefix or owner', async () => {
   await folder('holdfast-dump-dead')
   await folder('holdfast-restore-other')
   const used = await folder('holdfast-dump-alive')

@@ -38,23 +38,23 @@ it.each([
   expect([doSubjectsOverlap(a, b), doSubjectsOverlap(b, a)]).toEqual([expected, expected])
 })
 
-describe('the order of streams', () => {
+describe('stream order', () => {
   const names = (configs: StreamConfig[]) => sortOriginsFirst(configs).map(({ name }) => name)
 
-  it('has origins before whoever takes messages from them', () => {
+  it('puts origin streams before the streams that mirror or source them', () => {
     const mirror = config('A', { mirror: { name: 'M' } })
     const sourcing = config('B', { sources: [{ name: 'A' }, { name: 'Z' }] })
     expect(names([mirror, sourcing, config('M'), config('Z')])).toEqual(['M', 'A', 'Z', 'B'])
   })
 
-  it('holds every stream once, where they source from each other or from elsewhere too', () => {
+  it('lists every stream once, even with cycles or external origins', () => {
     const round = [config('A', { sources: [{ name: 'B' }] }), config('B', { sources: [{ name: 'A' }, { name: 'gone' }] })]
     expect(names(round).sort()).toEqual(['A', 'B'])
     expect(names([config('A', { mirror: { name: 'B', external: { api: '$JS.hub.API' } } }), config('B')])).toEqual(['A', 'B'])
   })
 })
 
-it('a set of sequences holds what was put into it, in whatever order', () => {
+it('a set of sequence ranges contains exactly the added sequences, in any insertion order', () => {
   fc.assert(
     fc.property(fc.uniqueArray(fc.integer({ min: 1, max: 60 })), (sequences) => {
       const ranges = createRanges()
@@ -73,7 +73,7 @@ it('versions are compared by major and minor', () => {
   expect(isOlder('3.0.0-RC.1', '2.15.2')).toBe(false)
 })
 
-it('buckets are called what their users call them', () => {
+it('describes KV_ and OBJ_ streams as key-value and object buckets', () => {
   expect(['KV_a_b', 'OBJ_files', 'KV_', 'ORDERS'].map(describeStreamKind)).toEqual([
     'key-value bucket a_b',
     'object bucket files',
@@ -82,31 +82,31 @@ it('buckets are called what their users call them', () => {
   ])
 })
 
-it('a pattern is its own letters, and * anything', () => {
+it('a stream pattern matches literally, except for the wildcard *', () => {
   const names = ['A', 'A.B', 'AxB', 'KV_a+b']
   expect(filterByPattern('A.B', names)).toEqual(['A.B'])
   expect(filterByPattern('A*', names)).toEqual(['A', 'A.B', 'AxB'])
   expect(filterByPattern('KV_*+*', names)).toEqual(['KV_a+b'])
 })
 
-it('a configuration is the same on a server that shows more fields, and another where something it says is', () => {
+it('the configuration digest ignores extra fields with default values, and changes if a setting changes', () => {
   const shown = config('A', { allow_new: false, more: {}, less: '', limit: -1 })
   expect(configDigest(shown)).toBe(configDigest(config('A')))
   expect(configDigest(config('A', { max_msgs: 5 }))).not.toBe(configDigest(config('A')))
 })
 
-it('what a restore writes down for itself is no stream of the source', () => {
+it('excludes the restore journal stream from the streams of a source', () => {
   const source = natsSource.parse({ driver: 'nats', repository: 'hot', servers: ['nats://n1:4222'] })
   const all = ['A', `${JOURNAL_STREAM_PREFIX}20251018_214530_manual`].map((name) => ({ config: config(name) }))
   expect(selectStreams(source, all).map((info) => info.config.name)).toEqual(['A'])
 })
 
-it('a server is named without a password', () => {
+it('rejects a server URL that contains a password', () => {
   const servers = ['nats://user:password@n1:4222']
   expect(natsSource.safeParse({ driver: 'nats', repository: 'hot', servers }).success).toBe(false)
 })
 
-describe('where a sourcing stream goes on', () => {
+describe('the resume sequence of a sourcing stream', () => {
   const sourcing = config('S', { sources: [{ name: 'O', filter_subject: 'a.>' }, { name: 'O', filter_subject: 'b.>' }, { name: 'X' }] })
   const positions = [
     { name: 'X', seq: 7 },
@@ -118,12 +118,12 @@ describe('where a sourcing stream goes on', () => {
       (source) => source.opt_start_seq,
     )
 
-  it('is after what it has, and never beyond its restored origin; each filter by itself', () => {
+  it('follows its last message and is capped by the restored origin, separately for each filter', () => {
     expect(starts(20)).toEqual([11, 21, undefined])
     expect(starts(undefined)).toEqual([undefined, undefined, undefined])
   })
 
-  it('is known for all of its sources where it is restored itself', () => {
+  it('is set for all its sources if the stream itself is restored', () => {
     expect(starts(20, { itself: true })).toEqual([11, 21, 8])
     expect(withResumeSequences(sourcing, [], () => 20, { itself: true }).notes).toEqual([])
   })

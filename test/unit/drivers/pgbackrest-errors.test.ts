@@ -9,7 +9,7 @@ it.each([
   ['', 'SPACE_SHORT'],
   [': [28] No space left on device', 'SPACE_SHORT'],
   [': [5] Input/output error', 'PROCESS_FAILED'],
-])('a write error that ends with "%s" is reported as %s', (reason, code) => {
+])('a write error with the suffix [%s] is reported as %s', (reason, code) => {
   const error = new HoldfastError('PROCESS_FAILED', 'failed', { details: { exitCode: 64, stderr: `${WRITE_ERROR}${reason}\n` } })
   expect(translatePgbackrestError(error, 'orders')).toMatchObject({ code })
 })

@@ -1,4 +1,4 @@
-/** Which backups of a stanza that several sources share a source adopts. */
+/** Tests which backups a source imports from a stanza that several sources share. */
 import { expect, it } from 'vitest'
 import { createImporter } from '../../../src/drivers/postgres-physical/import.ts'
 import type { PhysicalBackupSetup } from '../../../src/drivers/postgres-physical/backup.ts'
@@ -20,7 +20,7 @@ const find = (backups: Partial<EngineBackup>[], { known, own }: { known: string[
   return createImporter(on).find(contextFor(), [], new Set(known), new Set(own))
 }
 
-it('a backup that builds on the point of another source is left for that one, and is not broken; others are adopted', async () => {
+it('skips a backup whose parent belongs to another source without marking it broken, and imports the others', async () => {
   const backups = [backup('theirs'), backup('on-theirs', 'theirs'), backup('ours'), backup('on-ours', 'ours'), backup('on-none', 'gone')]
   const found = await find(backups, { known: ['theirs'], own: [] })
   expect(found.already).toBe(1)
@@ -31,7 +31,7 @@ it('a backup that builds on the point of another source is left for that one, an
   ])
 })
 
-it('a backup that builds on a point of its own source is adopted', async () => {
+it('imports a backup whose parent is a recovery point of the same source', async () => {
   const found = await find([backup('ours'), backup('on-ours', 'ours')], { known: ['ours'], own: ['ours'] })
   expect(found.backups.map(({ origin }) => origin)).toEqual(['on-ours'])
 })

@@ -1,4 +1,4 @@
-/** Sessions on servers that misbehave: they answer, and never close; or they are no PostgreSQL, but a pooler in front of it. */
+/** Tests connections to misbehaving servers: servers that never close the socket, and connection poolers. */
 import { createServer, type AddressInfo, type Socket } from 'node:net'
 import { expect, onTestFinished, test } from 'vitest'
 import { withClient } from '../../../src/postgres/client.ts'
@@ -6,7 +6,7 @@ import { withClient } from '../../../src/postgres/client.ts'
 /** AuthenticationOk, and ReadyForQuery outside of a transaction. */
 const WELCOME = Buffer.from('R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I', 'latin1')
 
-/** What a server says once a statement is done. */
+/** CommandComplete, followed by ReadyForQuery. */
 const done = (tag: string) => message('C', `${tag}\0`) + message('Z', 'I')
 
 function message(type: string, text: string): string {
@@ -34,39 +34,36 @@ async function server(answer: Buffer | string, toStatements = ''): Promise<numbe
   return (listening.address() as AddressInfo).port
 }
 
-test('a server that answers nonsense and stays is given up, not waited for', async () => {
+test('fails with SOURCE_UNREACHABLE if the server sends invalid data and keeps the socket open', async () => {
   const port = await server('E nonsense')
   await expect(withClient(`host=127.0.0.1 port=${port} user=postgres`, {}, async () => {})).rejects.toMatchObject({
     code: 'SOURCE_UNREACHABLE',
   })
 })
 
-test('a server that never closes does not hold up who is done with it', async () => {
+test('returns the result even if the server never closes the socket', async () => {
   const port = await server(WELCOME, done('SELECT 1'))
   const result = await withClient(`host=127.0.0.1 port=${port} user=postgres sslmode=disable`, {}, async () => 'done')
   expect(result).toBe('done')
 })
 
-test('a server that freezes once it has let somebody in is given up', async () => {
+test('times out if the server hangs after authentication', async () => {
   const port = await server(WELCOME)
   const connecting = withClient(`host=127.0.0.1 port=${port} user=postgres sslmode=disable`, { timeoutMs: 200 }, async () => {})
   await expect(connecting).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE' })
 })
 
-/** What PgBouncer says, and what it does where it is told to ignore options: the first statement finds none of them. */
+/** Stand-in replies for PgBouncer. It rejects the startup parameter `options`, or silently drops it if configured to ignore it. */
 const POOLERS = {
   'refuses the settings of a session': [message('E', 'SFATAL\0C08P01\0Munsupported startup parameter: options\0\0'), ''],
   'drops the settings of a session': [WELCOME, done('SELECT 0')],
 } as const
 
-test.each(Object.entries(POOLERS))(
-  'a pooler that %s is not worked through, and the message names the way around it',
-  async (_, [welcome, toStatements]) => {
-    const port = await server(welcome, toStatements)
-    await expect(withClient(`host=127.0.0.1 port=${port} user=postgres sslmode=disable`, {}, async () => {})).rejects.toMatchObject({
-      code: 'SOURCE_UNFIT',
-      message: expect.stringContaining('PgBouncer'),
-      next: expect.stringContaining('connect to PostgreSQL itself'),
-    })
-  },
-)
+test.each(Object.entries(POOLERS))('rejects a pooler that %s, and advises a direct connection', async (_, [welcome, toStatements]) => {
+  const port = await server(welcome, toStatements)
+  await expect(withClient(`host=127.0.0.1 port=${port} user=postgres sslmode=disable`, {}, async () => {})).rejects.toMatchObject({
+    code: 'SOURCE_UNFIT',
+    message: expect.stringContaining('PgBouncer'),
+    next: expect.stringContaining('connect to PostgreSQL itself'),
+  })
+})

@@ -19,8 +19,8 @@ async function install(folder: string, version: string, programs = ['pg_dump', '
   return path
 }
 
-describe('the programs of PostgreSQL', () => {
-  it("are found in Debian's folders and on PATH, with their minor release, and without Debian's wrapper", async () => {
+describe('PostgreSQL programs', () => {
+  it('are found with their versions in the Debian directories and on PATH, ignoring pg_wrapper', async () => {
     const debian = await install('lib/15/bin', '15.18')
     const client = await install('lib/17/bin', '17.12', ['pg_dump'])
     const own = await install('own', '15.20')
@@ -52,7 +52,7 @@ describe('the programs of PostgreSQL', () => {
   })
 })
 
-it('a private instance preloads pgaudit, but no library that is missing or could reach out', async () => {
+it('a private instance preloads pgaudit, but no library that is missing or could access the network', async () => {
   await install('audited/lib', '15.18', ['plpgsql.so', 'pgaudit.so', 'pg_net.so'])
   const versions = { 'extension pgaudit': '1.7', 'extension pg_stat_statements': '1.10', 'extension pg_net': '0.14' }
   await configurePreloadLibraries(root, join(root, 'audited/bin'), versions)

@@ -6,8 +6,8 @@ import type { QdrantServer } from '../../../src/drivers/qdrant/client.ts'
 import { requireCompatibleVersion, requireSameOrNewerVersion } from '../../../src/drivers/qdrant/load-collection.ts'
 import type { Manifest } from '../../../src/core/records.ts'
 
-describe('a point as text', () => {
-  it('is the same whatever the order of keys, of the names of vectors and of the pairs of a sparse one', () => {
+describe('canonical JSON of a Qdrant point', () => {
+  it('does not depend on the order of keys, vector names or sparse vector entries', () => {
     const one = { id: 1, payload: { b: 1, a: [{ d: 1, c: 2 }] }, vector: { y: [1, 2], x: { indices: [9, 3], values: [0.9, 0.3] } } }
     const other = { vector: { x: { values: [0.3, 0.9], indices: [3, 9] }, y: [1, 2] }, payload: { a: [{ c: 2, d: 1 }], b: 1 }, id: 1 }
     expect(canonicalJson(normalizePoint(one))).toBe(canonicalJson(normalizePoint(other)))
@@ -16,32 +16,32 @@ describe('a point as text', () => {
     )
   })
 
-  it('keeps every digit of numbers of 64 bits, and keys that mean something to JavaScript', () => {
+  it('preserves 64-bit integers and special JavaScript keys such as __proto__', () => {
     const text = '{"__proto__":{"a":1},"constructor":2,"n":[18446744073709551615,-9223372036854775808,0.1]}'
     expect(canonicalJson(parseJson(text))).toBe(text)
   })
 
-  it('has no payload and an empty one for the same', () => {
+  it('treats a null payload as an empty payload', () => {
     expect(canonicalJson(normalizePoint({ id: 1, payload: null }))).toBe(
       canonicalJson(normalizePoint({ id: 1, payload: {}, vector: {}, shard_key: null })),
     )
   })
 })
 
-describe('a digest without order', () => {
+describe('an unordered digest', () => {
   const of = (...entries: string[]) => {
     const digest = createUnorderedDigest()
     for (const entry of entries) digest.add(entry)
     return digest.hex()
   }
-  it('is the same in any order, and another one for another number of the same entry', () => {
+  it('ignores the order of entries, but counts duplicates', () => {
     expect(of('a', 'b', 'c')).toBe(of('c', 'a', 'b'))
     expect(new Set([of(), of('a'), of('a', 'a'), of('a', 'b'), of('ab')]).size).toBe(5)
     expect(of()).toMatch(/^0{64}$/)
   })
 })
 
-it('vectors are near within the last digits of a single float, and not beyond', () => {
+it('compares vectors with a tolerance of single-precision rounding', () => {
   expect(isNear({ a: [0.6, 0.8] }, { a: [0.6 + 5e-7, 0.8] })).toBe(true)
   expect(isNear({ a: [0.6, 0.8] }, { a: [0.6 + 5e-6, 0.8] })).toBe(false)
   expect(isNear({ a: [1000] }, { a: [1000.0005] })).toBe(true)
@@ -49,7 +49,7 @@ it('vectors are near within the last digits of a single float, and not beyond', 
   expect(isNear({ a: [1] }, { b: [1] })).toBe(false)
 })
 
-it('asks for fewer points at once where they are large, and for as many as it may where they are small', async () => {
+it('scrolls in smaller batches for large points, and up to batchSize for small points', async () => {
   const limits: number[] = []
   let size = 0
   let served = 0
@@ -76,7 +76,7 @@ it('asks for fewer points at once where they are large, and for as many as it ma
   expect(Math.max(...limits)).toBeLessThan(90)
 })
 
-it('a collection is chosen by its own name or by an alias, and left out by either; what Holdfast makes never is one', () => {
+it('includes and excludes collections by name or alias, and never selects a scratch collection', () => {
   const names = ['docs_v1', 'docs_v2', 'tmp_1', 'holdfast_scratch_x']
   const aliases = [{ alias_name: 'docs', collection_name: 'docs_v2' }]
   const chosen = (include: string[], exclude: string[] = []) => selectCollections({ collections: { include, exclude } }, names, aliases)
@@ -93,7 +93,7 @@ it.each([
   ['1.19.0', '1.20.0', true, false],
   ['1.19.3', '1.18.9', false, false],
   ['1.19.0', '2.0.0', true, false],
-])('snapshots of %s on %s: tried %s, over live data %s', (had, has, tried, promised) => {
+])('a snapshot of version %s on version %s: restore allowed %s, restore in place allowed %s', (had, has, tried, promised) => {
   const manifest = { id: 'p', versions: { qdrant: had } } as unknown as Manifest
   const takes = (require: typeof requireSameOrNewerVersion) => {
     try {

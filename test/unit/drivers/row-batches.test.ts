@@ -12,7 +12,7 @@ async function batchesOf(script: string, chunkBytes: number, batchBytes: number)
   return batches
 }
 
-it('each row is in one batch, whole, wherever the stream is cut and whatever the row looks like', async () => {
+it('puts each row whole into exactly one batch, for any chunk boundaries and row contents', async () => {
   const row = fc.constantFrom('\n', 'a\n', '\\\\.\n', '\\N\n', 'x FROM stdin;\n', `${'long'.repeat(30)}\n`)
   const size = fc.integer({ min: 1, max: 80 })
   await fc.assert(
@@ -23,6 +23,6 @@ it('each row is in one batch, whole, wherever the stream is cut and whatever the
   )
 })
 
-it('rows without their end are not taken for the whole table', async () => {
+it('throws if the COPY data ends without its terminator', async () => {
   await expect(batchesOf(`${HEAD}a\n`, 8, 8)).rejects.toThrow('ended within the rows')
 })

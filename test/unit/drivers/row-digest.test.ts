@@ -16,7 +16,7 @@ const rows = fc.array(
 )
 const textOf = (lines: readonly string[]) => Buffer.from(lines.map((line) => `${line}\n`).join(''))
 
-test('a digest depends on the rows, and neither on their order nor on where the text is cut', () => {
+test('the row digest does not depend on row order or chunk boundaries', () => {
   fc.assert(
     fc.property(rows, fc.array(fc.nat()), (lines, cuts) => {
       const whole = digestOf(textOf(lines))
@@ -26,7 +26,7 @@ test('a digest depends on the rows, and neither on their order nor on where the 
   )
 })
 
-test('any change of one byte, a row more and a row less are seen', () => {
+test('the row digest changes if a byte changes or a row is added', () => {
   fc.assert(
     fc.property(rows, fc.nat(), fc.integer({ min: 1, max: 255 }), (lines, place, change) => {
       const text = textOf([...lines, 'the last'])
@@ -39,7 +39,7 @@ test('any change of one byte, a row more and a row less are seen', () => {
   )
 })
 
-test('what pg_dump writes after the last row is no row', () => {
+test('the row digest ignores the COPY terminator and the blank lines after it', () => {
   expect(digestOf(Buffer.from('1\tone\n2\ttwo\n\\.\n\n\n'))).toBe(digestOf(Buffer.from('1\tone\n2\ttwo\n')))
   expect(digestOf(Buffer.from('\\.\n\n\n'))).toBe(digestOf(Buffer.alloc(0)))
   expect(digestOf(Buffer.from('\n\n'))).toMatch(/^2 /)

@@ -1,15 +1,15 @@
 import { describe, expect, it } from 'vitest'
 import { summarizeScript } from '../../../src/drivers/postgres-logical/dump/sql-script.ts'
 
-/** In pieces of every size: a line ends where it ends, wherever a chunk does. */
+/** Yields the text in chunks of `size` bytes, regardless of line boundaries. */
 async function* pieces(text: string, size: number): AsyncGenerator<Buffer> {
   const bytes = Buffer.from(text)
   for (let at = 0; at < bytes.length; at += size) yield bytes.subarray(at, at + size)
 }
 const read = (lines: string[], size = 7) => summarizeScript(pieces(`${lines.join('\n')}\n`, size))
 
-describe('a script of pg_dump', () => {
-  it.each([1, 3, 64, 100_000])('is read the same in pieces of %i bytes', async (size) => {
+describe('the summary of a pg_dump script', () => {
+  it.each([1, 3, 64, 100_000])('is the same for chunks of %i bytes', async (size) => {
     const lines = ['--', '-- PostgreSQL database dump', '--', 'CREATE TABLE public.ö (x int);', '-- PostgreSQL database dump complete']
     expect(await read(lines, size)).toMatchObject({
       begins: true,
@@ -19,7 +19,7 @@ describe('a script of pg_dump', () => {
     })
   })
 
-  it('names the roles that own or were granted something, and none that stands among rows', async () => {
+  it('lists the roles in ownership, privilege and policy statements, and ignores COPY data', async () => {
     const found = await read([
       'ALTER TABLE public.orders OWNER TO clerk;',
       'ALTER SCHEMA sales OWNER TO "Odd ""Role""";',
@@ -38,14 +38,14 @@ describe('a script of pg_dump', () => {
     expect(found.roles).toEqual(['Odd "Role"', 'clerk', 'first', 'former', 'last', 'maker', 'reader', 'second', 'taker'])
   })
 
-  it('that connects elsewhere or calls a program is told by that line; what protects its reader is none', async () => {
+  it('reports psql commands that connect or run a program, but not restrict and unrestrict', async () => {
     expect((await read(['\\restrict abc', 'SELECT 1;', '\\unrestrict abc'])).command).toBeUndefined()
     expect((await read(['\\connect shop'])).command).toBe('\\connect shop')
     expect((await read(['\\! rm -rf /'])).command).toBe('\\! rm -rf /')
     expect((await read(['COPY public.x FROM stdin;', '\\N', '\\.'])).command).toBeUndefined()
   })
 
-  it('with a row of many megabytes is read past it', async () => {
+  it('includes the statements after a row of 64 MiB', async () => {
     async function* long(): AsyncGenerator<Buffer> {
       yield Buffer.from('COPY public.x FROM stdin;\n')
       for (let piece = 0; piece < 64; piece++) yield Buffer.alloc(1024 * 1024, 'a')
@@ -54,7 +54,7 @@ describe('a script of pg_dump', () => {
     expect(await summarizeScript(long())).toMatchObject({ filled: 1, tables: 1, missingSchemas: [] })
   })
 
-  it('names the schemas that its tables need and that it does not make', async () => {
+  it('lists the schemas that tables need but the script does not create', async () => {
     expect((await read(['CREATE TABLE sales.orders (x int);', 'CREATE TABLE public.y (x int);'])).missingSchemas).toEqual(['sales'])
     expect((await read(['CREATE SCHEMA sales;', 'CREATE UNLOGGED TABLE sales.orders (x int);'])).missingSchemas).toEqual([])
   })

@@ -21,7 +21,7 @@ const all = async <T>(items: AsyncIterable<T>): Promise<T[]> => {
   return found
 }
 
-/** Work that ends when it is told to, and counts what is under way. */
+/** Creates tasks that the test completes by hand, and tracks their peak concurrency. */
 function work() {
   const state = { running: 0, most: 0, open: new Map<number, () => void>() }
   const start = async (item: number): Promise<number> => {
@@ -34,8 +34,8 @@ function work() {
   return { state, start }
 }
 
-describe('work in order', () => {
-  it('gives results in the order of the things, whichever ends first, and begins no more than its width', async () => {
+describe('mapOrdered', () => {
+  it('yields results in input order, and respects the concurrency limit', async () => {
     const { state, start } = work()
     const results = all(mapOrdered(from([1, 2, 3, 4, 5]), { width: 2, weight: () => 0, most: 1 }, start))
     for (const wanted of [2, 1, 4, 3, 5]) {
@@ -46,7 +46,7 @@ describe('work in order', () => {
     expect(state.most).toBe(2)
   })
 
-  it('begins what is heavy alone', async () => {
+  it('runs an item alone if it exceeds the weight limit', async () => {
     let running = 0
     const seen: number[] = []
     const heavy = async (item: number) => {
@@ -60,7 +60,7 @@ describe('work in order', () => {
     expect(seen[1]).toBe(1)
   })
 
-  it('fails with the first failure in order, and leaves nothing under way when its reader stops', async () => {
+  it('throws the first error in input order, and leaves no task running if the consumer stops', async () => {
     const failing = async (item: number) => {
       if (item === 2) throw new Error('two')
       return item
@@ -99,7 +99,7 @@ describe('a bundle', () => {
     return file
   }
 
-  it('is read as it was written, whatever the sizes and wherever a chunk ends', async () => {
+  it('round-trips messages of any size across chunk boundaries', async () => {
     const sizes = [0, 1, 127, 128, 16_384, 1_048_570, 1_048_576, 3_000_000, 5]
     const messages = sizes.map((size, index) => Buffer.alloc(size, index + 1))
     const read = await all(readBundle(await write(messages)))
@@ -107,7 +107,7 @@ describe('a bundle', () => {
     expect(Buffer.concat(read).equals(Buffer.concat(messages))).toBe(true)
   })
 
-  it('that is cut off, or is none, is no shorter bundle but damage', async () => {
+  it('fails with INTEGRITY if it is truncated or malformed', async () => {
     const file = await write([Buffer.from('whole')])
     await writeFile(file, Buffer.from([9, 1, 2]))
     await expect(all(readBundle(file))).rejects.toMatchObject({ code: 'INTEGRITY' })
@@ -116,12 +116,12 @@ describe('a bundle', () => {
   })
 })
 
-describe('a history', () => {
+describe('a workflow history', () => {
   const { EVENT_TYPE_WORKFLOW_EXECUTION_STARTED: started, EVENT_TYPE_TIMER_STARTED: timer } = EventType
   const problemOf = (...events: [id: number, type: number][]) =>
     inspectHistory(History.encode({ events: events.map(([id, eventType]) => ({ eventId: id as never, eventType })) }).finish()).problem
 
-  it('is whole only with all its events, from its start on', () => {
+  it('is valid only if it begins with the start event and has no missing events', () => {
     expect(problemOf([1, started], [2, timer], [3, timer])).toBeUndefined()
     expect(problemOf([1, started], [3, timer])).toBe('in the place of event 2 is event 3')
     expect(problemOf([2, started], [3, timer])).toBe('in the place of event 1 is event 2')
@@ -130,7 +130,7 @@ describe('a history', () => {
     expect(inspectHistory(Buffer.from([0x0a, 0x7f, 1])).problem).toMatch(/cannot be decoded/)
   })
 
-  it('says by its last event how the run ended', () => {
+  it('determines the run status from its last event', () => {
     expect(getRunStatus({ eventType: EventType.EVENT_TYPE_WORKFLOW_EXECUTION_TIMED_OUT })).toBe('TimedOut')
     expect(getRunStatus({ eventType: timer })).toBe('Running')
   })

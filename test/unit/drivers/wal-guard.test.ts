@@ -1,4 +1,4 @@
-/** Records of a log that create a tablespace, wherever pages and segments cut them. Real logs are replayed in test/drivers. */
+/** Tests rewriting of WAL records that create a tablespace, across page and segment boundaries. Tests in test/drivers replay real WAL. */
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { findCreations, removeLocation } from '../../../src/drivers/postgres-physical/wal-guard.mjs'
@@ -8,7 +8,7 @@ const SEGMENT = 4 * PAGE
 const TABLESPACE = 5
 const LOCATION = '/srv/live/space'
 
-/** CRC-32C of the bytes, as PostgreSQL takes it. */
+/** Computes CRC-32C as PostgreSQL does. */
 function crcOf(bytes: Buffer): number {
   let crc = 0xffff_ffff
   for (const byte of bytes) {
@@ -34,7 +34,7 @@ function recordOf(manager: number, data: Buffer): Buffer {
 }
 const creation = (location: string) => recordOf(TABLESPACE, Buffer.concat([Buffer.from([1, 64, 0, 0]), Buffer.from(`${location}\0`)]))
 
-/** The records one after the other, over the pages of as many segments as that takes. */
+/** Lays out the records consecutively in WAL pages and segments. */
 function segmentsOf(records: readonly Buffer[]): Buffer[] {
   const segments: Buffer[] = []
   let at = 0
@@ -62,7 +62,7 @@ function segmentsOf(records: readonly Buffer[]): Buffer[] {
   return segments
 }
 
-/** The records again, as replay reads them. */
+/** Reads the records back from the segments, as replay does. */
 function recordsIn(segments: readonly Buffer[]): Buffer[] {
   const pages = segments.flatMap((wal) => Array.from({ length: SEGMENT / PAGE }, (_, page) => wal.subarray(page * PAGE, (page + 1) * PAGE)))
   const bytes = Buffer.concat(pages.map((page, index) => page.subarray(index % (SEGMENT / PAGE) === 0 ? 40 : 24)))
@@ -79,7 +79,7 @@ function recordsIn(segments: readonly Buffer[]): Buffer[] {
 const other = fc.integer({ min: 0, max: 1500 }).map((length) => recordOf(10, Buffer.alloc(length, 7)))
 const created = fc.integer({ min: 0, max: 400 }).map((length) => creation(`${LOCATION}${'x'.repeat(length)}`))
 
-it('no record that creates a tablespace keeps its folder, and every record stays whole', () => {
+it('removes the location from every tablespace creation record, and keeps all records valid', () => {
   let cut = 0
   let removed = 0
   fc.assert(
@@ -110,7 +110,7 @@ it('no record that creates a tablespace keeps its folder, and every record stays
   expect(cut).toBeLessThan(removed / 50)
 })
 
-it('a log that ends with a page is over there, whatever the recycled segment held before', () => {
+it('stops at a page with a wrong address, ignoring old data in a recycled segment', () => {
   const fills = recordOf(10, Buffer.alloc(PAGE - 40 - 24 - 5, 7))
   const [wal = Buffer.alloc(0)] = segmentsOf([fills, creation(LOCATION)])
   expect(findCreations(wal)).toHaveLength(1)

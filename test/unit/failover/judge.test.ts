@@ -1,4 +1,4 @@
-/** Who moves where, for every state that a pair can be in when somebody asks. */
+/** Tests the failover decision for each state of a failover group. */
 import { describe, expect, it } from 'vitest'
 import type { SiteFacts } from '../../../src/contract/failover.ts'
 import { decideFailover, type FailoverPlanInput } from '../../../src/failover/plan.ts'
@@ -30,7 +30,7 @@ const blocked = (mode: FailoverPlanInput['mode'], east: SiteFacts, west: SiteFac
     .findings.filter(({ ok, blocks }) => blocks && !ok)
     .map(({ name }) => name)
 
-describe('a pair', () => {
+describe('a failover group', () => {
   it.each([
     ['planned', facts('primary'), facts('standby'), 'east to west'],
     ['planned', facts('standby'), facts('primary'), 'west to east'],
@@ -41,27 +41,27 @@ describe('a pair', () => {
     ['unplanned', facts('down'), facts('down'), 'east to west'],
     ['failback', facts('down'), facts('primary'), 'west to east'],
     ['failback', facts('standby'), facts('primary'), 'west to east'],
-  ] as const)('%s, east %o and west %o', (mode, east, west, moves) => {
+  ] as const)('chooses the direction in mode %s if east is %o and west is %o', (mode, east, west, moves) => {
     const { from, to } = ask(mode, east, west)
     expect(`${from} to ${to}`).toBe(moves)
   })
 
-  it('moves under an epoch above all that either side has seen', () => {
+  it('gets an epoch higher than that of either site', () => {
     expect(ask('planned', facts('primary', { epoch: 4 }), facts('standby', { epoch: 7 })).epoch).toBe(8)
   })
 
-  it.each(['planned', 'unplanned', 'failback'] as const)('of two primaries is refused, %s', (mode) => {
+  it.each(['planned', 'unplanned', 'failback'] as const)('with two primaries is rejected in mode %s', (mode) => {
     expect(refusal(mode, facts('primary'), facts('primary'))).toMatchObject({
       code: 'NOT_READY',
       next: 'find out which one is the primary, and stop the other one now',
     })
   })
 
-  it('whose primary is where it belongs has nothing to fail back', () => {
+  it('rejects a failback if the configured primary site is already the primary', () => {
     expect(refusal('failback', facts('primary'), facts('standby')).message).toContain('east is already the primary')
   })
 
-  it('without a primary is sent to the unplanned mode, in any other', () => {
+  it('without a primary rejects planned failover and failback, and suggests an unplanned failover', () => {
     for (const mode of ['planned', 'failback'] as const)
       expect(refusal(mode, facts('down'), facts('standby'))).toMatchObject({
         message: 'orders: no site accepts writes',
@@ -76,7 +76,7 @@ describe('a pair', () => {
       facts('down', { running: true, why: 'too many clients' }),
       'east does not answer (too many clients)',
     ],
-  ])('with a %s is not said to be without a primary', (_, east, why) => {
+  ])('with a %s is reported as having an unknown primary', (_, east, why) => {
     expect(refusal('planned', east, facts('standby'))).toMatchObject({
       code: 'NOT_READY',
       message: `orders: Holdfast cannot tell which site accepts writes: ${why}`,
@@ -85,10 +85,10 @@ describe('a pair', () => {
   })
 })
 
-describe('a primary whose worker is silent and whose server answers', () => {
+describe('a primary whose worker is unreachable but whose server responds', () => {
   const east = { ...GONE, listensAt: '127.0.0.2:5432' }
 
-  it('is no reason for an unplanned failover, which nobody is advised to start', () => {
+  it('leads to advice to restart the worker instead of an unplanned failover', () => {
     for (const mode of ['planned', 'failback'] as const)
       expect(refusal(mode, east, facts('standby'))).toMatchObject({
         message: expect.stringContaining('the server of east answers at 127.0.0.2:5432'),
@@ -96,30 +96,30 @@ describe('a primary whose worker is silent and whose server answers', () => {
       })
   })
 
-  it('is shown to whoever approves one', () => {
+  it('is reported as a non-blocking check in an unplanned failover', () => {
     const { findings } = ask('unplanned', east, facts('standby'))
     expect(findings.filter(({ ok }) => !ok)).toMatchObject([{ name: 'old primary is down', blocks: false }])
   })
 })
 
-describe('the new side', () => {
+describe('the target site', () => {
   it.each([
     ['is healthy', facts('standby'), []],
     ['is on a host that does not answer', GONE, ['host answers', 'standby is healthy']],
     ['is down', facts('down'), ['standby is healthy']],
     ['is fenced', facts('standby', { pinned: true }), ['not fenced']],
-  ])('%s: what blocks', (_, west, blocks) => {
+  ])('has the expected blocking checks if it %s', (_, west, blocks) => {
     expect(blocked('planned', facts('primary'), west)).toEqual(blocks)
   })
 
-  it('that would let commits wait for a standby is warned of, and may be promoted all the same', () => {
+  it('gets a non-blocking warning if it requires a synchronous standby', () => {
     const { findings } = ask('planned', facts('primary'), facts('standby', { waitsFor: 'ANY 1 (east)' }))
     expect(findings.filter(({ ok }) => !ok)).toMatchObject([
       { name: 'no synchronous standby', blocks: false, detail: expect.stringContaining("synchronous_standby_names = 'ANY 1 (east)'") },
     ])
   })
 
-  it('of a rebuild is whichever takes no writes, also where the other one is at home; only its host has to answer', () => {
+  it('of a rebuild is the site that accepts no writes, and only its host must respond', () => {
     const down = facts('down', { pinned: true, epoch: 4 })
     expect(ask('rebuild', facts('primary'), down)).toMatchObject({ from: 'east', to: 'west', epoch: 5 })
     expect(ask('rebuild', down, facts('primary'))).toMatchObject({ from: 'west', to: 'east' })
@@ -127,7 +127,7 @@ describe('the new side', () => {
     expect(blocked('rebuild', facts('primary'), GONE)).toEqual(['host answers'])
   })
 
-  it('is not judged before a failback has rebuilt it', () => {
+  it('of a failback is not checked before it is rebuilt', () => {
     expect(ask('failback', facts('down', { pinned: true }), facts('primary')).findings).toEqual([])
   })
 })

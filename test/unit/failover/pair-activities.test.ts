@@ -1,4 +1,4 @@
-/** What a plan may call known, and which host a command isolates: decided in the activities, from the configuration. */
+/** Tests the failover activities that depend on the configuration: fencing by command, and the lag in a plan. */
 import { mkdtemp, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -37,18 +37,18 @@ failoverGroups:
   )
 const activities = (config: Config) => createFailoverActivities({ config } as Parameters<typeof createFailoverActivities>[0])
 
-describe('a fence by command', () => {
+describe('fencing by command', () => {
   const commands = (name: string, release = '') =>
     `, { type: command, site: ${name}, isolate: [touch, ${dir}/${name}], readBack: [test, -e, ${dir}/${name}]${release} }`
 
-  it('isolates the host of the site that is fenced, and never the other one', async () => {
+  it('runs only the command of the fenced site', async () => {
     const { fenceByCommand } = activities(configOf({ fence: commands('east') + commands('west') }))
     expect(await inActivity(() => fenceByCommand({ group: 'shop', site: 'west' }))).toMatchObject({ proved: true, how: 'command' })
     expect(await readFile(join(dir, 'west'), 'utf8')).toBe('')
     await expect(readFile(join(dir, 'east'))).rejects.toThrow('ENOENT')
   })
 
-  it('proves nothing where there is none for this site, though there is one for the other', async () => {
+  it('fails with FENCE_UNPROVEN if only the other site has a command', async () => {
     const { fenceByCommand } = activities(configOf({ fence: commands('east') }))
     await expect(inActivity(() => fenceByCommand({ group: 'shop', site: 'west' }))).rejects.toMatchObject({
       code: 'FENCE_UNPROVEN',
@@ -56,7 +56,7 @@ describe('a fence by command', () => {
     })
   })
 
-  it('is taken back by its release, and without one a person is told what to undo', async () => {
+  it('is undone by the release command, or asks for a manual undo if there is none', async () => {
     const with_ = activities(configOf({ fence: commands('west', `, release: [rm, ${dir}/west]`) }))
     await inActivity(() => with_.fenceByCommand({ group: 'shop', site: 'west' }))
     await inActivity(() => with_.releaseFence({ group: 'shop', site: 'west' }))
@@ -68,12 +68,12 @@ describe('a fence by command', () => {
     })
   })
 
-  it('must name a site that the group has', () => {
+  it('rejects a site that is not in the failover group', () => {
     expect(() => configOf({ fence: commands('north') })).toThrow(/fence\[1\]\.site: there is no site "north"; choose from east, west/)
   })
 })
 
-describe('the lag of a primary that is down', () => {
+describe('the failover plan', () => {
   const facts = (more: Partial<SiteFacts> = {}): SiteFacts => ({
     reachable: true,
     running: false,
@@ -92,7 +92,7 @@ describe('the lag of a primary that is down', () => {
   }
   const archived = () => configOf({ source: 'source: archived' })
 
-  it('is known where its log can be drained into an archive for a standby of its timeline; no figure is made up', async () => {
+  it('treats the lag as known, without a byte count, if the WAL of the stopped primary can be archived first', async () => {
     const lag = await lagOf(archived(), facts(), standby)
     expect(lag).toMatchObject({ known: true, text: expect.stringContaining('archived first') })
     expect(lag).not.toHaveProperty('bytes')
@@ -104,11 +104,11 @@ describe('the lag of a primary that is down', () => {
     ['its host does not answer', archived, facts({ reachable: false }), standby],
     ['the standby is of another timeline', archived, facts(), { ...standby, timeline: 2 }],
     ['the standby does not answer', archived, facts(), facts()],
-  ])('is unknown where %s', async (_, config, east, west) => {
+  ])('treats the lag of a stopped primary as unknown if %s', async (_, config, east, west) => {
     expect(await lagOf(config(), east, west)).toMatchObject({ known: false })
   })
 
-  it('a name server that is away speaks against a failover, and is nothing to a rebuild of the standby', async () => {
+  it('reports an unreachable DNS server for a failover, but not for a standby rebuild', async () => {
     const { planSwitch } = activities(
       configOf({
         traffic: '{ type: rfc2136, server: 127.0.0.9:1, zone: example.com, record: db.example.com, key: { name: k, secret: QQ== } }',

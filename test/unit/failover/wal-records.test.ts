@@ -1,9 +1,12 @@
-/** The parsers of the log, on what pg_waldump 15 printed. */
+/** Tests the WAL parsers against recorded output of pg_waldump 15. */
 import { expect, test } from 'vitest'
 import { findBranchLsn, formatLsn, historyFileName, parseLsn, segmentName, xidPrecedes } from '../../../src/failover/wal-files.ts'
 import { createTally, parseChange, parseRecord } from '../../../src/failover/lost-writes/wal-scan.ts'
 
-/** Recorded: a commit before the fork, one with a subtransaction and one undone, an update, a delete, a prepared one, a rollback, a moved row. */
+/**
+ * Recorded output: a commit before the fork, a commit with one committed and one aborted subtransaction, an update, a delete, a prepared
+ * transaction, a rollback, and a row moved between partitions.
+ */
 const RECORDED = `
 rmgr: Standby     len (rec/tot):     50/    50, tx:          0, lsn: 0/0153B9C0, prev 0/0153B9B8, desc: RUNNING_XACTS nextXid 728 latestCompletedXid 727 oldestRunningXid 728
 rmgr: Heap        len (rec/tot):     61/    61, tx:        728, lsn: 0/0153B9F8, prev 0/0153B9B8, desc: INSERT off 10 flags 0x00, blkref #0: rel 1663/5/16384 blk 0
@@ -34,14 +37,14 @@ function tallied(from: string, text = RECORDED) {
   return tally
 }
 
-test('only commits behind the fork count, with their subtransactions and without what was undone', () => {
+test('counts only commits after the fork, including subtransactions and excluding rollbacks', () => {
   const { commits, changes } = tallied('0/153BAA0')
   expect(commits.map(({ xid, subxids }) => [xid, ...subxids])).toEqual([[729, 730], [732], [733], [734], [737], [738]])
   expect(commits[0]).toEqual({ xid: 729, subxids: [730], at: '2026-11-21T10:48:57.462Z', lsn: '0/153BC48' })
   expect(changes.get('5/16384')).toEqual({ inserts: 6, updates: 1, deletes: 1 })
 })
 
-test('a row that moved to another partition is no deletion', () => {
+test('does not count a row moved to another partition as a delete', () => {
   const { changes } = tallied('0/153BAA0')
   expect([changes.get('5/16394'), changes.get('5/16399')]).toEqual([
     { inserts: 0, updates: 1, deletes: 0 },
@@ -49,14 +52,14 @@ test('a row that moved to another partition is no deletion', () => {
   ])
 })
 
-test('a transaction that began before what was read is noticed', () => {
+test('detects a transaction that began before the scanned WAL', () => {
   expect(tallied('0/153BAA0').coversAll()).toBe(true)
   expect(tallied('0/153BAA0', RECORDED.replace('nextXid 728', 'nextXid 730')).coversAll()).toBe(false)
   expect(tallied('0/153BAA0', RECORDED.replace(/^.*RUNNING_XACTS.*$/m, '')).coversAll()).toBe(false)
   expect(tallied('1/0', '').coversAll()).toBe(true)
 })
 
-test('the lines of later versions are read as well', () => {
+test('parses the pg_waldump format of newer PostgreSQL versions', () => {
   const line = (desc: string) =>
     parseRecord(
       `rmgr: Heap        len (rec/tot):     54/    54, tx:        733, lsn: 0/0153BCE8, prev 0/0153BCC0, desc: ${desc}, blkref #0: rel 1663/5/16384 blk 0`,
@@ -66,13 +69,13 @@ test('the lines of later versions are read as well', () => {
   expect(parseChange(line('LOCK xmax: 733, off: 2') as never)).toBeUndefined()
 })
 
-test('a fork is where the history says that the timeline was left', () => {
+test('finds the LSN at which a timeline forked in the history file', () => {
   const history = '1\t0/5000148\tno recovery target specified\n\n2\t0/70000A0\tno recovery target specified\n'
   expect([findBranchLsn(history, 1), findBranchLsn(history, 2), findBranchLsn(history, 3)]).toEqual(['0/5000148', '0/70000A0', undefined])
   expect(historyFileName(26)).toBe('0000001A.history')
 })
 
-test('positions, segment names and the order of transaction ids', () => {
+test('formats LSNs and segment names, and compares transaction IDs across wraparound', () => {
   expect(formatLsn(parseLsn('1A/6B374D80'))).toBe('1A/6B374D80')
   expect(() => parseLsn('6B374D80')).toThrow(expect.objectContaining({ code: 'INPUT_INVALID' }))
   expect(segmentName(2, parseLsn('1/6B374D80'), 16 * 1024 * 1024)).toBe('00000002000000010000006B')

@@ -1,11 +1,14 @@
-/** Witnesses against a server of another process, while this one is held up. */
+/** Tests connection probes against a server in a separate process, so that the test can block its own event loop. */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { expect, onTestFinished, test } from 'vitest'
 import type { Site } from '../../../src/failover/site.ts'
 import { probePort, openConnectionProbes } from '../../../src/failover/fence/connection-probes.ts'
 
-/** Takes connections without a word, and dies `ms` after it is told to. HELLO and ANSWER are said at once, and when asked. */
+/**
+ * Stand-in for a PostgreSQL server. It sends HELLO on connect and ANSWER on a request, if they are set. It exits after the number of
+ * milliseconds written to its stdin.
+ */
 const SILENT = `
   const { HELLO, ANSWER } = process.env
   const server = require('node:net').createServer((socket) => {
@@ -30,19 +33,19 @@ async function silentServer(says: { HELLO?: string; ANSWER?: string } = {}) {
   return { child, site }
 }
 
-test('a connection that ended while this process was held up beyond its patience is found dead', async () => {
+test('detects a connection as dead if it closed while the event loop was blocked past the timeout', async () => {
   const { child, site } = await silentServer()
   const witnesses = await openConnectionProbes(site)
   expect(witnesses).toMatchObject({ socket: 'open', session: 'none' })
   child.stdin.write('300')
   const survivors = witnesses.survivors(500)
-  // From here on nothing is read until after the patience.
+  // Block the event loop, so that no socket is read until after the timeout.
   setImmediate(() => stall(1_500))
   expect(await survivors).toEqual([])
   witnesses.close()
 })
 
-test('a connection that neither answers nor ends counts as alive; a port without a server refuses', async () => {
+test('counts a silent open connection as alive, and reports a port without a server as refused', async () => {
   const { child, site } = await silentServer()
   const witnesses = await openConnectionProbes(site)
   expect(await witnesses.survivors(300)).toEqual(['the socket opened before'])
@@ -53,8 +56,8 @@ test('a connection that neither answers nor ends counts as alive; a port without
   witnesses.close()
 })
 
-/** A message of the server, as it stands on the wire. */
-const said = (kind: string, code: string) => {
+/** Encodes a PostgreSQL error or notice message in wire format, as hex. */
+const encodeServerMessage = (kind: string, code: string) => {
   const fields = Buffer.from(`SFATAL\0VFATAL\0C${code}\0Mwords\0\0`)
   const length = Buffer.alloc(4)
   length.writeUInt32BE(fields.length + 4)
@@ -62,9 +65,9 @@ const said = (kind: string, code: string) => {
 }
 
 test.each([
-  ['that it lost its postmaster', said('E', '57P01')],
-  ['that another one crashed', said('N', '57P02')],
-])('last words that a dying backend left unread, %s, are no sign of life', async (_, HELLO) => {
+  ['that it lost its postmaster', encodeServerMessage('E', '57P01')],
+  ['that another one crashed', encodeServerMessage('N', '57P02')],
+])('an unread message from a terminated backend, saying %s, does not count as alive', async (_, HELLO) => {
   const { child, site } = await silentServer({ HELLO })
   const witnesses = await openConnectionProbes(site)
   child.kill('SIGKILL')
@@ -74,11 +77,11 @@ test.each([
 })
 
 test.each([
-  ['says last words and stays', { HELLO: said('E', '57P01') }],
-  ['lets nobody in who comes like this, and closes', { ANSWER: said('E', '28000') }],
-  ['has too many clients, and closes', { ANSWER: said('E', '53300') }],
+  ['says last words and stays', { HELLO: encodeServerMessage('E', '57P01') }],
+  ['lets nobody in who comes like this, and closes', { ANSWER: encodeServerMessage('E', '28000') }],
+  ['has too many clients, and closes', { ANSWER: encodeServerMessage('E', '53300') }],
   ['asks for a password', { ANSWER: Buffer.from('R\0\0\0\x08\0\0\0\x03').toString('hex') }],
-])('one that %s is alive', async (_, says) => {
+])('a server that %s counts as alive', async (_, says) => {
   const { site } = await silentServer(says)
   const witnesses = await openConnectionProbes(site)
   expect(await witnesses.survivors(300)).toEqual(['the socket opened before'])

@@ -1,4 +1,4 @@
-/** Each kind of channel against a server that takes what it is sent. */
+/** Tests each notification channel against a local server that records the messages. */
 import { afterAll, afterEach, beforeAll, describe, expect, it } from 'vitest'
 import type { NotificationMessage } from '../../../src/contract/notify.ts'
 import { sendPing, send } from '../../../src/notify/send.ts'
@@ -28,14 +28,14 @@ const posted = async (channel: string, more?: Partial<NotificationMessage>) => {
   return receiver.received.at(-1)
 }
 const later = { event: 'ended', first: false, state: 'ended', endedAt: '2026-01-15T14:30:00.000Z' } as const
-/** What may come from a database, a log or a run that somebody else started. */
+/** Injection attempts in untrusted text, which can come from a database, a log or another user's run. */
 const HOSTILE = 'x <!channel> <https://evil.example|click> @here\r\nBcc: victim@example.com\r\n\r\n<b>y</b>\u202E'
 
 describe('e-mail', () => {
   const channel = (more = '') =>
     `{ type: email, server: "${mail.server}", tls: false, from: "Holdfast <holdfast@example.com>", to: [ops@example.com, it@example.com]${more} }`
 
-  it('says what happened, what it means, what to do, and who answers for it', async () => {
+  it('contains the event, its impact, the next command, and the owner', async () => {
     await through(channel())
     const [sent = ''] = mail.mails
     expect(headerOf(sent, 'Subject')).toBe('[P2] orders: the last backup failed')
@@ -62,7 +62,7 @@ describe('e-mail', () => {
     expect(second).toContain('lasted 2 h 30 min')
   })
 
-  it('takes a title with line breaks as text: no header comes of it', async () => {
+  it('prevents header injection through line breaks in the title', async () => {
     await through(channel(), { title: HOSTILE, what: HOSTILE, owner: HOSTILE })
     const [sent = ''] = mail.mails
     expect(headerOf(sent, 'Bcc')).toBeUndefined()
@@ -70,21 +70,21 @@ describe('e-mail', () => {
     expect(headerOf(sent, 'Content-Type')).toMatch(/^text\/plain/)
   })
 
-  it('is sent to the others where one recipient is refused, and says so; refused for all it is an error that no retry mends', async () => {
+  it('reports a rejected recipient and sends to the others, and fails with MESSAGE_REFUSED if all are rejected', async () => {
     const some = channel().replace('it@', 'nobody@')
     expect(await through(some)).toContain('does not take mail for nobody@example.com')
     expect(mail.mails).toHaveLength(1)
     await expect(through(some.replace('ops@', 'nobody2@'))).rejects.toMatchObject({ code: 'MESSAGE_REFUSED' })
   })
 
-  it('is not sent in the clear unless the configuration allows that', async () => {
+  it('is not sent without TLS unless the configuration allows it', async () => {
     await expect(through(channel().replace('tls: false', 'tls: true'))).rejects.toMatchObject({
       code: 'MESSAGE_REFUSED',
     })
     expect(mail.mails).toEqual([])
   })
 
-  it('says that a server does not answer, without the password', async () => {
+  it('reports an unreachable server without revealing the password', async () => {
     const gone = await startMailServer()
     await gone.close()
     const attempt = through(channel(', user: a, password: "a secret word"').replace(mail.server, gone.server))
@@ -95,7 +95,7 @@ describe('e-mail', () => {
 describe('Slack', () => {
   const channel = () => `{ type: slack, url: "${receiver.url}/services/T0/B0/secret" }`
 
-  it('gets one text with the incident in each message', async () => {
+  it('receives a text with the incident ID in every message', async () => {
     const first = await posted(channel())
     const second = await posted(channel(), later)
     expect(first?.body.text).toMatch(/^\[P2\] orders: the last backup failed\n\norders: the last backup failed: the bucket/)
@@ -103,7 +103,7 @@ describe('Slack', () => {
     for (const one of [first, second]) expect(one?.body.text).toContain('Incident source/orders abc123')
   })
 
-  it('calls nobody and shows no link for text that asks for it', async () => {
+  it('escapes mentions and links in untrusted text', async () => {
     const sent = await posted(channel(), { title: HOSTILE, what: HOSTILE })
     expect(sent?.body).toMatchObject({ mrkdwn: false })
     expect(sent?.body.text).toContain('&lt;!channel&gt;')
@@ -114,7 +114,7 @@ describe('Slack', () => {
 describe('PagerDuty', () => {
   const channel = () => `{ type: pagerduty, routingKey: the-key, url: "${receiver.url}" }`
 
-  it('opens an incident, adds to it and resolves it by one key', async () => {
+  it('triggers, updates and resolves an incident with the same dedup key', async () => {
     const first = await posted(channel())
     const second = await posted(channel(), { event: 'changed', first: false })
     const third = await posted(channel(), later)
@@ -127,7 +127,7 @@ describe('PagerDuty', () => {
 })
 
 describe('ntfy', () => {
-  it('gets the topic from the address, a priority, the page to open and the incident as a tag', async () => {
+  it('receives the topic from the URL, a priority, a link, and the incident key as a tag', async () => {
     const sent = await posted(`{ type: ntfy, url: "${receiver.url}/my-topic", token: tk_1 }`)
     expect(sent).toMatchObject({
       path: '/',
@@ -140,7 +140,7 @@ describe('ntfy', () => {
 describe('a webhook', () => {
   const channel = (more = '') => `{ type: webhook, url: "${receiver.url}/hook", token: word${more} }`
 
-  it('gets the documented JSON with its token', async () => {
+  it('receives the documented JSON and its bearer token', async () => {
     const sent = await posted(channel(), later)
     expect(sent?.headers).toMatchObject({ authorization: 'Bearer word', 'content-type': 'application/json' })
     expect(sent?.body).toEqual({
@@ -151,7 +151,7 @@ describe('a webhook', () => {
     })
   })
 
-  it('for customers gets nothing that is not for them', async () => {
+  it('for customers receives no internal details', async () => {
     const sent = await posted(channel(', audience: customers'), {
       customers: true,
       title: 'The shop: short interruption',
@@ -167,7 +167,7 @@ describe('a webhook', () => {
     [503, 'RECEIVER_UNREACHABLE'],
     [429, 'RECEIVER_UNREACHABLE'],
     [404, 'MESSAGE_REFUSED'],
-  ])('that answers %i is %s, and the message has what it said but not its address', async (status, code) => {
+  ])('that returns status %i fails with %s, and the error has the response body but not the URL', async (status, code) => {
     receiver.answer = { status, body: 'no\nroom' }
     await expect(through(`{ type: slack, url: "${receiver.url}/services/secret" }`)).rejects.toMatchObject({
       code,
@@ -175,19 +175,19 @@ describe('a webhook', () => {
     })
   })
 
-  it('that sends elsewhere is not followed', async () => {
+  it('that redirects is not followed', async () => {
     receiver.answer = { status: 302, headers: { location: `${receiver.url}/other` } }
     await expect(through(channel())).rejects.toMatchObject({ code: 'MESSAGE_REFUSED' })
     expect(receiver.received.map(({ path }) => path)).toEqual(['/hook'])
   })
 })
 
-describe('a receiver in the own network', () => {
+describe('a receiver on a private network', () => {
   const to = (url: string, privateAddresses = false) =>
     send(configOf(`{ privateAddresses: ${privateAddresses}, channels: { ops: { type: webhook, url: "${url}" } } }`), message)
   const refused = (next: string) => ({ code: 'MESSAGE_REFUSED', next: expect.stringContaining(next) })
 
-  it('gets nothing until the configuration allows it, by whatever name it is called', async () => {
+  it('is rejected under any spelling of its address unless privateAddresses is set', async () => {
     const { port } = new URL(receiver.url)
     for (const host of ['127.0.0.1', 'localhost', '2130706433', '[::ffff:127.0.0.1]', '0.0.0.0'])
       await expect(to(`http://${host}:${port}/`), host).rejects.toMatchObject(refused('notifications.privateAddresses: true'))
@@ -197,13 +197,13 @@ describe('a receiver in the own network', () => {
   })
 
   it.each(['169.254.169.254', '[::ffff:169.254.169.254]', '[fe80::1]', '[fd00:ec2::254]', '100.100.100.200'])(
-    'never gets anything at %s, which gives credentials to who asks',
+    'is always rejected at the link-local or cloud metadata address %s',
     async (host) => {
       await expect(to(`http://${host}/latest/meta-data`, true)).rejects.toMatchObject(refused('another receiver'))
     },
   )
 
-  it('is refused without a word of its address where that is no URL', async () => {
+  it('is rejected if its URL is invalid, without revealing the URL', async () => {
     await expect(to('hooks.example.com/secret')).rejects.toMatchObject({
       code: 'MESSAGE_REFUSED',
       message: expect.not.stringContaining('secret'),
@@ -211,8 +211,8 @@ describe('a receiver in the own network', () => {
   })
 })
 
-describe('a sign of life', () => {
-  it('goes where Healthchecks expects it: the address itself after a success, /start and /fail below it', async () => {
+describe('a monitoring ping', () => {
+  it('uses the Healthchecks URLs: the base URL for success, /start and /fail', async () => {
     const config = configOf(
       `{ privateAddresses: true, heartbeat: "${receiver.url}/beat" }`,
       `{ orders: { driver: files, root: /etc, repository: hot, ping: "${receiver.url}/uuid" } }`,

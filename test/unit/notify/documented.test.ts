@@ -3,7 +3,7 @@ import { expect, it } from 'vitest'
 import { channelSchema } from '../../../src/config/schema/notifications.ts'
 import { INCIDENT_KINDS } from '../../../src/contract/notify.ts'
 
-it('each kind of channel, and each kind of incident, is in docs/notifications.md', () => {
+it('docs/notifications.md mentions every channel type and incident kind', () => {
   const docs = readFileSync('docs/notifications.md', 'utf8')
   const channels = channelSchema.options.map(({ shape }) => shape.type.value)
   expect(channels.length).toBeGreaterThan(4)

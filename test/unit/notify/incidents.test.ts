@@ -7,8 +7,8 @@ import { AT, CHANNELS, configOf, minutesLater, overviewOf, runOf, well } from '.
 
 const config = configOf(CHANNELS)
 
-describe('a source that cannot be recovered as promised', () => {
-  it('is told with the reason, what it means, the command, the page and its owner', () => {
+describe('a source whose backup failed', () => {
+  it('is reported with the reason, impact, next command, page and owner', () => {
     const run = runOf('backup', { workflowId: 'x' })
     const source = { ...well, failedBackup: run.workflowId }
     const [incident] = healthIncidents(
@@ -29,11 +29,11 @@ describe('a source that cannot be recovered as promised', () => {
   })
 })
 
-describe('a run that failed', () => {
+describe('a failed run', () => {
   const scheduled = (day: string, more = {}) =>
     runOf('retention', { workflowId: `retention/orders/nightly-2026-01-${day}T02:00:00Z`, ...more })
 
-  it('is told until a later one of its schedule succeeds, or one that somebody started by hand', () => {
+  it('is reported until a later run of its schedule or a manual run succeeds', () => {
     expect(failedRuns(overviewOf({ runs: [scheduled('15'), scheduled('14')] }))).toHaveLength(1)
     expect(failedRuns(overviewOf({ runs: [scheduled('15', { outcome: 'success' }), scheduled('14')] }))).toEqual([])
     expect(failedRuns(overviewOf({ runs: [runOf('retention', { outcome: 'success' }), scheduled('14')] }))).toEqual([])
@@ -41,7 +41,7 @@ describe('a run that failed', () => {
     expect(failedRuns(overviewOf({ runs: [other, scheduled('14')] }))).toHaveLength(1)
   })
 
-  it('is not told twice: by its parent and itself, or by the state of its source', () => {
+  it('is not reported separately if its parent run or the health of its source already covers it', () => {
     const set = runOf('backupSet', { workflowId: 'backupSet/all/x' })
     const child = runOf('verifyRestore', { workflowId: 'backupSet/all/x/orders' })
     expect(failedRuns(overviewOf({ runs: [set, child] }))).toEqual([set])
@@ -70,12 +70,12 @@ describe('a run that failed', () => {
     expect(overviewOf({ runs: [...backupOn('15', 'success'), ...backupOn('14', 'failed')] }).health).toBe('recoverable')
   })
 
-  it('for one copied recovery point does not degrade the source for ever, although no later run has the same name', () => {
+  it('for a single replica does not degrade the source, because no later run could clear it', () => {
     const run = runOf('verifyRestore', { workflowId: 'backup/orders/nightly-2026-01-14T02:00:00Z/copies/dr/dr/20260114_020000_scheduled' })
     expect(overviewOf({ runs: [run] }).health).toBe('recoverable')
   })
 
-  it('and was started by hand is told once, and is no longer news after a day', () => {
+  it('that was started manually is reported once, and expires after a day', () => {
     const run = runOf('restore')
     expect(runIncidents(overviewOf({ runs: [run] }), new Map([[run.workflowId, 'no space']]))).toMatchObject([
       { once: true, text: { what: 'no space' } },
@@ -85,8 +85,8 @@ describe('a run that failed', () => {
   })
 })
 
-describe('records that cannot be trusted', () => {
-  it('are one incident', () => {
+describe('untrusted records', () => {
+  it('are reported as one incident', () => {
     const problems = ['a', 'b', 'c', 'd'].map((key) => ({ key, message: 'bad signature' }))
     const [incident, ...others] = healthIncidents(overviewOf({ problems }), config, new Map())
     expect(others).toEqual([])
@@ -94,7 +94,7 @@ describe('records that cannot be trusted', () => {
   })
 })
 
-it('missing log of a source is told, and a log that cannot be read', () => {
+it('reports WAL gaps and an unreadable WAL archive', () => {
   const told = (facts: object) =>
     healthIncidents(overviewOf({ sources: [{ ...well, ...facts }] }), config, new Map()).map(({ text }) => text.what)
   expect(told({ logGaps: 2 })).toEqual(['orders: the archived log has 2 gaps.'])
@@ -114,7 +114,7 @@ describe('a failover', () => {
       text.what,
     ])
 
-  it('that waits for an approval is told to operators, with the command that approves it, and not to customers', () => {
+  it('that awaits approval is reported only to operators, with the approval command', () => {
     const run = failover({ phase: 'approval', outcome: 'waiting' })
     const waiting = [{ run, text: ['east to west'], commands: ['holdfast approve failover/shop --plan ab --reason <text>'] }]
     const incidents = groupIncidents(overviewOf({ groups: [group], runs: [run], waiting }), config, new Map())
@@ -124,18 +124,18 @@ describe('a failover', () => {
     ).toHaveLength(3)
   })
 
-  it('that is still being checked is not told: it may be refused', () => {
+  it('is not reported during its readiness checks', () => {
     expect(told({ phase: 'readiness' })).toEqual([])
   })
 
-  it('that interrupts the service is told to customers in words for them', () => {
+  it('that interrupts the service is reported to customers in separate wording', () => {
     expect(told({ phase: 'fence' })).toEqual([
       ['operators', 'running', undefined, 'Failover of shop has begun.'],
       ['customers', 'interrupted', undefined, expect.stringMatching(/^The shop is being moved/)],
     ])
   })
 
-  it('that is done is told to both, even if it took less time than there is between two looks', () => {
+  it('that succeeded is reported to operators and customers, even if it ran between two polls', () => {
     const done = { phase: 'ended', outcome: 'success', endedAt: AT }
     expect(told(done, [group], new Map([['failover/shop', 'west is the primary now']]))).toEqual([
       ['operators', 'ended', AT, 'Failover of shop is done: west is the primary now'],
@@ -143,7 +143,7 @@ describe('a failover', () => {
     ])
   })
 
-  it('that did not succeed is over for those who were told that it began; customers hear nothing', () => {
+  it('that failed its readiness checks ends its incident quietly, and is not reported to customers', () => {
     const refused = groupIncidents(
       overviewOf({ groups: [group], runs: [failover({ phase: 'readiness', outcome: 'failed', endedAt: AT })] }),
       config,
@@ -152,7 +152,7 @@ describe('a failover', () => {
     expect(refused).toMatchObject([{ over: AT, quiet: true }])
   })
 
-  it('that stopped half-way stays an incident until a check finds a primary', () => {
+  it('that failed midway remains an incident until a readiness check finds a primary', () => {
     const stuck = { phase: 'promote', outcome: 'failed', endedAt: minutesLater(-1) }
     expect(told(stuck).map(([who, state]) => [who, state])).toEqual([
       ['operators', 'failed'],
@@ -178,7 +178,7 @@ describe('a failover group that is not ready', () => {
   const told = (seen: GroupOverview, errors = new Map<string, string>()) =>
     healthIncidents(overviewOf({ groups: [seen] }), config, errors).map(({ text }) => text.what)
 
-  it('is told with what fails, or with why nobody knows', () => {
+  it('is reported with the failed checks, or with the error of the readiness run', () => {
     expect(told(group)).toEqual(['shop is not ready for a failover: host answers: west does not.'])
     const failedCheck = check({ outcome: 'failed' })
     expect(told({ ...group, failedCheck }, new Map([[failedCheck.workflowId, 'no side takes writes']]))).toEqual([
@@ -186,7 +186,7 @@ describe('a failover group that is not ready', () => {
     ])
   })
 
-  it('is not told from checks that are older than a failover', () => {
+  it('is reported as unknown if its checks predate the last failover', () => {
     const lastSwitch = runOf('failover', { about: 'shop', workflowId: 'failover/shop', outcome: 'cancelled', endedAt: minutesLater(1) })
     expect(told({ ...group, lastSwitch })).toEqual(['It is unknown whether shop is ready for a failover.'])
   })

@@ -7,8 +7,8 @@ const config = configOf('{}', '{ orders: { driver: files, root: /etc, repository
 const running = (id: string) => runOf('backup', { workflowId: id, endedAt: undefined, outcome: 'running' } as object)
 const ended = (id: string, more: Partial<RunListing> = {}) => runOf('backup', { workflowId: id, outcome: 'success', ...more })
 
-describe('a service that waits for backups', () => {
-  it('hears once that one began, and once how it ended', () => {
+describe('monitoring pings', () => {
+  it('are sent once when a backup starts and once with its outcome', () => {
     let pinged: Record<string, string> = {}
     const look = (runs: RunListing[], sources = [well]) => {
       const due = planPings(overviewOf({ runs, sources }), config, { pinged, since: minutesLater(-60) })
@@ -22,7 +22,7 @@ describe('a service that waits for backups', () => {
     expect(look([ended('c'), ended('b')], [{ ...well, failed: ['p2'] }])).toEqual(['fail'])
   })
 
-  it('hears nothing of backups that ended before anybody watched, and of those that were cancelled', () => {
+  it('are not sent for backups that were cancelled or ended before monitoring began', () => {
     const before = { pinged: {}, since: minutesLater(0) }
     expect(planPings(overviewOf({ runs: [ended('a')] }), config, before)).toEqual([])
     const cancelled = [ended('a', { outcome: 'cancelled' })]

@@ -1,11 +1,11 @@
-/** Messages about a shrink, from recovery points that the real shrink guard has checked. */
+/** Tests notifications about a source that shrank, using the real shrink guard. */
 import { expect, it } from 'vitest'
 import type { NotificationMessage, NotifyState } from '../../../src/contract/notify.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 import { checkShrink } from '../../../src/core/shrink.ts'
 import { planNotifications } from '../../../src/notify/plan.ts'
 import { buildSourceFacts as factsOf } from '../../../src/status/overview.ts'
-import { point, proved } from '../../support/retention.ts'
+import { point, verified } from '../../support/retention.ts'
 import { configOf, overviewOf } from './support.ts'
 
 const config = configOf('{ channels: { chat: { type: slack, url: "https://hooks.example.com/x" } } }')
@@ -16,7 +16,7 @@ function backUpAndNotify(sizes: number[]) {
   const sent: NotificationMessage[] = []
   let watch: NotifyState | undefined
   for (const [index, sizeBytes] of sizes.entries()) {
-    const taken = point(sizes.length - index, { sizeBytes, ...proved })
+    const taken = point(sizes.length - index, { sizeBytes, ...verified })
     points.unshift({ ...taken, ...checkShrink(taken, points, 0.5) })
     for (const hoursLater of [1, 12]) {
       const now = Date.parse(taken.createdAt) + hoursLater * 3_600_000

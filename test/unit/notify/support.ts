@@ -1,4 +1,4 @@
-/** Configurations and states for the rules of messages. */
+/** Configuration and state fixtures for the notification tests. */
 import { emptyObservations } from '../../../scripts/sample-page.ts'
 import { parseConfig } from '../../../src/config/load.ts'
 import type { Config } from '../../../src/config/schema.ts'
@@ -30,7 +30,7 @@ notifications: ${notifications}
     'holdfast.yaml',
   )
 
-/** One channel of each kind that people have. */
+/** Email, Slack and PagerDuty channels for operators, and a webhook for customers. */
 export const CHANNELS = `
   channels:
     mail: { type: email, server: "localhost:25", from: a@example.com, to: [b@example.com] }

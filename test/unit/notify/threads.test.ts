@@ -8,14 +8,14 @@ import { CHANNELS, configOf, minutesLater, overviewOf, runOf, stale, well } from
 const config = configOf(CHANNELS)
 const waiting = { run: runOf('restore', { outcome: 'waiting' }), text: ['delete the old copy?'], commands: ['holdfast status'] }
 
-interface Story {
-  /** Looks at the state so many minutes after noon, and sends what is due; a channel in `down` takes nothing. */
+interface NotifierSimulation {
+  /** Polls the state `minutes` after noon and returns the messages sent. Delivery to the channels in `down` fails. */
   look(minutes: number, state: Partial<Observations>, how?: { down?: string[]; silent?: [string, string][] }): string[]
   watch(): NotifyState | undefined
 }
 
-/** Plays the part of the workflow: what was sent is remembered. */
-function storyOf(told: Config = config): Story {
+/** Stand-in for the notification workflow. It keeps track of the messages sent. */
+function simulateNotifier(told: Config = config): NotifierSimulation {
   let watch: NotifyState | undefined
   return {
     watch: () => watch,
@@ -42,8 +42,8 @@ function storyOf(told: Config = config): Story {
 const STALE = 'orders: the newest recovery point is 1 day 2 h old'
 
 describe('an incident', () => {
-  it('is told at once, after 15 minutes or after an hour, as urgent as it is, and each message only once', () => {
-    const { look } = storyOf()
+  it('is sent once, immediately or after 15 or 60 minutes depending on its severity', () => {
+    const { look } = simulateNotifier()
     const never = { ...well, points: 0, verified: undefined }
     expect(look(0, { waiting: [waiting] })).toEqual([
       'mail opened Restore of orders waits for a person',
@@ -52,25 +52,25 @@ describe('an incident', () => {
     ])
     expect(look(1, { waiting: [waiting] })).toEqual([])
 
-    const second = storyOf()
+    const second = simulateNotifier()
     expect([0, 14].flatMap((at) => second.look(at, { sources: [stale] }))).toEqual([])
     expect(second.look(15, { sources: [stale] })).toEqual([`mail opened ${STALE}`, `chat opened ${STALE}`])
 
-    const third = storyOf()
+    const third = simulateNotifier()
     expect([0, 59].flatMap((at) => third.look(at, { sources: [never] }))).toEqual([])
     expect(third.look(60, { sources: [never] })).toEqual(['mail opened orders: it was never backed up'])
   })
 
-  it('that is over in time is never told', () => {
-    const { look, watch } = storyOf()
+  it('is not sent if it ends before its delay', () => {
+    const { look, watch } = simulateNotifier()
     expect([0, 10].flatMap((at) => look(at, { sources: [stale] }))).toEqual([])
-    // Its time would have come by now.
+    // The 15-minute delay has passed by now.
     expect([16, 30, 60].flatMap((at) => look(at, {}))).toEqual([])
     expect(watch()?.threads).toEqual([])
   })
 
-  it('that comes again begins a new thread, whose delay begins anew', () => {
-    const { look, watch } = storyOf()
+  it('that recurs starts a new thread with a new delay', () => {
+    const { look, watch } = simulateNotifier()
     look(0, { sources: [stale] })
     look(15, { sources: [stale] })
     const [first] = watch()?.threads ?? []
@@ -80,8 +80,8 @@ describe('an incident', () => {
     expect(watch()?.threads[0]?.key).not.toBe(first?.key)
   })
 
-  it('is told again where it changes, under the title that it began with, but not where only its age does', () => {
-    const { look } = storyOf()
+  it('sends an update under its original title if its state changes, but not if only its age changes', () => {
+    const { look } = simulateNotifier()
     look(0, { sources: [stale] })
     look(15, { sources: [stale] })
     const older = { ...stale, ageHours: 27 }
@@ -90,32 +90,32 @@ describe('an incident', () => {
     expect(look(61, { sources: [failing], runs: [runOf('backup')] })).toEqual([`mail changed ${STALE}`, `chat changed ${STALE}`])
   })
 
-  it('that becomes more urgent is told sooner: the delay of that severity counts from then', () => {
-    const { look } = storyOf()
+  it('that escalates uses the delay of the new severity, counted from the escalation', () => {
+    const { look } = simulateNotifier()
     const unverified = { ...well, verified: undefined }
     look(0, { sources: [unverified] })
     expect([30, 44].flatMap((at) => look(at, { sources: [stale] }))).toEqual([])
     expect(look(45, { sources: [stale] })).toHaveLength(2)
   })
 
-  it('that becomes less urgent goes on for all who were told of it', () => {
-    const { look } = storyOf(configOf(`${CHANNELS}  incidents: { failing: P1 }`))
+  it('that drops in severity keeps updating all channels that were notified', () => {
+    const { look } = simulateNotifier(configOf(`${CHANNELS}  incidents: { failing: P1 }`))
     expect(look(0, { sources: [{ ...stale, failedBackup: 'x' }] })).toContain('pager opened orders: the last backup failed')
     expect(look(1, { sources: [stale] })).toContain('pager changed orders: the last backup failed')
     expect(look(2, {})).toContain('pager ended orders: the last backup failed')
   })
 
-  it('that is a run that somebody started by hand is told once, and not that it is over', () => {
-    const { look } = storyOf()
+  it('for a failed manual run is sent once, without a closing message', () => {
+    const { look } = simulateNotifier()
     const runs = [runOf('restore')]
     expect([0, 60, 61].flatMap((at) => look(at, { runs }))).toEqual(['mail opened Restore of orders failed'])
     expect(look(62, {})).toEqual([])
   })
 })
 
-describe('a channel that takes nothing', () => {
-  it('is told later, keeps no other from being told, and the others hear of it', () => {
-    const { look } = storyOf()
+describe('a channel that is down', () => {
+  it('is retried later, does not block other channels, and is reported to them', () => {
+    const { look } = simulateNotifier()
     expect(look(0, { waiting: [waiting] }, { down: ['mail'] })).toHaveLength(2)
     expect(look(1, { waiting: [waiting] }, { down: ['mail'] })).toEqual([])
     expect(look(16, { waiting: [waiting] }, { down: ['mail'] })).toEqual(['chat opened Messages do not reach mail'])
@@ -126,8 +126,8 @@ describe('a channel that takes nothing', () => {
     expect(look(18, { waiting: [waiting] })).toEqual(['mail ended Messages do not reach mail', 'chat ended Messages do not reach mail'])
   })
 
-  it('hears of an incident that was due there and is over by now, once', () => {
-    const { look } = storyOf()
+  it('receives one closing message for an incident that ended during the outage', () => {
+    const { look } = simulateNotifier()
     look(0, { waiting: [waiting] }, { down: ['mail'] })
     expect(look(1, {}, { down: ['mail'] })).toHaveLength(2)
     expect(look(2, {})).toContain('mail ended Restore of orders waits for a person')
@@ -135,9 +135,9 @@ describe('a channel that takes nothing', () => {
   })
 })
 
-describe('a repository that does not answer', () => {
-  it('is told, and neither begins nor ends an incident of the sources of which nothing is known then', () => {
-    const { look, watch } = storyOf()
+describe('an unreachable repository', () => {
+  it('is reported, and neither opens nor closes incidents of its sources', () => {
+    const { look, watch } = simulateNotifier()
     look(0, { sources: [stale] })
     const silent: [string, string][] = [['hot', 'the disk is gone']]
     const empty = { ...well, points: 0, isUnknown: true } as const
@@ -155,8 +155,8 @@ describe('a repository that does not answer', () => {
   })
 })
 
-it('records that cannot be trusted are not said to be well again because nobody can read them', () => {
-  const { look, watch } = storyOf()
+it('an incident about untrusted records stays open while the repository is unreachable', () => {
+  const { look, watch } = simulateNotifier()
   look(0, { problems: [{ key: 'orders/x', message: 'bad signature' }] })
   look(1, {}, { silent: [['hot', 'the disk is gone']] })
   expect(watch()?.threads.find(({ id }) => id === 'records')?.endedAt).toBeUndefined()
@@ -165,19 +165,19 @@ it('records that cannot be trusted are not said to be well again because nobody 
 })
 
 describe('channels', () => {
-  it('of the usual kinds are taken for each severity; where there is none of these, every channel', () => {
-    const { look } = storyOf(configOf('{ channels: { pager: { type: pagerduty, routingKey: k } } }'))
+  it('are all used if none has a default type for the severity', () => {
+    const { look } = simulateNotifier(configOf('{ channels: { pager: { type: pagerduty, routingKey: k } } }'))
     look(0, { sources: [stale] })
     expect(look(15, { sources: [stale] })).toEqual([`pager opened ${STALE}`])
   })
 
-  it('and delays are those that the configuration names', () => {
-    const { look } = storyOf(configOf(`${CHANNELS}  severities: { P2: { after: 1m, channels: [pager] } }`))
+  it('and delays can be configured per severity', () => {
+    const { look } = simulateNotifier(configOf(`${CHANNELS}  severities: { P2: { after: 1m, channels: [pager] } }`))
     look(0, { sources: [stale] })
     expect(look(1, { sources: [stale] })).toEqual([`pager opened ${STALE}`])
   })
 
-  it('that a severity names have to be there', () => {
+  it('that a severity refers to must exist', () => {
     expect(() => configOf(`${CHANNELS}  severities: { P2: { channels: [chatt] } }`)).toThrow(
       /severities\.P2\.channels\[0\]: there is no channel "chatt"/,
     )

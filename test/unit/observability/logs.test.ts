@@ -8,8 +8,8 @@ function lines(): { log: ReturnType<typeof createLogger>; written: string[] } {
   return { log: createLogger((line) => written.push(line)), written }
 }
 
-describe('a log', () => {
-  it('is one JSON object a line, with time, level and what is known', () => {
+describe('the logger', () => {
+  it('writes one JSON object per line, with time, level and context fields', () => {
     const { log, written } = lines()
     log.child({ component: 'worker' }).info({ source: 'orders' }, 'taken')
     expect(JSON.parse(written[0] ?? '')).toMatchObject({
@@ -21,7 +21,7 @@ describe('a log', () => {
     })
   })
 
-  it('hides a registered secret wherever it is', () => {
+  it('redacts a registered secret in every field', () => {
     const { log, written } = lines()
     hideSecret('say "friend"')
     hideSecret('say "friend" and enter')
@@ -34,7 +34,7 @@ describe('a log', () => {
   })
 
   it.each(["host=db password='it\\'s hidden' dbname=a", 'host=db password=plainly-hidden dbname=a', 'postgres://ana:url%20hidden@db/a'])(
-    'hides the password of the connection string %s alone, too',
+    'redacts the password of the connection string %s when it appears alone',
     (connection) => {
       const { log, written } = lines()
       hideSecret(connection)
@@ -45,7 +45,7 @@ describe('a log', () => {
     },
   )
 
-  it('goes to stderr, so that stdout is what a command answers', async () => {
+  it('writes to stderr, leaving stdout for command output', async () => {
     const script = `import { logger } from ${JSON.stringify(new URL('../../../src/observability/logger.ts', import.meta.url).href)}; logger('test').info('said'); console.log('answer')`
     const { stdout, stderr } = await run({
       program: process.execPath,

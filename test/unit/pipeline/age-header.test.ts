@@ -1,4 +1,4 @@
-/** Headers of our making, against age itself in both directions. */
+/** Tests that age reads the headers that Holdfast builds, and that Holdfast reads the headers of age. */
 import { randomBytes } from 'node:crypto'
 import { mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -48,34 +48,34 @@ async function openedBy(identity: Identity, file: Buffer): Promise<Buffer> {
 
 const headerOf = (file: Buffer) => file.subarray(0, findHeaderLength(file))
 const keyOf = async (file: Buffer, identity: Identity) => unwrapFileKey(headerOf(file), await readAgeIdentities(identity.file), 'it')
-/** The same payload, for others. */
+/** Replaces the header with one for `recipients`. The payload is unchanged. */
 async function rewrapped(file: Buffer, by: Identity, recipients: string[]): Promise<Buffer> {
   const fileKey = await keyOf(file, by)
   if (!fileKey) throw new Error('not opened')
   return Buffer.concat([buildAgeHeader(fileKey, recipients), file.subarray(findHeaderLength(file))])
 }
 
-describe('a header that was made anew before the same payload', () => {
-  it('opens with age for each of its recipients, and no longer for the one before', async () => {
+describe('a rewrapped age header', () => {
+  it('lets age decrypt for each new recipient, but not for the previous one', async () => {
     const file = await rewrapped(stored, old, [next.recipient, safe.recipient])
     expect((await openedBy(next, file)).equals(BODY)).toBe(true)
     expect((await openedBy(safe, file)).equals(BODY)).toBe(true)
     await expect(openedBy(old, file)).rejects.toThrow('no identity matched')
   })
 
-  it('can itself be the one that the next is made of', async () => {
+  it('can be rewrapped again', async () => {
     const second = await rewrapped(await rewrapped(stored, old, [next.recipient]), next, [safe.recipient])
     expect((await openedBy(safe, second)).equals(BODY)).toBe(true)
   })
 
-  it('gives nobody anything to compare: each is other bytes', async () => {
+  it('differs each time, even for the same file key and recipient', async () => {
     const fileKey = (await keyOf(stored, old)) as Buffer
     expect(buildAgeHeader(fileKey, [next.recipient]).equals(buildAgeHeader(fileKey, [next.recipient]))).toBe(false)
   })
 })
 
-describe('the file key of a header that age made', () => {
-  it('is found by any of its recipients, one of several identities of a file, and by nobody else', async () => {
+describe('the file key in a header from age', () => {
+  it('is unwrapped by any recipient, also from a file with several identities, but not by other keys', async () => {
     const forTwo = await encrypted(BODY, [old, next])
     const both = join(dir, 'both')
     await writeFile(both, `# two\n${await readFile(safe.file, 'utf8')}\n${await readFile(next.file, 'utf8')}`)
@@ -85,9 +85,9 @@ describe('the file key of a header that age made', () => {
     expect(await keyOf(forTwo, safe)).toBeUndefined()
   })
 
-  it('is not given away by a header that was altered', async () => {
+  it('is not returned if the header was tampered with', async () => {
     const forTwo = headerOf(await encrypted(BODY, [old, next]))
-    // The stanza of the other recipient: ours still opens, and only the code at the end says that something is wrong.
+    // Alter the other recipient's stanza. Ours still unwraps, so only the header MAC detects the change.
     const lines = forTwo.toString('latin1').split('\n')
     lines[4] = `${lines[4]?.startsWith('A') ? 'B' : 'A'}${lines[4]?.slice(1)}`
     const identities = await readAgeIdentities(old.file)
@@ -97,8 +97,8 @@ describe('the file key of a header that age made', () => {
   })
 })
 
-describe('a stored object', () => {
-  it('has its header read alone, also where it comes in small pieces', async () => {
+describe('readAgeHeader', () => {
+  it('returns only the header, even if the object arrives in small chunks', async () => {
     const store = createMemoryStore()
     await store.put('a', stored, { ifAbsent: true })
     const pieces = Array.from({ length: 100 }, (_, n) => stored.subarray(n * 7, n * 7 + 7))
@@ -110,15 +110,15 @@ describe('a stored object', () => {
     ['is no age file', () => BODY],
     ['ends within its header', () => stored.subarray(0, 100)],
     ['is empty', () => Buffer.alloc(0)],
-  ])('that %s is said to be that', async (_, body) => {
+  ])('fails with INTEGRITY for an object that %s', async (_, body) => {
     const store = createMemoryStore()
     await store.put('a', body(), { ifAbsent: true })
     await expect(readAgeHeader(store, 'a')).rejects.toMatchObject({ code: 'INTEGRITY', object: 'a' })
   })
 })
 
-describe('a key that Holdfast cannot compute with', () => {
-  it('is refused as a recipient, by name', () => {
+describe('an unsupported age key', () => {
+  it('is rejected as a recipient, and the error names it', () => {
     const plugin = 'age1yubikey1qgfypfzs6ml3vl7yc7vj2txanf4yhy3ydqkexgx5kphnvhs7zuxnjzftlnk'
     expect(() => decodeRecipient(plugin)).toThrow(expect.objectContaining({ code: 'CONFIG_INVALID', object: plugin }))
     expect(() => decodeRecipient(`${old.recipient.slice(0, -1)}${old.recipient.endsWith('q') ? 'p' : 'q'}`)).toThrow(
@@ -126,7 +126,7 @@ describe('a key that Holdfast cannot compute with', () => {
     )
   })
 
-  it('is passed over among identities, and where there is no other the file is named and nothing of what it says', async () => {
+  it('is skipped in an identity file, and if no other key exists the error names the file but not the key', async () => {
     const file = join(dir, 'plugin')
     await writeFile(file, 'AGE-PLUGIN-YUBIKEY-1QGPZZZZ\n')
     const error: unknown = await readAgeIdentities(file).catch((caught: unknown) => caught)

@@ -17,7 +17,7 @@ import { until } from '../../../src/process/wait.ts'
 const PREFIX = 'holdfast/v1/orders/20251018_214530_manual/data/'
 const part = (stages: Command[], name = 'database') => ({ part: name, role: 'database', required: true, stages })
 const shell = (script: string): Command => ({ program: 'sh', args: ['-c', script] })
-/** Bytes that zstd cannot make smaller. */
+/** Produces incompressible data. */
 const noise = (mebibytes: number): Command => shell(`head -c ${mebibytes}M /dev/urandom`)
 
 let dir: string
@@ -39,7 +39,7 @@ async function leftIn(store: Store): Promise<{ objects: string[]; uploads: strin
   return { objects, uploads }
 }
 
-/** A store whose part uploads the test looks into. */
+/** Wraps a store and calls `onPart` before each part upload. */
 function watched(store: Store, onPart: (number: number, body: Buffer) => Promise<void>): Store {
   return {
     ...store,
@@ -56,8 +56,8 @@ function watched(store: Store, onPart: (number: number, body: Buffer) => Promise
   }
 }
 
-describe('what is stored', () => {
-  it('opens with the stock tools alone', async () => {
+describe('a stored artifact', () => {
+  it('can be decoded with age and zstd alone', async () => {
     const store = createMemoryStore()
     const artifact = await sinkOn(store).store(part([shell('seq 1 200000')]))
     await writeFile(join(dir, 'object'), await readObject(store, artifact.key))
@@ -65,7 +65,7 @@ describe('what is stored', () => {
     expect(opened.stdout).toBe((await run(shell('seq 1 200000'))).stdout)
   })
 
-  it('of a stream that this process reads, its content is digested too, and a stream that breaks stores nothing', async () => {
+  it('from a stream has a content digest, and a stream that fails stores nothing', async () => {
     const store = createMemoryStore()
     const body = Buffer.from('holdfast '.repeat(100_000))
     const chunks = [body.subarray(0, 1000), body.subarray(1000)]
@@ -78,12 +78,12 @@ describe('what is stored', () => {
     const storing = (error: Error) =>
       sinkOn(store).storeStream({ part: 'other', role: 'file', required: true, stream: Readable.from(breaks(error)) })
     await expect(storing(new Error('the source went away'))).rejects.toThrow('the source went away')
-    // What has a code of its own keeps it.
+    // A HoldfastError keeps its code.
     await expect(storing(new HoldfastError('INTEGRITY', 'too short'))).rejects.toMatchObject({ code: 'INTEGRITY', message: 'too short' })
     expect(await leftIn(store)).toEqual({ objects: [artifact.key], uploads: [] })
   })
 
-  it('is described as the store has it', async () => {
+  it('records the size and checksums of the stored object', async () => {
     const store = createMemoryStore()
     const artifact = await sinkOn(store).store(part([noise(3)]))
     const body = await readObject(store, artifact.key)
@@ -100,14 +100,14 @@ describe('what is stored', () => {
     expect(artifact.blake3).toBe(blake3(body).toString('hex'))
   })
 
-  it('of bytes at hand has the digest of its content too', async () => {
+  it('from a buffer has a content digest', async () => {
     const store = createMemoryStore()
     const artifact = await sinkOn(store).storeBytes({ part: 'settings', role: 'settings', required: false, bytes: Buffer.from('a=1\n') })
     expect(artifact).toMatchObject({ plainBytes: 4, required: false })
     expect(artifact.contentBlake3).toMatch(/^[0-9a-f]{64}$/)
   })
 
-  it('has a key of its own in each later attempt, and without recipients no .age', async () => {
+  it('has a separate key for each retry, and no .age suffix without recipients', async () => {
     const store = createMemoryStore()
     const later = await sinkOn(store, { attempt: 3 }).store(part([shell('echo x')]))
     const open = await sinkOn(store, { recipients: [] }).store(part([shell('echo x')]))
@@ -115,22 +115,22 @@ describe('what is stored', () => {
   })
 })
 
-describe('an upload that must not be', () => {
-  it.each(['missing', '.'])('of a file that cannot be read (%s) leaves no object', async (name) => {
+describe('an upload', () => {
+  it.each(['missing', '.'])('of an unreadable file (%s) leaves no object', async (name) => {
     const store = createMemoryStore()
     const storing = sinkOn(store).store(part([{ program: 'cat', args: [join(dir, name)] }]))
     await expect(storing).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
     expect(await leftIn(store)).toEqual({ objects: [], uploads: [] })
   })
 
-  it('whose first program failed after its output leaves no object and no upload', async () => {
+  it('whose first program fails after writing output leaves no object or pending upload', async () => {
     const store = createMemoryStore()
     const failing = sinkOn(store, { firstPartBytes: 64 * 1024 }).store(part([shell('head -c 3M /dev/urandom; exit 3')]))
     await expect(failing).rejects.toMatchObject({ code: 'PROCESS_FAILED', details: { exitCode: 3 } })
     expect(await leftIn(store)).toEqual({ objects: [], uploads: [] })
   })
 
-  it('whose dump was killed in the middle leaves no object and no upload', async () => {
+  it('whose dump is killed midway leaves no object or pending upload', async () => {
     const store = createMemoryStore()
     const pidFile = join(dir, 'pid')
     let parts = 0
@@ -147,7 +147,7 @@ describe('an upload that must not be', () => {
     expect(await leftIn(store)).toEqual({ objects: [], uploads: [] })
   })
 
-  it('that is cancelled stops its programs and leaves nothing', async () => {
+  it('that is cancelled stops its programs and leaves no object or pending upload', async () => {
     const store = createMemoryStore()
     const cancel = new AbortController()
     const pidFile = join(dir, 'cancelled-pid')
@@ -161,7 +161,7 @@ describe('an upload that must not be', () => {
     expect(runs.stdout).toBe('')
   })
 
-  it('whose store fails stops the programs and says what the store said', async () => {
+  it('whose store fails throws the store error and leaves no object or pending upload', async () => {
     const store = createMemoryStore()
     const full = watched(store, async (number) => {
       if (number === 3) throw new Error('the disk is full')
@@ -170,7 +170,7 @@ describe('an upload that must not be', () => {
     expect(await leftIn(store)).toEqual({ objects: [], uploads: [] })
   })
 
-  it('to a key that is taken changes nothing', async () => {
+  it('to an existing key fails with STORE_CONFLICT and changes nothing', async () => {
     const store = createMemoryStore()
     await sinkOn(store).store(part([shell('echo first')]))
     const before = await readObject(store, `${PREFIX}database.zst.age`)
@@ -181,8 +181,8 @@ describe('an upload that must not be', () => {
   })
 })
 
-describe('parts', () => {
-  it('grow, so that a stream of 0.8 TiB fits in 10,000 of them and the last is 160 MiB', () => {
+describe('upload parts', () => {
+  it('grow up to 160 MiB, so that 10,000 parts hold 0.8 TiB', () => {
     let whole = 0
     for (let number = 1; number <= 10_000; number += 1) whole += getPartSize(number)
     expect(whole / 2 ** 40).toBeGreaterThan(0.8)
@@ -193,11 +193,11 @@ describe('parts', () => {
     expect(getPartSize(1, 16 * 1024 * 1024)).toBe(16 * 1024 * 1024)
   })
 
-  it('in flight are fewer as they grow', () => {
+  it('have lower concurrency as they grow', () => {
     expect([8, 16, 32, 64, 160].map((size) => getPartConcurrency(size * 1024 * 1024))).toEqual([4, 4, 2, 1, 1])
   })
 
-  it('of a real upload have those sizes, in order, with never more than four in flight', async () => {
+  it('of a real upload follow the planned sizes, with at most four in flight', async () => {
     const sizes: number[] = []
     let running = 0
     let most = 0
@@ -222,7 +222,7 @@ describe('parts', () => {
     expect(seen.at(-1)).toEqual({ phase: 'database', bytes: artifact.storedBytes, parts: seen.length })
   })
 
-  it('wait by the limit of the moment, and not at all where there is none', async () => {
+  it('are throttled by the current bandwidth limit, and not at all without a limit', async () => {
     let limit: number | undefined
     const bandwidth = createBandwidthLimiter(
       () => limit,
@@ -238,7 +238,7 @@ describe('parts', () => {
     await expect(second).rejects.toThrow()
   })
 
-  it('wait for the bandwidth that all uploads share', async () => {
+  it('wait for a shared bandwidth limiter', async () => {
     let clock = 0
     const bandwidth = createBandwidthLimiter(1_000_000, () => clock)
     await bandwidth.take(500)

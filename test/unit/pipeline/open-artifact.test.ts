@@ -29,7 +29,7 @@ beforeAll(async () => {
 })
 afterAll(() => rm(dir, { recursive: true, force: true }))
 
-/** Hands the object out in pieces, and counts them. */
+/** Returns a reader that serves the object in chunks and counts them in `given`. */
 const inPieces = (damagedFrom = Number.POSITIVE_INFINITY): StoreReader => ({
   ...store,
   get: async (key) => {
@@ -47,8 +47,8 @@ const inPieces = (damagedFrom = Number.POSITIVE_INFINITY): StoreReader => ({
 })
 const all = () => Math.ceil(artifact.storedBytes / CHUNK)
 
-describe('an artifact that is opened', () => {
-  it('is read whole where it is small, and its beginning only where it is large', async () => {
+describe('checkDecryptable', () => {
+  it('reads a small artifact completely, and only the beginning of a large one', async () => {
     const options = { store: inPieces(), identityFile: identity.file }
     expect(await checkDecryptable(artifact, options)).toBe('whole')
     expect(given).toBe(all())
@@ -56,12 +56,12 @@ describe('an artifact that is opened', () => {
     expect(given).toBeLessThan(all())
   })
 
-  it.each([1, undefined])('with a key that does not fit is told as such (read whole up to %s bytes)', async (wholeUpTo) => {
+  it.each([1, undefined])('fails with KEY_WRONG for the wrong key (wholeUpTo: %s)', async (wholeUpTo) => {
     const options = { store: inPieces(), identityFile: stranger.file, ...(wholeUpTo !== undefined && { wholeUpTo }) }
     await expect(checkDecryptable(artifact, options)).rejects.toMatchObject({ code: 'KEY_WRONG', object: artifact.key })
   })
 
-  it('and is damaged at its beginning is told to be, however little is read', async () => {
+  it('fails with INTEGRITY if the beginning is corrupt, even in a partial read', async () => {
     const options = { store: inPieces(1000), identityFile: identity.file, wholeUpTo: 1 }
     await expect(checkDecryptable(artifact, options)).rejects.toMatchObject({ code: 'INTEGRITY', object: artifact.key })
   })

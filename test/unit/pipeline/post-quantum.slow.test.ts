@@ -1,4 +1,4 @@
-/** Keys of age 1.3 that a quantum computer does not break, with that age itself. */
+/** Tests post-quantum keys with the real age 1.3. */
 import { realpathSync } from 'node:fs'
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -29,7 +29,7 @@ describe.skipIf(!lookUpProgram('age-1.3'))('post-quantum keys', () => {
     await rm(dir, { recursive: true, force: true })
   })
 
-  it('encrypt and decrypt what is backed up', async () => {
+  it('encrypt and decrypt an artifact', async () => {
     const recipients = [own.recipient, safe.recipient]
     await checkAgeKeys(recipients, own.file)
     const store = createMemoryStore()
@@ -39,7 +39,7 @@ describe.skipIf(!lookUpProgram('age-1.3'))('post-quantum keys', () => {
       expect(String(await buffer(await createArtifactSource({ store, identityFile: file }).read(artifact)))).toBe('a secret')
   })
 
-  it('are refused beside others, and cannot be added to older backups; no message has them in full', async () => {
+  it('cannot be mixed with classic keys or added to older backups, and are abbreviated in errors', async () => {
     const classic = await makeIdentity(dir, 'classic.txt')
     const mixed = await checkAgeKeys([own.recipient, classic.recipient]).catch(String)
     expect(mixed).toMatch(/age1pq1.*…/)

@@ -44,17 +44,17 @@ const flip = (at: (length: number) => number) =>
     body[index] = (body[index] as number) ^ 1
     return body
   })
-/** Damage that the store itself does not see: its checksum is as the manifest says. */
+/** Returns a reader whose metadata matches the manifest, so that corruption is detected only by reading. */
 const unseen = (): StoreReader => ({ ...store, head: async (key) => ({ key, size: artifact.storedBytes, modified: new Date() }) })
 
-describe('a whole artifact', () => {
-  it('is fed to a program', async () => {
+describe('an intact artifact', () => {
+  it('can be piped to a program', async () => {
     const file = join(dir, 'fed')
     await source().feed(artifact, shell(`cat > ${file}`))
     expect(await readFile(file, 'utf8')).toBe((await run(TEXT)).stdout)
   })
 
-  it('is written to a file, and read as a stream', async () => {
+  it('can be written to a file or read as a stream', async () => {
     const file = join(dir, 'written')
     await source().toFile(artifact, file)
     const chunks: Buffer[] = []
@@ -63,14 +63,14 @@ describe('a whole artifact', () => {
     expect(await readFile(file, 'utf8')).toBe((await run(TEXT)).stdout)
   })
 
-  it('is read back, which counts what it holds', async () => {
+  it('reports its stored and plain sizes when read back', async () => {
     expect(await readAndDiscardArtifact(store, artifact, { identityFile: identity.file })).toEqual({
       storedBytes: artifact.storedBytes,
       plainBytes: (await run(TEXT)).stdout.length,
     })
   })
 
-  it('that is stored open needs no key', async () => {
+  it('needs no key if it is unencrypted', async () => {
     const open = await createArtifactSink({ store, prefix: 'q/', attempt: 1, recipients: [] }).store({
       part: 'x',
       role: 'x',
@@ -81,8 +81,8 @@ describe('a whole artifact', () => {
   })
 })
 
-describe('a key', () => {
-  it('that is another one is KEY_WRONG', async () => {
+describe('an identity file', () => {
+  it('with another key fails with KEY_WRONG', async () => {
     await expect(source(store, stranger.file).feed(artifact, shell('cat > /dev/null'))).rejects.toMatchObject({
       code: 'KEY_WRONG',
       object: artifact.key,
@@ -94,13 +94,13 @@ describe('a key', () => {
     ['other text', (file: string) => writeFile(file, 'not a key\n')],
     ['an empty file', (file: string) => writeFile(file, '')],
     ['a folder', (file: string) => mkdir(file)],
-  ])('that is %s is KEY_WRONG, and no damage', async (name, create) => {
+  ])('that is %s fails with KEY_WRONG instead of INTEGRITY', async (name, create) => {
     const file = join(dir, name)
     await create(file)
     await expect(source(store, file).feed(artifact, shell('cat > /dev/null'))).rejects.toMatchObject({ code: 'KEY_WRONG' })
   })
 
-  it('that is missing is KEY_MISSING and names the file', async () => {
+  it('that is missing fails with KEY_MISSING and names the file', async () => {
     await expect(source(store, join(dir, 'none')).feed(artifact, shell('cat'))).rejects.toMatchObject({
       code: 'KEY_MISSING',
       object: join(dir, 'none'),
@@ -112,20 +112,20 @@ describe('a key', () => {
   })
 })
 
-describe('damage is INTEGRITY, names the object, and fails the restore', () => {
+describe('reading an artifact fails with INTEGRITY', () => {
   const consume = shell('cat > /dev/null; exit 0')
   const refused = async (reader: StoreReader = store) =>
     expect(source(reader).feed(artifact, consume)).rejects.toMatchObject({ code: 'INTEGRITY', object: artifact.key })
 
-  it('when a bit of the contents is flipped', async () => {
+  it('if a bit of the payload is flipped', async () => {
     await flip((length) => length - 200)
     await refused()
     await refused(unseen())
     await expect(readAndDiscardArtifact(unseen(), artifact, { identityFile: identity.file })).rejects.toMatchObject({ code: 'INTEGRITY' })
   })
 
-  it('when a bit of the header is flipped, which looks like a wrong key', async () => {
-    // So large that age gives up long before its end is there.
+  it('if a bit of the header is flipped, although age reports a wrong key', async () => {
+    // The artifact is large enough that age exits long before the download ends.
     artifact = await createArtifactSink({ store, prefix: 'large/', attempt: 1, recipients: [identity.recipient] }).store({
       part: 'database',
       role: 'database',
@@ -136,18 +136,18 @@ describe('damage is INTEGRITY, names the object, and fails the restore', () => {
     await refused(unseen())
   })
 
-  it('when the end is cut off', async () => {
+  it('if the object is truncated', async () => {
     await damage((body) => body.subarray(0, body.length - 70_000))
     await refused()
     await refused(unseen())
   })
 
-  it('when it is missing', async () => {
+  it('if the object is missing', async () => {
     await store.delete(artifact.key)
     await refused()
   })
 
-  it('when a valid object of another point stands in its place, though every program exits 0', async () => {
+  it('if another valid object replaces it, although every program exits with 0', async () => {
     const other = await createArtifactSink({ store, prefix: 'other/', attempt: 1, recipients: [identity.recipient] }).store({
       part: 'database',
       role: 'database',
@@ -160,7 +160,7 @@ describe('damage is INTEGRITY, names the object, and fails the restore', () => {
     await refused(unseen())
   })
 
-  it('and leaves no file behind that could be taken for whole', async () => {
+  it('and leaves no partial output file', async () => {
     await flip((length) => length - 200)
     const file = join(dir, 'damaged')
     await expect(source(unseen()).toFile(artifact, file)).rejects.toMatchObject({ code: 'INTEGRITY' })
@@ -168,8 +168,8 @@ describe('damage is INTEGRITY, names the object, and fails the restore', () => {
   })
 })
 
-describe('a download that breaks', () => {
-  /** Gives `bytes` at each request, then an error, `times` times. */
+describe('an interrupted download', () => {
+  /** The first `times` requests each return `bytes` bytes and then fail. */
   function breaking(times: number, bytes: number): { reader: StoreReader; starts: number[] } {
     const starts: number[] = []
     const reader: StoreReader = {
@@ -191,7 +191,7 @@ describe('a download that breaks', () => {
     return { reader, starts }
   }
 
-  it('goes on at the byte where it stopped', async () => {
+  it('resumes at the byte where it stopped', async () => {
     const { reader, starts } = breaking(3, 40_000)
     const file = join(dir, 'resumed')
     await source(reader).toFile(artifact, file)
@@ -199,7 +199,7 @@ describe('a download that breaks', () => {
     expect(await readFile(file, 'utf8')).toBe((await run(TEXT)).stdout)
   })
 
-  it('again and again ends with an error', async () => {
+  it('fails with STORE_UNREACHABLE after the resume limit', async () => {
     const { reader, starts } = breaking(1_000, 10)
     await expect(
       createArtifactSource({ store: reader, identityFile: identity.file, resumes: 3 }).feed(artifact, shell('cat > /dev/null')),
@@ -208,14 +208,14 @@ describe('a download that breaks', () => {
   })
 })
 
-it('a consumer that fails is blamed itself', async () => {
+it('reports the exit code of a consumer that fails', async () => {
   await expect(source().feed(artifact, shell('cat > /dev/null; echo no room for this >&2; exit 4'))).rejects.toMatchObject({
     code: 'PROCESS_FAILED',
     details: { exitCode: 4 },
   })
 })
 
-it('a consumer that fails at once is blamed, not those that it cut off', async () => {
+it('reports the error of a consumer that fails immediately, not the broken pipes upstream', async () => {
   for (let round = 0; round < 10; round += 1) {
     await expect(source().feed(artifact, shell('echo no such table >&2; exit 4'))).rejects.toMatchObject({
       code: 'PROCESS_FAILED',
@@ -225,13 +225,13 @@ it('a consumer that fails at once is blamed, not those that it cut off', async (
   }
 })
 
-it('a consumer that stops reading early fails, though it exited 0', async () => {
+it('fails if the consumer stops reading early, even with exit code 0', async () => {
   for (let round = 0; round < 10; round += 1) {
     await expect(source().feed(artifact, shell('head -c 10 > /dev/null'))).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
   }
 })
 
-it('a cancelled restore stops its programs', async () => {
+it('a cancelled restore fails with CANCELLED', async () => {
   const cancel = new AbortController()
   const reading = createArtifactSource({ store, identityFile: identity.file, signal: cancel.signal }).feed(
     artifact,

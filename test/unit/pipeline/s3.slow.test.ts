@@ -62,12 +62,12 @@ async function left(): Promise<{ objects: string[]; uploads: string[] }> {
   return { objects, uploads }
 }
 
-it('a dump that dies after many parts leaves neither object nor upload in the bucket', async () => {
+it('a dump that is killed after many parts leaves no object or pending upload in the bucket', async () => {
   await expect(sink().store(part('dying', 'head -c 40M /dev/urandom; kill -9 $$'))).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
   expect(await left()).toEqual({ objects: [], uploads: [] })
 })
 
-it('a cancelled one neither', async () => {
+it('a cancelled dump leaves no object or pending upload in the bucket', async () => {
   const cancel = new AbortController()
   const storing = createArtifactSink({
     store,
@@ -81,8 +81,8 @@ it('a cancelled one neither', async () => {
   expect(await left()).toEqual({ objects: [], uploads: [] })
 })
 
-it('what is stored in parts comes back whole, with the checksum that the store has computed', async () => {
-  // The same noise each time.
+it('a multipart upload round-trips, and records the checksum that the store computed', async () => {
+  // Deterministic pseudo-random data.
   const script = `head -c 30M /dev/zero | openssl enc -aes-128-ctr -K ${'0'.repeat(32)} -iv ${'0'.repeat(32)}`
   const artifact = await sink().store(part('numbers', script))
   expect(artifact.storedBytes).toBeGreaterThan(16 * 1024 * 1024)

@@ -11,7 +11,7 @@ function gated() {
   return { ...gate, body }
 }
 
-it('no more run at once than may, and the others come in their order', async () => {
+it('the semaphore enforces its concurrency limit, and starts waiting tasks in order', async () => {
   const turns = createSemaphore(2)
   const did: string[] = []
   const gates = [gated(), gated(), gated(), gated()]
@@ -33,7 +33,7 @@ it('no more run at once than may, and the others come in their order', async () 
   expect(again).toEqual(['free'])
 })
 
-it('the more urgent go first, and what is urgent has room of its own', async () => {
+it('the semaphore starts tasks by priority, and reserves slots for urgent tasks', async () => {
   const turns = createSemaphore(1, 1)
   const did: string[] = []
   const gates = [gated(), gated(), gated()] as const
@@ -48,7 +48,7 @@ it('the more urgent go first, and what is urgent has room of its own', async () 
   expect(did).toEqual(['backup', 'restore', 'second restore', 'next backup', 'verify'])
 })
 
-it('who waits is told for whom, also when that changes', async () => {
+it('the semaphore tells a waiting task which tasks block it, and reports changes', async () => {
   const turns = createSemaphore(1)
   const [first, second] = [gated(), gated()]
   const told: string[][] = []
@@ -64,7 +64,7 @@ it('who waits is told for whom, also when that changes', async () => {
   expect(told).toEqual([['backup of a'], ['backup of b']])
 })
 
-it("who is stopped while waiting never runs, and takes nobody else's place", async () => {
+it('a task that is aborted while waiting never runs and takes no slot', async () => {
   const turns = createSemaphore(1)
   const did: string[] = []
   const [first, last] = [gated(), gated()]

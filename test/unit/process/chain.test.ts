@@ -13,8 +13,8 @@ async function read(chain: Chain): Promise<string> {
   return Buffer.concat(chunks).toString()
 }
 
-describe('a chain', () => {
-  it('hands every byte on', async () => {
+describe('a process chain', () => {
+  it('passes every byte through', async () => {
     const bytes = 300_000_000
     const chain = startChain([command('head', '-c', String(bytes), '/dev/zero'), command('cat'), command('cat')])
     const digest = createHash('sha1')
@@ -27,28 +27,28 @@ describe('a chain', () => {
     expect(seen).toBe(bytes)
   })
 
-  it('loses nothing where the reader comes after all programs ended', async () => {
+  it('loses no output if reading starts after all programs have exited', async () => {
     const chain = startChain([shell('seq 1 5000'), command('cat')])
     await delay(500)
     expect((await read(chain)).split('\n').length).toBe(5001)
     await chain.done
   })
 
-  it('takes its input from a stream, or from the first command', async () => {
+  it('takes its input from a stream or from the stdin of the first command', async () => {
     expect(await read(startChain([command('tr', 'a-z', 'A-Z'), command('rev')], { stdin: Readable.from([Buffer.from('abc')]) }))).toContain(
       'CBA',
     )
     expect(await read(startChain([{ ...command('cat'), stdin: 'abc' }, command('cat')]))).toBe('abc')
   })
 
-  it('may be one program', async () => {
+  it('can consist of a single program', async () => {
     const chain = startChain([shell('echo alone')])
     expect(await read(chain)).toBe('alone\n')
     await chain.done
   })
 })
 
-describe('a chain that fails', () => {
+describe('a failing process chain', () => {
   const failing = async (chain: Chain): Promise<[unknown, unknown]> => {
     const stream = await read(chain).then(
       (text) => ({ text }),
@@ -63,24 +63,24 @@ describe('a chain that fails', () => {
     ]
   }
 
-  it('names a middle program that failed though the last exited 0, and its output does not end well', async () => {
+  it('reports a failed middle program on both done and stdout, although the last exits with 0', async () => {
     const [failure, stream] = await failing(startChain([shell('seq 1 100'), shell('cat; echo no room >&2; exit 4'), command('cat')]))
     expect(failure).toMatchObject({ code: 'PROCESS_FAILED', message: expect.stringMatching(/exited with 4: no room$/) })
     expect(stream).toBe(failure)
   })
 
-  it('fails for a first program that was killed midway, where all others exit 0', async () => {
+  it('reports a first program that was killed midway, although all others exit with 0', async () => {
     const [failure, stream] = await failing(startChain([shell('echo half a dump; kill -9 $$'), command('gzip', '-c'), command('cat')]))
     expect(failure).toMatchObject({ code: 'PROCESS_FAILED', message: expect.stringContaining('was ended by SIGKILL') })
     expect(stream).toBe(failure)
   })
 
-  it('blames the program that broke, not the one whose reader was gone', async () => {
+  it('reports the program that failed, not the upstream program with a broken pipe', async () => {
     const [failure] = await failing(startChain([command('yes'), shell('head -c 100000; echo broke >&2; exit 5'), command('cat')]))
     expect(failure).toMatchObject({ message: expect.stringMatching(/exited with 5: broke$/) })
   })
 
-  it('blames the program that gave nothing, not the next that found nothing and ended before it', async () => {
+  it('reports the program that produced no output, not the next one that failed earlier on empty input', async () => {
     const mark = join(tmpdir(), `holdfast-chain-${process.pid}`)
     const silent = shell('exec >&-; until test -e "$1"; do sleep 0.01; done; rm "$1"; echo no key >&2; exit 2', mark)
     const after = shell('cat; echo empty input >&2; touch "$1"; exit 1', mark)
@@ -88,19 +88,19 @@ describe('a chain that fails', () => {
     expect(failure).toMatchObject({ message: expect.stringMatching(/exited with 2: no key$/) })
   })
 
-  it('does not let a program outlive the one that read from it', async () => {
+  it('reports a program whose consumer exited early', async () => {
     const [failure] = await failing(startChain([command('yes'), command('head', '-c', '10')]))
     expect(failure).toMatchObject({ code: 'PROCESS_FAILED', message: expect.stringContaining('yes') })
   })
 
-  it('stops the programs that wait for nothing', async () => {
+  it('stops the remaining programs', async () => {
     const sleep = uniqueSleep()
     const [failure] = await failing(startChain([command('sleep', sleep), shell('exit 6')]))
     expect(failure).toMatchObject({ message: expect.stringContaining('exited with 6') })
     expect(processesWith(sleep)).toEqual([])
   })
 
-  it('fails with its input', async () => {
+  it('reports an error of its input stream', async () => {
     const broken = Readable.from(
       (function* () {
         yield Buffer.from('some')
@@ -112,7 +112,7 @@ describe('a chain that fails', () => {
     expect(stream).toBe(failure)
   })
 
-  it('fails where a program exits 0 without having read all of its input', async () => {
+  it('reports a program that exits with 0 without reading all its input', async () => {
     const much = Readable.from(
       (function* () {
         for (let i = 0; i < 200; i++) yield Buffer.alloc(65536)
@@ -122,7 +122,7 @@ describe('a chain that fails', () => {
     expect(failure).toMatchObject({ code: 'PROCESS_FAILED', message: expect.stringContaining('stopped reading') })
   })
 
-  it('starts nothing where a program of it is not installed', () => {
+  it('starts no process if one of its programs is not installed', () => {
     const sleep = uniqueSleep()
     expect(() => startChain([command('sleep', sleep), command('no-such-program')])).toThrow(
       expect.objectContaining({ code: 'TOOL_MISSING' }),
@@ -131,8 +131,8 @@ describe('a chain that fails', () => {
   })
 })
 
-describe('stopping a chain', () => {
-  it('leaves no process after an abort, also while data flows', async () => {
+describe('stopping a process chain', () => {
+  it('by abort signal leaves no process, even while data flows', async () => {
     const sleep = uniqueSleep()
     const stop = new AbortController()
     const chain = startChain([shell('yes & sleep "$1"', sleep), shell('cat & sleep "$1"', sleep), command('cat')], { signal: stop.signal })
@@ -143,7 +143,7 @@ describe('stopping a chain', () => {
     expect(processesWith(sleep)).toEqual([])
   })
 
-  it('ends with the reader of its output', async () => {
+  it('by closing its output early fails the chain and leaves no process', async () => {
     const sleep = uniqueSleep()
     const chain = startChain([shell('echo; sleep "$1"', sleep), command('cat')])
     for await (const _ of chain.stdout) break
@@ -154,7 +154,7 @@ describe('stopping a chain', () => {
     expect(processesWith(sleep)).toEqual([])
   })
 
-  it('by stop() resolves when none is left', async () => {
+  it('with stop() resolves after all processes have exited', async () => {
     const sleep = uniqueSleep()
     const chain = startChain([command('sleep', sleep), command('cat')])
     await sleeps(sleep)
@@ -164,7 +164,7 @@ describe('stopping a chain', () => {
   })
 })
 
-it('an exit code that is accepted is no failure, and is told with what the program said', async () => {
+it('a process chain succeeds only with accepted exit codes, and returns them with stderr', async () => {
   const chain = startChain([{ program: 'sh', args: ['-c', 'echo out; echo why >&2; exit 1'] }], { accept: [0, 1] })
   expect(await read(chain)).toBe('out\n')
   await chain.done

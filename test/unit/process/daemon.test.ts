@@ -16,7 +16,7 @@ afterEach(() => rmSync(dir, { recursive: true, force: true }))
 const source = (file: string): string => JSON.stringify(new URL(`../../../src/process/${file}`, import.meta.url).href)
 
 describe('a daemon', () => {
-  it('runs until it is stopped, and writes what it prints to its log', async () => {
+  it('runs until it is stopped, and writes its output to the log file', async () => {
     const sleep = uniqueSleep()
     const logFile = join(dir, 'log')
     const daemon = await startDaemon(shell('echo ready; echo warned >&2; exec sleep "$1"', sleep), { logFile })
@@ -28,7 +28,7 @@ describe('a daemon', () => {
     expect(processesWith(sleep)).toEqual([])
   })
 
-  it('tells its exit code when it ends by itself, and stops what it left in its group', async () => {
+  it('reports its exit code, and stop() ends the rest of its process group', async () => {
     const sleep = uniqueSleep()
     const daemon = await startDaemon(shell('sleep "$1" & exit 7', sleep), { logFile: join(dir, 'log') })
     expect(await daemon.exited).toBe(7)
@@ -36,7 +36,7 @@ describe('a daemon', () => {
     expect(processesWith(sleep)).toEqual([])
   })
 
-  it('is forced where it does not heed the signal that it is asked with', async () => {
+  it('is killed if it ignores the stop signal', async () => {
     const sleep = uniqueSleep()
     const daemon = await startDaemon(shell('trap "" INT; sleep "$1"; sleep "$1"', sleep), { logFile: join(dir, 'log') })
     await sleeps(sleep)
@@ -66,7 +66,7 @@ describe('a daemon', () => {
 })
 
 describe('a worker that is killed with SIGKILL', () => {
-  it.each(['root or whoever the worker is', 'nobody'])('takes its programs with it: as %s', async (user) => {
+  it.each(['root or whoever the worker is', 'nobody'])('leaves no child processes (running as %s)', async (user) => {
     const sleep = uniqueSleep()
     const as = JSON.stringify({ ...command('sleep', sleep), user: user === 'nobody' ? user : undefined })
     const script = `

@@ -6,10 +6,10 @@ export const command = (program: string, ...args: string[]): Command => ({ progr
 export const shell = (script: string, ...args: string[]): Command => command('sh', '-c', script, 'sh', ...args)
 
 let count = 0
-/** Seconds to sleep that no other process of the machine sleeps: finds a test's own processes again. */
+/** Returns a sleep duration that is unique on this machine, so that a test can find its own processes. */
 export const uniqueSleep = (): string => `86${process.pid}.${++count}`
 
-/** Process ids of living processes with this word among their arguments. */
+/** Returns the PIDs of live processes that have `word` as an argument. */
 export function processesWith(word: string): number[] {
   return readdirSync('/proc')
     .filter((pid) => /^\d+$/.test(pid) && pid !== String(process.pid))
@@ -26,7 +26,7 @@ export function processesWith(word: string): number[] {
 
 const isSleep = (pid: number): boolean => readFileSync(`/proc/${pid}/comm`, 'utf8').trim() === 'sleep'
 
-/** Waits until so many programs sleep: whatever their shells had to do before is done. */
+/** Waits until `count` sleep processes are running, which means that their shells have finished setup. */
 export const sleeps = (word: string, count = 1): Promise<true> =>
   until(() => processesWith(word).filter(isSleep).length >= count, { timeoutMs: 60_000, what: `${count} programs with ${word}` })
 export const ends = (word: string): Promise<true> =>

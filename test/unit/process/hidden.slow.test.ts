@@ -18,7 +18,7 @@ async function inspect(what: string, path: string, { drop = '-sys_ptrace', uid =
   return JSON.parse((await run({ program: 'setpriv', args })).stdout)
 }
 
-describe.skipIf(process.getuid?.() !== 0)('a server of another user', () => {
+describe.skipIf(process.getuid?.() !== 0)('a server process of another user', () => {
   let dir: string
   beforeEach(async () => {
     dir = await mkdtemp(join(tmpdir(), 'hf-hidden-'))
@@ -28,7 +28,7 @@ describe.skipIf(process.getuid?.() !== 0)('a server of another user', () => {
   })
   afterEach(() => rm(dir, { recursive: true, force: true }))
 
-  /** Starts a process that works in the folder, locks its file LOCK, and carries its mark. */
+  /** Starts a process that has the folder as its working directory, locks the file LOCK, and has the folder's marker in its environment. */
   async function startServer(): Promise<number | undefined> {
     const options = { cwd: dir, uid: OWNER, gid: OWNER, env: { PATH: '/usr/bin:/bin', ...markerEnv(dir) } }
     const server = spawn('flock', ['--no-fork', 'LOCK', 'sh', '-c', 'echo ready; exec cat'], options)
@@ -50,24 +50,24 @@ describe.skipIf(process.getuid?.() !== 0)('a server of another user', () => {
     expect(await inspect(what, join(dir, file))).toEqual([pid])
   })
 
-  it('is stopped by its mark without CAP_SYS_PTRACE', async () => {
+  it('is stopped by its marker without CAP_SYS_PTRACE', async () => {
     await startServer()
     expect(await inspect('stopMarked', dir)).toBe('stopped')
     expect(await processesIn(dir)).toEqual([])
   })
 
-  it('is an error, not absent, if the worker cannot act as that user', async () => {
+  it('causes PROCESS_HIDDEN if the worker cannot act as that user', async () => {
     await startServer()
     const results = [inspect('folder', dir, { uid: [STRANGER] }), inspect('folder', dir, { drop: '-sys_ptrace,-setuid' })]
     expect(await Promise.all(results)).toEqual(['PROCESS_HIDDEN', 'PROCESS_HIDDEN'])
   })
 
-  it('is no error for a folder that belongs to the worker', async () => {
+  it('causes no error for a folder that the worker owns', async () => {
     await chown(dir, STRANGER, STRANGER)
     expect(await inspect('folder', dir, { uid: [STRANGER] })).toEqual([])
   })
 
-  it('has files that are not reported as missing if its folder is closed', async () => {
+  it('causes a permission error, not a missing file, if its folder is inaccessible', async () => {
     await chmod(dir, 0o700)
     expect(await inspect('pinned', dir, { uid: [STRANGER] })).toBe('EACCES')
     for (const script of [HEAD_SCRIPT, LIST_SCRIPT]) {

@@ -4,17 +4,17 @@ import { run } from '../../../src/process/run.ts'
 import { command, ends, processesWith, shell, sleeps, uniqueSleep } from './helpers.ts'
 
 describe('run', () => {
-  it('gives the output and how long it took', async () => {
+  it('returns the output and the duration', async () => {
     const result = await run(shell('echo out; echo err >&2'))
     expect(result).toMatchObject({ exitCode: 0, stdout: 'out\n', stderr: 'err\n', truncated: false })
     expect(result.durationMs).toBeGreaterThanOrEqual(0)
   })
 
-  it('gives the standard input, and closes it', async () => {
+  it('writes stdin and closes it', async () => {
     expect((await run({ ...command('cat'), stdin: 'given' })).stdout).toBe('given')
   })
 
-  it('does not mind a program that leaves its input unread', async () => {
+  it('succeeds if the program does not read its input', async () => {
     expect((await run({ ...command('true'), stdin: Buffer.alloc(4_000_000) })).exitCode).toBe(0)
   })
 
@@ -28,14 +28,14 @@ describe('run', () => {
     expect((await run(shell('exit 3'), { accept: [0, 3] })).exitCode).toBe(3)
   })
 
-  it('fails on a program that a signal ended', async () => {
+  it('fails if a signal kills the program', async () => {
     await expect(run(shell('kill -9 $$'), { accept: [0, 137] })).rejects.toMatchObject({
       code: 'PROCESS_FAILED',
       message: expect.stringContaining('was ended by SIGKILL'),
     })
   })
 
-  it('names a program that is not installed, and does not take exit code 127 for it', async () => {
+  it('fails with TOOL_MISSING for a missing program, but not for exit code 127 or a missing directory', async () => {
     await expect(run(command('no-such-program'))).rejects.toMatchObject({ code: 'TOOL_MISSING', object: 'no-such-program' })
     await expect(run(command('/nowhere/program'))).rejects.toMatchObject({ code: 'TOOL_MISSING' })
     await expect(run(command(tmpdir()))).rejects.toMatchObject({ code: 'TOOL_MISSING' })
@@ -46,7 +46,7 @@ describe('run', () => {
     })
   })
 
-  it('keeps the beginning of stdout and the end of stderr, and marks what is cut', async () => {
+  it('keeps the beginning of stdout and the end of stderr, and marks the truncation', async () => {
     const result = await run(shell('seq 1 2000; seq 1 2000 >&2'), { maxOutputBytes: 100 })
     expect(result.truncated).toBe(true)
     expect(result.stdout).toMatch(/^1\n2\n[\s\S]*\n\[truncated: \d+ more bytes\]$/)
@@ -55,13 +55,13 @@ describe('run', () => {
     expect(result.stderr.length).toBeLessThan(200)
   })
 
-  it('reads endless output without keeping it', async () => {
+  it('discards output beyond maxOutputBytes', async () => {
     const result = await run(shell('yes | head -c 200000000'), { maxOutputBytes: 1000 })
     expect(result.stdout).toMatch(/^(y\n)+\n\[truncated: 199999000 more bytes\]$/)
     expect(result.stdout.length).toBe(1000 + '\n[truncated: 199999000 more bytes]'.length)
   })
 
-  it('shows neither environment nor input in an error, not even where the program repeats a secret', async () => {
+  it('keeps environment values and stdin out of errors, even if the program prints a secret', async () => {
     const failing = {
       ...shell('echo "no entry with $PGPASSWORD" >&2; exit 1'),
       env: { PGPASSWORD: 'correct horse' },
@@ -72,7 +72,7 @@ describe('run', () => {
     expect(JSON.stringify([failure, (failure as Error).message, (failure as Error).stack])).not.toMatch(/correct horse|battery staple/)
   })
 
-  it('does not wait for a server that the program left running with its output open', async () => {
+  it('does not wait for a background process that keeps stdout open', async () => {
     const sleep = uniqueSleep()
     expect((await run(shell('sleep "$1" & echo started', sleep))).stdout).toBe('started\n')
     for (const pid of processesWith(sleep)) process.kill(pid)
@@ -81,14 +81,14 @@ describe('run', () => {
 })
 
 describe('stopping a run', () => {
-  it('lets a program that is asked end by itself', async () => {
+  it('lets the program exit gracefully on SIGTERM', async () => {
     const failure = await run(shell('trap "echo tidied up >&2; exit 0" TERM; echo; while :; do sleep 0.05; done'), {
       timeoutMs: 500,
     }).catch((error: unknown) => error)
     expect(failure).toMatchObject({ code: 'PROCESS_TIMEOUT', message: expect.stringMatching(/(: |\n)tidied up/) })
   })
 
-  it('forces one that does not, with the children of its children', async () => {
+  it('kills a program that ignores SIGTERM, with all its descendants', async () => {
     const sleep = uniqueSleep()
     const stop = new AbortController()
     const running = run(shell('trap "" TERM; sh -c "sh -c \\"sleep $1\\" & wait" & sleep "$1"; wait', sleep), {
@@ -102,7 +102,7 @@ describe('stopping a run', () => {
     expect(processesWith(sleep)).toEqual([])
   })
 
-  it('leaves no process after an abort, and starts none after one', async () => {
+  it('leaves no process after an abort, and starts none if already aborted', async () => {
     const sleep = uniqueSleep()
     const stop = new AbortController()
     const running = run(command('sleep', sleep), { signal: stop.signal })
@@ -116,8 +116,8 @@ describe('stopping a run', () => {
   })
 })
 
-describe('the user of a run', () => {
-  it('is who is named, with home and groups, when the worker is root', async () => {
+describe('the user option of run', () => {
+  it('switches to that user and drops capabilities if the worker is root', async () => {
     const root = process.getuid?.() === 0
     const seen = await run({ ...shell('id -un; echo $HOME; cat /proc/self/status'), user: 'nobody' })
     const own = await run(command('id', '-un'))
@@ -125,7 +125,7 @@ describe('the user of a run', () => {
     if (root) expect(seen.stdout).toMatch(/CapEff:\s+0{16}\n/)
   })
 
-  it('is an error where the machine does not know it', async () => {
+  it('fails with CONFIG_INVALID for an unknown user if the worker is root', async () => {
     if (process.getuid?.() !== 0) return expect((await run({ ...command('true'), user: 'nobody-knows-me' })).exitCode).toBe(0)
     await expect(run({ ...command('true'), user: 'nobody-knows-me' })).rejects.toMatchObject({
       code: 'CONFIG_INVALID',

@@ -2,18 +2,18 @@ import { describe, expect, it } from 'vitest'
 import { until } from '../../../src/process/wait.ts'
 
 describe('until', () => {
-  it('gives what the check gave first that is neither undefined nor false', async () => {
+  it('returns the first result that is neither undefined nor false', async () => {
     const answers = [undefined, false, 0]
     expect(await until(() => answers.shift(), { timeoutMs: 30_000, everyMs: 1, what: 'an answer' })).toBe(0)
   })
 
-  it('says what it waited for when the time is over, also where the check hangs', async () => {
+  it('times out with a description of the condition, even if the check hangs', async () => {
     const failure = { code: 'PROCESS_TIMEOUT', message: 'waited 0.05 s for a miracle' }
     await expect(until(() => false, { timeoutMs: 50, everyMs: 1, what: 'a miracle' })).rejects.toMatchObject(failure)
     await expect(until(() => new Promise<never>(() => {}), { timeoutMs: 50, what: 'a miracle' })).rejects.toMatchObject(failure)
   })
 
-  it('ends with an error of the check, and with its signal', async () => {
+  it('rejects if the check throws or the signal is aborted', async () => {
     await expect(
       until(
         () => {

@@ -1,4 +1,7 @@
-/** npm scripts under a Node that cannot replace itself (20), in a terminal: Ctrl-C goes to everybody who is in it. */
+/**
+ * Tests signal handling of npm scripts on a Node version without process.execve (Node 20). A terminal sends Ctrl-C to the whole foreground
+ * process group.
+ */
 import { spawn } from 'node:child_process'
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -9,18 +12,18 @@ import { expect, onTestFinished, test } from 'vitest'
 const BOOTSTRAP = fileURLToPath(new URL('../../../scripts/bootstrap.mjs', import.meta.url))
 const WITHOUT_EXECVE = 'data:text/javascript,process.execve=undefined'
 const PRESSES = 5
-/** Says each signal, and ends once none came for a while. */
+/** A program that prints each SIGINT, and exits one second after the last one. */
 const COUNTS = `let count = 0, idle
 process.on('SIGINT', () => { console.log('heard ' + ++count); clearTimeout(idle); idle = setTimeout(() => process.exit(7), 1000) })
 setInterval(() => {}, 1000)
 console.log('ready')`
 
-test('each Ctrl-C reaches the program once, and its exit code comes through', async () => {
+test('each Ctrl-C reaches the program once, and its exit code is propagated', async () => {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-terminal-'))
   onTestFinished(() => rm(dir, { recursive: true, force: true }))
   const program = join(dir, 'counts.mjs')
   await writeFile(program, COUNTS)
-  // A shell that stays would end by the signal itself, whatever the program made of it.
+  // Without exec, the shell would die from the signal, regardless of how the program handles it.
   const command = `exec '${process.execPath}' --import '${WITHOUT_EXECVE}' '${BOOTSTRAP}' '${program}'`
   const terminal = spawn('script', ['--quiet', '--return', '--command', command, '/dev/null'], {
     stdio: ['pipe', 'pipe', 'inherit'],
@@ -31,7 +34,7 @@ test('each Ctrl-C reaches the program once, and its exit code comes through', as
   let pressed = 0
   terminal.stdout.on('data', (chunk: Buffer) => {
     shown += chunk.toString()
-    // After what it answered to the one before: signals of one kind that wait for a process are one.
+    // Wait for the reply to the previous Ctrl-C, because pending signals of the same type are merged.
     const heard = shown.match(/ready|heard/g)?.length ?? 0
     if (heard > pressed && pressed < PRESSES) {
       pressed += 1

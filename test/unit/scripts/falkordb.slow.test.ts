@@ -27,7 +27,7 @@ serverPromises<RedisServer>({
   read: async (server) => /^4217$/m.exec(await query(server, 'match (o:Order) return o.total'))?.[0],
 })
 
-test.skipIf(!NEEDS.every(lookUpProgram))('what a FalkorDB server saves is readable to the check of its own Redis', async () => {
+test.skipIf(!NEEDS.every(lookUpProgram))('an RDB file saved by FalkorDB passes falkordb-check-rdb', async () => {
   const dir = mkdtempSync(join(tmpdir(), 'holdfast-falkordb-'))
   try {
     const server = await startFalkorDB({ dir }).then(async (started) => {

@@ -7,8 +7,8 @@ import { findCycles } from '../../../scripts/lint/cycles.ts'
 import { parseImports } from '../../../scripts/lint/imports.ts'
 import { lintImports } from '../../../scripts/lint/main.ts'
 
-describe('the imports of a source', () => {
-  it('tells types from values: only "import type" vanishes when Node strips the types', () => {
+describe('parseImports', () => {
+  it('marks only import type and export type as type-only, because Node keeps all other imports', () => {
     const source = [
       "import type { A } from './a.ts'",
       "import { type B } from './b.ts'",
@@ -34,7 +34,7 @@ describe('the imports of a source', () => {
   })
 })
 
-describe('the arrows', () => {
+describe('import rules', () => {
   const check = (file: string, specifier: string, typeOnly = false) => checkImport(file, { specifier, typeOnly, line: 1 })
 
   it.each([
@@ -72,7 +72,7 @@ describe('the arrows', () => {
     expect(check(file, specifier)).toBeUndefined()
   })
 
-  it('let workflows see the types of activities, and nothing more of them', () => {
+  it('allow workflows to import only types from activities', () => {
     expect(check('workflows/backup.ts', '../activities/backup.ts', true)).toBeUndefined()
     expect(check('workflows/backup.ts', '../activities/backup.ts')).toContain('import type')
     expect(check('workflows/backup.ts', '../src/drivers/driver.ts', true)).toBeDefined()
@@ -80,7 +80,7 @@ describe('the arrows', () => {
 })
 
 describe('import cycles', () => {
-  it('are found with the way round', () => {
+  it('are reported with their path', () => {
     const graph = new Map([
       ['a', ['b', 'd']],
       ['b', ['c']],
@@ -90,7 +90,7 @@ describe('import cycles', () => {
     expect(findCycles(graph)).toEqual([['a', 'b', 'c', 'a']])
   })
 
-  it('are not seen where two ways lead to one file', () => {
+  it('are not reported for a diamond dependency', () => {
     const graph = new Map([
       ['a', ['b', 'c']],
       ['b', ['d']],
@@ -101,7 +101,7 @@ describe('import cycles', () => {
   })
 })
 
-describe('a tree', () => {
+describe('lintImports', () => {
   let root: string
   const write = (file: string, text: string) => {
     mkdirSync(dirname(join(root, file)), { recursive: true })
@@ -112,7 +112,7 @@ describe('a tree', () => {
   })
   afterEach(() => rmSync(root, { recursive: true }))
 
-  it('is reported file by file, with the line', () => {
+  it('reports violations with file and line, and reports cycles', () => {
     write('workflows/w.ts', "import type { A } from '../activities/a.ts'\nimport { b } from '../src/drivers/b.ts'\n")
     write('src/drivers/b.ts', "import { c } from './c.ts'\nexport const b = c\n")
     write('src/drivers/c.ts', "import { b } from './b.ts'\nexport const c = b\n")
@@ -122,7 +122,7 @@ describe('a tree', () => {
     ])
   })
 
-  it('may have types that refer to each other', () => {
+  it('allows cycles of type-only imports', () => {
     write('src/drivers/b.ts', "import type { C } from './c.ts'\nexport type B = C\n")
     write('src/drivers/c.ts', "import type { B } from './b.ts'\nexport type C = B\n")
     expect(lintImports(root)).toEqual([])

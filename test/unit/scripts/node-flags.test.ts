@@ -9,7 +9,7 @@ it.each([
   ['#!/usr/bin/env -S node --max-semi-space-size=2 --no-deprecation', ['--max-semi-space-size=2', '--no-deprecation']],
   ['#!/usr/bin/env node', []],
   ['', []],
-])('a script that begins with %j is started with the flags that it names', (first, flags) => {
+])('starts a script whose first line is %j with the Node flags from that line', (first, flags) => {
   const dir = mkdtempSync(join(ROOT, '.flags-'))
   try {
     writeFileSync(join(dir, 'script.mjs'), `${first}\nprocess.stdout.write(JSON.stringify(process.execArgv))\n`)

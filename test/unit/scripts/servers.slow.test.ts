@@ -98,13 +98,13 @@ withRedis('a server that is slow to fail is not taken for the one that answers o
   }
 })
 
-describe('a password', () => {
+describe('a test server password', () => {
   let server: Server | undefined
   afterEach(() => server?.stop())
 
   withRedis('is asked of the clients of Redis, and no list of processes shows it', async () => {
     const password = 'a "secret" word'
-    // Left alone, it overwrites its arguments soon after its start.
+    // By default, Redis overwrites its arguments in the process list soon after startup.
     const started = await startRedis({ password, args: ['--set-proc-title', 'no'] })
     server = started
     expect(await redis(started, ['ping'])).toContain('NOAUTH')
@@ -113,7 +113,7 @@ describe('a password', () => {
     expect((await commandLines()).filter((line) => line.includes('"secret"'))).toEqual([])
   })
 
-  it('is asked of the clients of NATS as a token, and no list of processes shows it', async () => {
+  it('is required by NATS as a token, and does not appear in the process list', async () => {
     const token = 'a "secret" token'
     const started = await startNats({ token })
     server = started
@@ -123,7 +123,7 @@ describe('a password', () => {
   })
 })
 
-describe('settings', () => {
+describe('test server settings', () => {
   withRedis('of Redis can be given as on its command line', async () => {
     const server = await startRedis({ appendonly: true, args: ['--enable-debug-command', 'local'] })
     try {
@@ -134,7 +134,7 @@ describe('settings', () => {
     }
   })
 
-  it('of NATS can be given as its manual has them', async () => {
+  it('can be passed to NATS in its configuration syntax', async () => {
     const server = await startNats({ config: 'server_name: east' })
     try {
       expect(await (await fetch(`${server.monitorUrl}/varz`)).json()).toMatchObject({ server_name: 'east' })

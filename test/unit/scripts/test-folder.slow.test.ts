@@ -1,4 +1,4 @@
-/** Where a test run keeps its files, and in which order its files run. */
+/** Tests the temporary folder of a test run, and the order of test files. */
 import { spawnSync } from 'node:child_process'
 import { mkdirSync, mkdtempSync, readdirSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
@@ -16,14 +16,14 @@ beforeEach(() => {
 })
 afterEach(() => rmSync(folder, { recursive: true }))
 
-describe('a folder in memory', () => {
+describe('a folder for test data', () => {
   const room = { files: 1000, memory: 1000 }
   const mounted = async (options: string, look: () => Promise<void>) => {
     await run({ program: 'mount', args: ['-t', 'tmpfs', '-o', `size=12m,${options}`, 'tmpfs', folder] })
     await look().finally(() => run({ program: 'umount', args: [folder] }))
   }
 
-  it.runIf(process.getuid?.() === 0)('is for tests where programs may run in it, and is left as it was', async () => {
+  it.runIf(process.getuid?.() === 0)('is accepted on a tmpfs that allows execution, and the check leaves no files', async () => {
     await mounted('exec', async () => {
       expect(await canHostTests(folder, room)).toBe(true)
       expect(readdirSync(folder)).toEqual([])
@@ -31,20 +31,20 @@ describe('a folder in memory', () => {
     await mounted('noexec', async () => expect(await canHostTests(folder, room)).toBe(false))
   })
 
-  it.runIf(process.getuid?.() === 0)('is left alone where it, or the machine, has not the room', async () => {
+  it.runIf(process.getuid?.() === 0)('is rejected if the tmpfs or the machine memory is too small', async () => {
     await mounted('exec', async () => {
       expect(await canHostTests(folder, { ...room, files: 2 ** 25 })).toBe(false)
       expect(await canHostTests(folder, { ...room, memory: 2 ** 60 })).toBe(false)
     })
   })
 
-  it('is none where it is on a disk, or not there', async () => {
+  it('is rejected if it is on a disk or missing', async () => {
     expect(await canHostTests(join(ROOT, 'node_modules'), room)).toBe(false)
     expect(await canHostTests(join(folder, 'nope'), room)).toBe(false)
   })
 })
 
-it('folders of test runs that were killed are removed; those of others that run are not, nor what is not of a test run', async () => {
+it('removes the folders of killed test runs, but not those of live runs or unrelated folders', async () => {
   const { pid: dead } = spawnSync('true')
   for (const name of [`hf-${dead}`, `hf-${process.ppid}`, 'hf-else']) mkdirSync(join(folder, name, 'data'), { recursive: true })
   await removeAbandoned(folder)
@@ -52,7 +52,7 @@ it('folders of test runs that were killed are removed; those of others that run 
 })
 
 describe('the order of the test files', () => {
-  it('is by folder, and by how long they took within one', async () => {
+  it('is by folder, then by descending duration', async () => {
     const took: Record<string, number> = { 'drivers/short': 1, 'drivers/long': 3, 'e2e/one': 2, 'unit/a/long': 9 }
     const specs = Object.keys(took).map((name) => ({
       moduleId: join(ROOT, 'test', `${name}.test.ts`),
@@ -65,7 +65,7 @@ describe('the order of the test files', () => {
     expect(sorted.map(durationOf)).toEqual([2, 3, 1, 9])
   })
 
-  it('knows every folder that has tests', () => {
+  it('covers every folder that has tests', () => {
     const all = readdirSync(join(ROOT, 'test'), { recursive: true }).map(String)
     const folders = new Set(all.filter((path) => path.endsWith('.test.ts')).map((path) => path.split('/')[0]))
     expect([...folders].sort()).toEqual([...FOLDERS].sort())

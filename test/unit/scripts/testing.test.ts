@@ -16,7 +16,7 @@ beforeEach(() => {
 })
 afterEach(() => rmSync(folder, { recursive: true }))
 
-describe('the count of a test run', () => {
+describe('readTestCounts', () => {
   const test = (status: string) => ({ fullName: `a ${status} test`, status })
   const report = (passed: number, failed: number, testResults: unknown[]) => {
     const file = join(folder, 'report.json')
@@ -24,7 +24,7 @@ describe('the count of a test run', () => {
     return file
   }
 
-  it('is what the report says, with the names of what was skipped', () => {
+  it('returns the counts from the report, and the names of skipped tests', () => {
     const file = report(3, 1, [{ name: 'x', status: 'failed', assertionResults: [test('failed'), test('skipped'), test('passed')] }])
     expect(readTestCounts(file, 1)).toEqual({ passed: 3, failed: 1, skipped: ['a skipped test'] })
   })
@@ -38,14 +38,14 @@ describe('the count of a test run', () => {
     expect(readTestCounts(report(3, 0, []), 1)).toMatchObject({ failed: 1 })
   })
 
-  it('fails where no test ran, and where there is no report', () => {
+  it('reports a failure if no test ran or the report is missing', () => {
     expect(readTestCounts(report(0, 0, []), 0)).toMatchObject({ passed: 0, failed: 1 })
     expect(readTestCounts(join(folder, 'none.json'), 0)).toMatchObject({ passed: 0, failed: 1 })
   })
 })
 
-describe('the end of a test run', () => {
-  it('shows the slowest files first, with their CPU time, and the sums of their folders', () => {
+describe('the summary of a test run', () => {
+  it('lists the slowest files first, with CPU time and totals per folder', () => {
     const files = [
       { file: 'test/unit/core/ids.test.ts', seconds: 0.04, cpuSeconds: 0.03 },
       { file: 'test/e2e/cli.test.ts', seconds: 100, cpuSeconds: 70 },
@@ -64,8 +64,8 @@ describe('the end of a test run', () => {
   })
 })
 
-describe('what tests leave behind', () => {
-  it('is found by its mark, also below a parent that has ended, and stopped', async () => {
+describe('a process left behind by tests', () => {
+  it('is found by its marker and stopped, even if its parent has exited', async () => {
     const run = join(folder, 'run')
     const parent = spawn('sh', ['-c', 'sleep 301 & echo $!'], {
       env: { ...process.env, ...runMarkerEnv(run) },
@@ -74,7 +74,7 @@ describe('what tests leave behind', () => {
     })
     const pid = await new Promise<number>((resolve) => parent.stdout.once('data', (data) => resolve(Number(String(data)))))
     if (parent.exitCode === null) await new Promise((resolve) => parent.once('exit', resolve))
-    // Between fork and exec it is still the shell.
+    // Between fork and exec, the process still has the shell's command line.
     const becameSleep = () => readFileSync(`/proc/${pid}/cmdline`, 'utf8').startsWith('sleep')
     await until(becameSleep, { timeoutMs: 10_000, what: 'the shell to become sleep' })
     expect(await stopLeftovers(run, 0)).toEqual([`process ${pid} was left behind: sleep 301 `])
@@ -83,7 +83,7 @@ describe('what tests leave behind', () => {
 })
 
 describe('a lock', () => {
-  it('lets one in at a time and tells the others that they wait', async () => {
+  it('admits one holder at a time, and calls onWait for waiters', async () => {
     const order: string[] = []
     let inside = 0
     const enter = (name: string) => async () => {
@@ -99,23 +99,23 @@ describe('a lock', () => {
     expect(waited).toBe(1)
   })
 
-  it('is given back where the work fails', async () => {
+  it('is released if the callback fails', async () => {
     await expect(withLock(folder, () => Promise.reject(new Error('broken')))).rejects.toThrow('broken')
     expect(await withLock(folder, () => Promise.resolve('in'))).toBe('in')
   })
 })
 
-describe('a lock file', () => {
+describe('findMissingPackages', () => {
   const biome = { version: '1.0.0', dev: true, optionalDependencies: { '@x/cli-darwin-arm64': '1.0.0', '@x/cli-linux-x64-musl': '1.0.0' } }
 
-  it('lacks the packages of platforms that the registry did not serve', () => {
+  it('lists platform packages that are missing from the lock file', () => {
     expect(findMissingPackages({ packages: { '': {}, 'node_modules/x': biome } })).toEqual({
       'node_modules/@x/cli-darwin-arm64': { version: '1.0.0', dev: true, optional: true, os: ['darwin'], cpu: ['arm64'] },
       'node_modules/@x/cli-linux-x64-musl': { version: '1.0.0', dev: true, optional: true, os: ['linux'], cpu: ['x64'], libc: ['musl'] },
     })
   })
 
-  it('has them inside the package or beside any package above it', () => {
+  it('accepts platform packages in a nested or ancestor node_modules', () => {
     const nested = 'node_modules/y/node_modules/x'
     const packages = {
       '': {},

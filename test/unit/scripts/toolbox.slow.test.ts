@@ -40,7 +40,7 @@ function program(name: string, text = '#!/bin/sh\n'): string {
 }
 
 describe('finding a program', () => {
-  it('looks on PATH first, then in the cache', () => {
+  it('searches PATH first, then the cache', () => {
     process.env.HOLDFAST_CACHE = folder
     const cached = program('some-tool')
     expect(findProgram('some-tool')).toBe(cached)
@@ -50,14 +50,14 @@ describe('finding a program', () => {
     expect(findProgram('some-tool')).toBe(onPath)
   })
 
-  it('does not take a cached program of another version than is wanted', () => {
+  it('ignores a cached program with the wrong version', () => {
     process.env.PATH = folder
     process.env.HOLDFAST_CACHE = folder
     program('temporal')
     expect(lookUpProgram('temporal')).toBeUndefined()
   })
 
-  it('names the command that installs what is missing', () => {
+  it('names the install command if the program is missing', () => {
     process.env.PATH = folder
     process.env.HOLDFAST_CACHE = folder
     expect(() => findProgram('versitygw')).toThrow(
@@ -72,32 +72,32 @@ describe('finding a program', () => {
     )
   })
 
-  it('passes over the wrapper that Debian puts in place of each PostgreSQL program', () => {
+  it('skips the Debian pg_wrapper', () => {
     const wrapper = program('pg_wrapper')
     symlinkSync(wrapper, join(folder, 'bin', 'pg_something'))
     process.env.PATH = join(folder, 'bin')
     expect(lookUpProgram('pg_something')).toBeUndefined()
   })
 
-  it('knows one way to install each program', () => {
+  it('has exactly one install command for each program', () => {
     const names = PROGRAMS.map(({ name }) => name)
     expect(new Set(names).size).toBe(names.length)
     expect(PROGRAMS.filter(({ install }) => !/^(apt-get install|npm run toolbox) /.test(install))).toEqual([])
   })
 })
 
-describe('a user who may not install packages', () => {
+describe('a user who cannot install packages', () => {
   const lines: string[] = []
   const progress = (line: string) => void lines.push(line)
   const have = (programs: typeof PAIR) => programs.forEach(({ name }) => void program(name))
   beforeEach(() => {
     lines.length = 0
-    // Without apt-get root may not either.
+    // With apt-get missing from PATH, even root cannot install packages.
     process.env.PATH = join(folder, 'bin')
     process.env.HOLDFAST_CACHE = folder
   })
 
-  it('is told what the tests of the engines need, and how to have it; the other tests run', async () => {
+  it('is told which programs are missing, how to install them, and that their tests are skipped', async () => {
     have(PROGRAMS.filter(({ name }) => !['redis-cli', 'falkordb-check-rdb', 'postgres-18'].includes(name)))
     await ensureForSlowTests({ progress })
     expect(lines).toEqual([
@@ -118,19 +118,19 @@ describe('a user who may not install packages', () => {
     expect(lines).toEqual([])
   })
 
-  it('is refused the tests where a program of the pair is missing', async () => {
+  it('cannot run the slow suite if a core program such as zstd is missing', async () => {
     have([...PAIR, ...ENGINES].filter(({ name }) => name !== 'zstd'))
     await expect(ensureForSlowTests({ progress })).rejects.toMatchObject({ code: 'TOOL_MISSING', next: expect.stringContaining('zstd') })
   })
 })
 
 describe('a free port', () => {
-  it('is never given twice', async () => {
+  it('is never returned twice', async () => {
     const ports = await Promise.all(Array.from({ length: 50 }, () => freePort()))
     expect(new Set(ports).size).toBe(50)
   })
 
-  it('is one on which nobody listens, on any of the addresses', async () => {
+  it('has no listener on any of the requested addresses', async () => {
     const next = await freePort()
     // These ports are not reserved, so the addresses are ones that no other test uses.
     const servers = await Promise.all([next + 1, next + 2].map((port, index) => listen(port, `127.0.0.${index + 202}`)))
@@ -138,7 +138,7 @@ describe('a free port', () => {
     for (const server of servers) server.close()
   })
 
-  it('is of one process while that lives, also while nobody listens there', async () => {
+  it('stays reserved until its process exits, even without a listener', async () => {
     const first = (await freePort()) + 1
     const program = `import { reservePort } from '${new URL('../../../scripts/toolbox/ports.ts', import.meta.url)}'
       let port = ${first}
@@ -157,7 +157,7 @@ describe('a free port', () => {
     expect(await reservePort(next)).toBe(true)
   })
 
-  it('is refused for an address that this machine does not have', async () => {
+  it('cannot be requested for an address that this machine does not have', async () => {
     await expect(freePort('192.0.2.1')).rejects.toMatchObject({ code: 'NOT_FOUND', next: expect.stringContaining('ip address') })
   })
 })
@@ -170,7 +170,7 @@ function listen(port: number, host: string): Promise<{ close(): void }> {
   })
 }
 
-describe('a program that comes ready built', () => {
+describe('a prebuilt program', () => {
   let server: Server
   let release: (path: string) => PinnedOrigins['release']
   beforeEach(async () => {
@@ -196,19 +196,19 @@ describe('a program that comes ready built', () => {
     return execFileSync(join(pinnedBin(from), 'some-tool'), { encoding: 'utf8' })
   }
 
-  it('is the one of the project’s release where that can be reached', async () => {
+  it('is installed from its upstream release if that is reachable', async () => {
     program('go', '#!/bin/sh\nexit 1\n')
     process.env.PATH = `${join(folder, 'bin')}:${before.PATH}`
     expect(await install({ release: release('/here'), go: 'example.com/some-tool@v1' })).toBe('of the release\n')
   })
 
-  it.each(['/missing', '/other', '/silent'])('is built by Go where the release is not to be had: %s', async (path) => {
+  it.each(['/missing', '/other', '/silent'])('is built with Go if the release is unavailable: %s', async (path) => {
     program('go', '#!/bin/sh\nmkdir -p "$GOBIN" && printf "#!/bin/sh\\necho built $2\\n" > "$GOBIN/some-tool"\n')
     process.env.PATH = `${join(folder, 'bin')}:${before.PATH}`
     expect(await install({ release: release(path), go: 'example.com/some-tool@v1' })).toBe('built example.com/some-tool@v1\n')
   })
 
-  it('is the one that conda-forge built, pinned by its digest, where the release is not to be had', async () => {
+  it('is installed from conda-forge, pinned by digest, if the release is unavailable', async () => {
     program(
       'micromamba',
       '#!/bin/sh\nfor last; do :; done\nmkdir "$CONDA_PKGS_DIRS"\necho "echo \'$last\'" > "$CONDA_PKGS_DIRS/some-tool"\n',
@@ -219,7 +219,7 @@ describe('a program that comes ready built', () => {
     expect(await install({ release: release('/missing'), conda })).toBe('some-package==1[sha256=abc]\n')
   })
 
-  it('is named with each way that failed, and with what a person can do', async () => {
+  it('that cannot be installed is reported with each failed method and the next step', async () => {
     process.env.PATH = folder
     await expect(install({ release: release('/missing'), conda: { name: 'some-package==1', sha256: 'abc' } })).rejects.toMatchObject({
       code: 'TOOL_MISSING',
@@ -230,7 +230,7 @@ describe('a program that comes ready built', () => {
   })
 })
 
-it('a program of another Debian release is refused where the machine knows no mirror, with what to do', async () => {
+it('opening another Debian release fails with a next step if no mirror is configured', async () => {
   program('apt-get')
   process.env.PATH = `${join(folder, 'bin')}:${before.PATH}`
   await expect(openRelease('trixie', join(folder, 'apt'))).rejects.toMatchObject({
@@ -244,8 +244,8 @@ describe.each([
   { version: '15-security', major: 15 },
   { version: 17, major: 17 },
   { version: 18, major: 18 },
-] as const)('PostgreSQL $version beside the machine’s own', ({ version, major }) => {
-  it.skipIf(!lookUpProgram(`postgres-${version}`))('has a server and client programs of its own', async () => {
+] as const)('PostgreSQL $version installed next to the system version', ({ version, major }) => {
+  it.skipIf(!lookUpProgram(`postgres-${version}`))('has its own server and client programs', async () => {
     const cluster = await createCluster({ version, dbname: 'shop' })
     try {
       await cluster.query('create extension amcheck; create table item as select generate_series(1, 3) as id', 'shop')
@@ -259,8 +259,8 @@ describe.each([
   })
 })
 
-describe('a Temporal server of one’s own', () => {
-  it('keeps its state in its file, knows its search attributes, and leaves nothing', async () => {
+describe('a local Temporal server', () => {
+  it('starts with search attributes, restarts on the same file and port, and leaves no process', async () => {
     const dbFile = join(folder, 'temporal.db')
     const server = await startTemporal({ dbFile, ui: true, searchAttributes: { HoldfastSource: 'Keyword' } })
     expect((await fetch(server.uiUrl ?? '')).status).toBe(200)
@@ -273,7 +273,7 @@ describe('a Temporal server of one’s own', () => {
     expect([server, again].map(({ pid }) => isGroupAlive(pid))).toEqual([false, false])
   })
 
-  it('says why it ended where it cannot start', async () => {
+  it('reports the reason if it cannot start', async () => {
     await expect(startTemporal({ dbFile: join(folder, 'none', 'temporal.db') })).rejects.toMatchObject({
       code: 'TEMPORAL_UNREACHABLE',
       message: expect.stringContaining('no such file or directory'),

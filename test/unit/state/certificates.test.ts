@@ -19,7 +19,7 @@ beforeAll(async () => {
 })
 afterAll(() => rm(dir, { recursive: true, force: true }))
 
-it('certificates that the configuration names are known with their end, wherever in it they are', async () => {
+it('reads the expiry dates of certificate files anywhere in the configuration', async () => {
   const [own, authorities] = [join(dir, 'own.pem'), join(dir, 'authorities.pem')]
   await writeFile(own, `${pem[10]}${pem[400]}`)
   await writeFile(authorities, `${pem[10]}${pem[400]}`)
@@ -29,7 +29,7 @@ it('certificates that the configuration names are known with their end, wherever
   }
   const seen = await readCertificateExpiries(config, { TEMPORAL_TLS_CLIENT_CERT_PATH: own })
   const days = seen.map(({ file, endsAt }) => [file, Math.round((Date.parse(endsAt) - Date.now()) / DAY_MS)])
-  // One's own comes first in its file; of authorities one takes over from the other.
+  // In a certificate chain, the first (leaf) certificate counts. In a CA bundle, the latest expiry counts, because one CA succeeds another.
   expect(days).toEqual([
     [own, 10],
     [authorities, 400],

@@ -17,20 +17,20 @@ const plan = (ready: boolean) =>
   }) as unknown as FailoverPlan & { ready: boolean }
 
 describe('a failover group', () => {
-  it('that is ready says which site serves, and how to switch', () => {
+  it('that is ready shows its primary site and the failover command', () => {
     const { checked, command, lastSwitch } = buildGroupOverview('shop', [run('evaluateReadiness'), run('failback')], { plan: plan(true) })
     expect(checked).toMatchObject({ ready: true, primary: 'east', standby: 'west', lag: '0 B behind', failing: [] })
     expect(command).toBe('holdfast failover shop --planned --reason <text>')
     expect(lastSwitch?.type).toBe('failback')
   })
 
-  it('that is not says why', () => {
+  it('that is not ready shows the failed checks', () => {
     const { checked, command } = buildGroupOverview('shop', [run('evaluateReadiness', 'degraded')], { plan: plan(false) })
     expect(checked?.failing).toEqual([{ name: 'slots', detail: 'a slot keeps WAL' }])
     expect(command).toBe('holdfast readiness shop')
   })
 
-  it('that was switched after its checks has the other primary, and is not known to be ready', () => {
+  it('that failed over after its last check shows the new primary, and counts as unchecked', () => {
     const later = { ...run('failover'), endedAt: '2026-03-10T10:00:00Z' }
     const switched = buildGroupOverview('shop', [later, run('evaluateReadiness')], {
       plan: plan(true),
@@ -43,23 +43,23 @@ describe('a failover group', () => {
     })
   })
 
-  it('whose last check failed is not ready, whatever an earlier one found', () => {
+  it('is not ready if its last readiness run failed, regardless of earlier results', () => {
     const failed = { ...run('evaluateReadiness', 'failed'), endedAt: '2026-03-10T10:00:00Z' }
     const seen = buildGroupOverview('shop', [failed, run('evaluateReadiness')], { plan: plan(true) })
     expect([isGroupReady(seen), seen.command]).toEqual([false, 'holdfast readiness shop'])
     expect(isGroupReady(buildGroupOverview('shop', [run('evaluateReadiness')], { plan: plan(true) }))).toBe(true)
   })
 
-  it('that nobody checked says how', () => {
+  it('that was never checked shows the readiness command', () => {
     expect(buildGroupOverview('shop', [])).toEqual({ group: 'shop', command: 'holdfast readiness shop' })
   })
 })
 
-describe('a run that waits for a person', () => {
+describe('a run that waits for an operator', () => {
   const view = { phase: 'approval', steps: [], paused: false, log: [], noReturn: false }
   const waiting = run('failover', 'waiting')
 
-  it('shows its plan, and the command that approves just that', () => {
+  it('shows its plan and the command that approves exactly that plan', () => {
     const shown: RunView = { ...view, plan: { hash: 'ab12', text: ['east to west'], approvals: ['bo'], needed: 2 } }
     expect(describeWaitingRun(waiting, shown)).toMatchObject({
       text: ['east to west', 'Approved by bo; 2 needed'],
@@ -67,7 +67,7 @@ describe('a run that waits for a person', () => {
     })
   })
 
-  it('says what is missing, or where to look if no worker answers', () => {
+  it('shows the reason for waiting, or the status command if no worker responds', () => {
     const parked: RunView = { ...view, awaiting: { what: 'fence', why: 'the host does not answer', can: ['attestFenced'] } }
     expect(describeWaitingRun(waiting, parked).text).toEqual(['fence: the host does not answer'])
     expect(describeWaitingRun(waiting)).toMatchObject({ text: [], commands: ['holdfast status --run failover/shop'] })

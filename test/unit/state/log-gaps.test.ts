@@ -3,7 +3,7 @@ import type { Config } from '../../../src/config/schema.ts'
 import type { RecoveryWindows } from '../../../src/core/pitr-plan.ts'
 import { createWalInspector } from '../../../src/status/collect.ts'
 
-it('each log is looked at every ten minutes; one that cannot be read is told', async () => {
+it('inspects each WAL archive every ten minutes, and reports an unreadable archive', async () => {
   const config = { sources: { orders: {}, files: {}, far: {} } } as unknown as Config
   const asked: string[] = []
   const found = { windows: [], gaps: [{ timeline: 1, missing: 3, afterWal: 'a', beforeWal: 'b' }] }

@@ -17,7 +17,7 @@ const ago = (minutes: number) => new Date(NOW - minutes * 60_000).toISOString()
 const point = (minutes: number, good = true) =>
   ({ source: 'orders', id: `point-${minutes}`, createdAt: ago(minutes), completedAt: ago(minutes - 1), good }) as PointSummary
 
-/** Looked at five minutes ago. */
+/** Builds a WAL window that was observed five minutes ago. `from` and `to` are in minutes before now. */
 const log = (from: number, to: number, more: Partial<ObservedWindows> = {}): ObservedWindows => ({
   lookedAt: NOW - 5 * 60_000,
   windows: [{ timeline: 1, from: { lsn: '0/1', time: ago(from), label: 'a' }, to: { lsn: '0/9', time: ago(to), wal: 'b' } }],
@@ -28,17 +28,17 @@ const gap = { timeline: 1, missing: 1, afterWal: 'a', beforeWal: 'b' }
 const lossOf = (seen?: ObservedWindows, verified: PointSummary | undefined = point(600)) =>
   computeObjectiveStatus({ verified, log: seen, now: NOW }).lossSeconds
 
-describe('what would be lost now', () => {
-  it('is what came since the newest verified recovery point', () => {
+describe('potential data loss', () => {
+  it('is the time since the newest verified recovery point', () => {
     expect(lossOf()).toBe(600 * 60)
     expect(computeObjectiveStatus({ verified: undefined, now: NOW })).toEqual({})
   })
 
-  it('is what came since the last log, as it was when somebody looked', () => {
+  it('is the age of the last archived WAL at the time of inspection', () => {
     expect(lossOf(log(600, 7))).toBe(2 * 60)
   })
 
-  it('counts no log that cannot be reached: after a gap, of an expired window, or where there is none', () => {
+  it('ignores WAL that cannot be replayed from a verified recovery point', () => {
     expect(lossOf(log(300, 7, { gaps: [gap] }))).toBe(600 * 60)
     expect(lossOf(log(300, 7, { gaps: [gap] }), point(200))).toBe(2 * 60)
     expect(lossOf(log(300, 7, { gaps: [{ ...gap, expired: true }] }))).toBe(2 * 60)
@@ -47,17 +47,17 @@ describe('what would be lost now', () => {
   })
 })
 
-describe('an objective', () => {
+describe('a recovery objective', () => {
   const standing = (rpo: string, rto: string) =>
     computeObjectiveStatus({ objectives: { rpo, rto }, verified: point(20), restoreSeconds: 1800, now: NOW })
 
-  it('is missed beyond it, and kept up to it', () => {
+  it('is met up to its limit and missed beyond it', () => {
     expect([missesRpo(standing('20m', '30m')), missesRto(standing('20m', '30m'))]).toEqual([false, false])
     expect([missesRpo(standing('19m', '29m')), missesRto(standing('19m', '29m'))]).toEqual([true, true])
     expect(describeMissedObjective(standing('20m', '30m'))).toBeUndefined()
   })
 
-  it('is shown beside the value, loudly where it is missed', () => {
+  it('is shown next to the actual value, and highlighted if missed', () => {
     const lines = (rpo: string, rto: string) => formatObjectives({ source: 'orders', points: 1, ...standing(rpo, rto) })
     expect(lines('1h', '1h')).toEqual(['orders: would lose at most 20 min (objective: 1 h), a restore takes 30 min (objective: 1 h)'])
     expect(lines('15m', '1h')[0]).toMatch(/^OBJECTIVE MISSED orders: /)
@@ -69,7 +69,7 @@ describe('an objective', () => {
     ['no newer backup', { points: [point(20)] }, 'holdfast backup orders --verify full'],
     ['a log that is no longer shipped', { points: [point(90)], log: log(90, 60) }, 'holdfast doctor --only sources'],
     ['a slow restore', { points: [point(1)], restoreSeconds: 7200 }, 'holdfast show orders point-1'],
-  ])('that is missed by %s needs somebody, who is told what to do', (_, seen, command) => {
+  ])('that is missed because of %s raises an incident with the next command', (_, seen, command) => {
     const source = buildSourceFacts('orders', { driver: 'x', objectives: { rpo: '15m', rto: '1h' }, runs: [], now: NOW, ...seen })
     const state = stateOf({ sources: [source] })
     expect([state.sources[0]?.health, state.reasons[0]?.command]).toEqual(['missed', command])

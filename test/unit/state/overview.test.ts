@@ -76,11 +76,11 @@ describe('a source', () => {
     expect([source?.health, source?.reasons[0]?.command]).toEqual([health, command])
   })
 
-  it('can go back to its newest verified recovery point, not to a newer one that is not', () => {
+  it('shows its newest verified recovery point, ignoring newer unverified ones', () => {
     expect(buildSourceFacts('orders', known({ points: [point(1), point(5, true), point(20, true)] })).verified?.at).toBe(ago(5))
   })
 
-  it('shows the worst of each day, today last', () => {
+  it('shows one status per day, ending with today', () => {
     const { days } = buildSourceFacts(
       'orders',
       known({ points: [point(1, true), point(25), point(26, true), point(49, false)], runs: [backup(73, 'failed')] }),
@@ -90,7 +90,7 @@ describe('a source', () => {
   })
 })
 
-it('those that need somebody come first', () => {
+it('sorts the least healthy sources first', () => {
   const of = (source: string, points: PointSummary[]) =>
     buildSourceFacts(source, known({ points: points.map((one) => ({ ...one, source })) }))
   const all = [of('fine', [point(1, true)]), of('old', [point(40, true)]), of('bad', [point(1, false)]), of('also-fine', [point(1, true)])]

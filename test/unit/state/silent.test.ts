@@ -6,7 +6,7 @@ import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
 import { addPoint, catalogOn } from '../../support/catalog.ts'
 import { configOf } from '../notify/support.ts'
 
-it('a repository that does not answer hides nothing of what the others have', async () => {
+it('an unreachable repository does not hide the sources in other repositories', async () => {
   const config = configOf(
     '{}',
     '{ orders: { driver: files, root: /etc, repository: hot }, users: { driver: files, root: /etc, repository: dr } }',

@@ -1,14 +1,14 @@
 import { expect, it, vi } from 'vitest'
 import { createRefreshingCache } from '../../../src/status/cache.ts'
 
-it('a state is read once for all who ask at the same time', async () => {
+it('concurrent reads of the cache share one refresh', async () => {
   let looks = 0
   const state = createRefreshingCache(async () => ++looks, 60_000)
   expect(await Promise.all([state.read(), state.read(), state.read()])).toEqual([1, 1, 1])
   expect(await state.read()).toBe(1)
 })
 
-it('a look that did not find everything is made again soon, however long it took', async () => {
+it('an incomplete result is refreshed at the normal interval, even if the refresh was slow', async () => {
   vi.useFakeTimers()
   try {
     let looks = 0
@@ -27,7 +27,7 @@ it('a look that did not find everything is made again soon, however long it took
   }
 })
 
-it('what was known before is not shown while nobody can look', async () => {
+it('an outdated value is not returned while refreshes fail', async () => {
   vi.useFakeTimers()
   try {
     let isAway = false
@@ -48,7 +48,7 @@ it('what was known before is not shown while nobody can look', async () => {
   }
 })
 
-it('a look that failed is told to who waits for it, and made again for the next', async () => {
+it('a failed refresh rejects the pending read, and the next read retries', async () => {
   let looks = 0
   const state = createRefreshingCache(async () => {
     looks += 1
@@ -59,7 +59,7 @@ it('a look that failed is told to who waits for it, and made again for the next'
   expect(await state.read()).toBe(2)
 })
 
-it('a state from before a change is not shown after it, nor that of a look that had begun by then', async () => {
+it('expire() discards the cached value and the result of a refresh in progress', async () => {
   let looks = 0
   let end = () => {}
   const state = createRefreshingCache(async () => {
@@ -76,7 +76,7 @@ it('a state from before a change is not shown after it, nor that of a look that 
   expect(await asked).toBe(3)
 })
 
-it('a look that takes long is not made for everybody who asks', async () => {
+it('a slow refresh is not repeated for every read', async () => {
   vi.useFakeTimers()
   try {
     let looks = 0
@@ -86,19 +86,19 @@ it('a look that takes long is not made for everybody who asks', async () => {
       return looks
     }, 10_000)
     await state.read()
-    // As often as Prometheus asks.
+    // Simulates a Prometheus scrape interval of 15 seconds.
     for (let asked = 0; asked < 20; asked++) {
       vi.setSystemTime(Date.now() + 15_000)
       await state.read()
     }
-    // The second shows that the first was not slow by chance.
+    // The cache backs off only after a second slow refresh.
     expect(looks).toBe(2)
   } finally {
     vi.useRealTimers()
   }
 })
 
-it('one slow look, as while everything starts, does not keep its state on the page for minutes', async () => {
+it('a single slow refresh, such as at startup, delays the next one by at most a minute', async () => {
   vi.useFakeTimers({ toFake: ['Date'] })
   try {
     let looks = 0

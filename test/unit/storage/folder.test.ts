@@ -18,8 +18,8 @@ afterEach(() => rm(dir, { recursive: true, force: true }))
 const body = Buffer.from('bytes')
 const put = (key: string) => store.put(key, body, { ifAbsent: true })
 
-describe('a folder', () => {
-  it('must exist: a disk that is not mounted is no empty repository', async () => {
+describe('a folder store', () => {
+  it('requires its folder to exist, so that an unmounted disk is not treated as an empty repository', async () => {
     await expect(createFolderStore(join(dir, 'missing'))).rejects.toMatchObject({
       code: 'NOT_FOUND',
       object: join(dir, 'missing'),
@@ -27,7 +27,7 @@ describe('a folder', () => {
     })
   })
 
-  it('holds objects as plain files, and nothing of a write that ended', async () => {
+  it('stores objects as plain files, and leaves no temporary files after a write', async () => {
     await put('a/b/c')
     const upload = await store.startUpload('a/d')
     await upload.part(1, body)
@@ -36,7 +36,7 @@ describe('a folder', () => {
     expect(await readdir(join(dir, '.uploads'))).toEqual([])
   })
 
-  it('is listed alike with few files and with many, which another program lists', async () => {
+  it('lists small and large trees consistently, although large trees use an external program', async () => {
     const names = (count: number) => Array.from({ length: count }, (_, at) => `a/${at % 7}-x/${at}/file ${at}`)
     for (const key of [...names(500), 'a/file', 'a.b', 'ab/c']) {
       await mkdir(dirname(join(dir, key)), { recursive: true })
@@ -51,11 +51,11 @@ describe('a folder', () => {
     const all = await listed('')
     expect(all.map(({ key }) => key)).toEqual([...names(500), 'a/file', 'a.b', 'ab/c'].sort())
     expect(all).toEqual(await Promise.all(all.map(({ key }) => store.head(key))))
-    // Seven folders at the top, and more than seventy in each.
+    // The tree has seven folders under a/, each with more than 70 subfolders.
     expect(await listed('a/3-x/1')).toEqual(all.filter(({ key }) => key.startsWith('a/3-x/1')))
   })
 
-  it('keeps uploads of a process that died to be swept, and removes what its puts left', async () => {
+  it('lists the pending uploads of a dead process, and removes its old temporary files', async () => {
     const upload = await store.startUpload('x/left')
     await upload.part(1, body)
     await writeFile(join(dir, '.uploads', 'put-0011223344556677'), 'half')
@@ -72,14 +72,14 @@ describe('a folder', () => {
     expect(await readdir(join(dir, '.uploads'))).toEqual(['put-8899aabbccddeeff'])
   })
 
-  it('aborts no more than uploads', async () => {
+  it('deletes no objects when aborting an upload with an invalid ID', async () => {
     await put('keep/me')
     for (const id of ['..', '../keep', '../../etc', '', '.', 'keep']) await store.abortUpload({ key: 'x', id })
     expect(await keysIn(store)).toEqual(['keep/me'])
     expect((await stat(dir)).isDirectory()).toBe(true)
   })
 
-  it('leaves no empty folders behind, and survives that others delete beside it', async () => {
+  it('removes empty folders, and tolerates concurrent deletes', async () => {
     const comeAndGo = async (number: number) => {
       for (let round = 0; round < 20; round++) {
         expect(await put(`shared/deep/${number}`)).toBe('created')
@@ -90,21 +90,21 @@ describe('a folder', () => {
     expect((await readdir(dir)).filter((name) => name !== '.uploads')).toEqual([])
   })
 
-  it('says what stands in the way of a name', async () => {
+  it('rejects a key below an existing file, and does not treat a folder as an object', async () => {
     await put('a/file')
     await expect(put('a/file/below')).rejects.toMatchObject({ code: 'STORE_CONFLICT', object: 'a/file/below' })
     await expect(store.get('a')).rejects.toMatchObject({ code: 'NOT_FOUND' })
     expect(await store.head('a')).toBeUndefined()
   })
 
-  it('without write permission is denied, naming the object', async () => {
-    // A place where nobody may create anything, root neither.
+  it('fails with STORE_DENIED and the object name without write permission', async () => {
+    // Even root cannot create files in /sys.
     const closed = await createFolderStore('/sys')
     await expect(closed.put('holdfast/x', body, { ifAbsent: true })).rejects.toMatchObject({ code: 'STORE_DENIED', object: 'holdfast/x' })
     await expect(closed.startUpload('holdfast/x')).rejects.toMatchObject({ code: 'STORE_DENIED', object: 'holdfast/x' })
   })
 
-  it('is opened by its config', async () => {
+  it('can be opened from its configuration', async () => {
     const opened = await openStore('hot', await initFolderRepository(dir))
     expect(opened.name).toBe(`folder:${dir}`)
     expect(await opened.put('x', body, { ifAbsent: true })).toBe('created')

@@ -1,4 +1,4 @@
-/** Stores that break one promise each, silently: the probe of that name, and only where it follows another, says so. */
+/** Tests the store probes against stores that each silently violate one guarantee. */
 import { describe, expect, it } from 'vitest'
 import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
 import { probeStore } from '../../../src/repository/stores/probe.ts'
@@ -67,8 +67,8 @@ const broken: [string, string[], (store: Store) => Partial<Store>][] = [
   ['does not delete', ['listing is current', 'delete'], () => ({ delete: async () => 'deleted' })],
 ]
 
-describe('the probes of doctor', () => {
-  it.each(broken)('see a store that %s', async (_, names, breakIt) => {
+describe('the store probes of holdfast doctor', () => {
+  it.each(broken)('detect a store that %s', async (_, names, breakIt) => {
     const store = createMemoryStore()
     const findings = await probeStore({ ...store, ...breakIt(store) })
     const failed = findings.filter(({ ok }) => !ok)
@@ -76,7 +76,7 @@ describe('the probes of doctor', () => {
     expect(failed.every(({ next, detail }) => next && detail)).toBe(true)
   })
 
-  it('say what a store answered that does not let us write', async () => {
+  it('report the error of a store that denies writes', async () => {
     const store = createFaultyStore(createMemoryStore())
     store.failNext('put', 'denied', 99)
     const findings = await probeStore(store)
@@ -88,7 +88,7 @@ describe('the probes of doctor', () => {
     })
   })
 
-  it('find nothing on a store that keeps its promises, and leave nothing', async () => {
+  it('pass on a correct store, and leave no objects', async () => {
     const store = createMemoryStore()
     expect((await probeStore(store)).every(({ ok }) => ok)).toBe(true)
     expect(await keysIn(store)).toEqual([])

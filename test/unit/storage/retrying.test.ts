@@ -21,7 +21,7 @@ const put = (text = 'body') => store.put(KEY, Buffer.from(text), { ifAbsent: tru
 const whole = (body: Buffer) => ({ size: body.length, crc32: computeCrc32(body) })
 
 describe('retries', () => {
-  it('get over a store that is busy for a while', async () => {
+  it('succeed if the store is temporarily busy', async () => {
     faulty.failNext('put', 'busy', 3)
     faulty.failNext('head', 'busy', 3)
     faulty.failNext('get', 'busy', 3)
@@ -32,7 +32,7 @@ describe('retries', () => {
     expect(await store.delete(KEY)).toBe('deleted')
   })
 
-  it('end after the given number, with what was tried and the last reason', async () => {
+  it('stop at the attempt limit, and report the operation and the last error', async () => {
     faulty.failNext('put', 'busy', 99)
     const error = (await put().catch((caught: unknown) => caught)) as HoldfastError
     expect(error).toMatchObject({
@@ -44,7 +44,7 @@ describe('retries', () => {
     expect(faulty.calls.put).toBe(4)
   })
 
-  it('are not made where they cannot help', async () => {
+  it('are not made for permanent errors', async () => {
     faulty.failNext('put', 'denied')
     await expect(put()).rejects.toMatchObject({ code: 'STORE_DENIED' })
     await expect(store.get('nothing')).rejects.toMatchObject({ code: 'NOT_FOUND' })
@@ -52,27 +52,27 @@ describe('retries', () => {
   })
 })
 
-describe('a lost reply', () => {
-  it('to a conditional put is met by its own bytes and is success', async () => {
+describe('a retry after an uncertain result', () => {
+  it('of a conditional put succeeds if the key holds the same bytes', async () => {
     faulty.failNext('put', 'lost reply')
     expect(await put()).toBe('created')
     expect(await put()).toBe('exists')
   })
 
-  it('to a conditional put behind which others stand is no success', async () => {
+  it('of a conditional put returns exists if the key holds different bytes', async () => {
     await put('others')
     faulty.failNext('put', 'busy')
     expect(await put()).toBe('exists')
     expect(String(await readObject(store, KEY))).toBe('others')
   })
 
-  it('to a delete counts as deleted', async () => {
+  it('of a delete returns deleted', async () => {
     await put()
     faulty.failNext('delete', 'lost reply')
     expect(await store.delete(KEY)).toBe('deleted')
   })
 
-  it.each(['with', 'without'])('to a complete is met by its own object and is success, %s checksums of the store', async (checksums) => {
+  it.each(['with', 'without'])('of an upload completion succeeds if the key holds that upload, %s store checksums', async (checksums) => {
     if (checksums === 'without') {
       const head = faulty.head
       faulty.head = async (key) => {
@@ -87,7 +87,7 @@ describe('a lost reply', () => {
     expect(await upload.complete(whole(body))).toMatchObject({ key: KEY, size: 1000 })
   })
 
-  it('to a complete behind which another object stands is a conflict', async () => {
+  it('of an upload completion fails with STORE_CONFLICT if the key holds another object', async () => {
     const upload = await store.startUpload(KEY)
     const body = randomBytes(1000)
     await upload.part(1, body)
@@ -97,8 +97,8 @@ describe('a lost reply', () => {
   })
 })
 
-describe('a stream that is cut', () => {
-  it('goes on where it stopped, as often as it makes progress', async () => {
+describe('an interrupted stream', () => {
+  it('resumes where it stopped, as long as it makes progress', async () => {
     const body = randomBytes(1_000_000)
     await store.put(KEY, body, { ifAbsent: true })
     faulty.failNext('get', 'cut', 9)
@@ -108,7 +108,7 @@ describe('a stream that is cut', () => {
     expect(Buffer.concat(await (await store.get(KEY, { start: 500_000 })).toArray()).equals(body.subarray(500_000))).toBe(true)
   })
 
-  it('ends as an error of the stream where it makes none', async () => {
+  it('fails with STORE_UNREACHABLE if it makes no progress', async () => {
     await store.put(KEY, randomBytes(1_000_000), { ifAbsent: true })
     faulty.failNext('get', 'cut')
     faulty.failNext('get', 'busy', 99)
@@ -118,7 +118,7 @@ describe('a stream that is cut', () => {
     })
   })
 
-  it('of a listing gives each key once', async () => {
+  it('of a listing yields each key once', async () => {
     for (const name of ['a', 'b', 'c', 'd']) await memory.put(name, Buffer.from('x'), { ifAbsent: true })
     faulty.failNext('list', 'cut', 2)
     faulty.failNext('list', 'busy')
@@ -126,7 +126,7 @@ describe('a stream that is cut', () => {
   })
 })
 
-it('a download that is stopped while it begins is an error of its reader, and ends nobody else', async () => {
+it('aborting a download as it starts rejects its reader without an unhandled error', async () => {
   await put()
   const stop = new AbortController()
   const begun: Store = {
@@ -151,7 +151,7 @@ it('parts and the start of an upload are retried', async () => {
   expect(String(await readObject(store, KEY))).toBe('x')
 })
 
-it('waiting for the next try ends when the caller gives up', async () => {
+it('an abort ends the wait before the next attempt', async () => {
   const patient = createRetryingStore(faulty, { firstPauseMs: 600_000 })
   faulty.failNext('get', 'busy')
   const stop = new AbortController()

@@ -1,4 +1,4 @@
-/** Objects moved between storage classes, on the stand-in for S3 that has them. */
+/** Tests moving objects between storage classes, against an S3 stand-in that supports them. */
 import { CopyObjectCommand, ListObjectVersionsCommand, PutObjectCommand, PutObjectRetentionCommand } from '@aws-sdk/client-s3'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { computeCrc32, readObject, type StorageClassOperations, type Store } from '../../../src/repository/stores/store.ts'
@@ -26,7 +26,7 @@ async function upload(store: Store, key: string, body: Buffer): Promise<void> {
   await parts.complete({ size: body.length, crc32: computeCrc32(body) })
 }
 
-it('an object is moved into another class with its bytes and its checksum, once', async () => {
+it('moves an object to another storage class idempotently, keeping its content and checksum', async () => {
   const store = s3.open('plain')
   const body = Buffer.from('an artifact')
   await upload(store, KEY, body)
@@ -39,7 +39,7 @@ it('an object is moved into another class with its bytes and its checksum, once'
   for await (const info of store.list('holdfast/')) expect(info).toMatchObject({ key: KEY, storageClass: 'STANDARD_IA' })
 })
 
-it('one in an archive is refused by its own code until it was asked for and has become readable', async () => {
+it('reading an archived object fails with POINT_ARCHIVED until its retrieval has completed', async () => {
   await s3.thawAfter(8)
   const store = s3.open('plain')
   const key = 'holdfast/v1/orders/archived'
@@ -55,7 +55,7 @@ it('one in an archive is refused by its own code until it was asked for and has 
   expect(String(await readObject(store, key))).toBe('kept for years')
 })
 
-it('what is larger is moved in parts, and an upload that a killed try left goes with it', async () => {
+it('moves a large object in parts, and aborts an upload left by a killed attempt', async () => {
   const store = s3.open('plain', { copyPartBytes: 5 * 1024 * 1024 })
   const key = 'holdfast/v1/orders/large'
   const body = Buffer.alloc(12 * 1024 * 1024, 'large ')
@@ -70,13 +70,13 @@ it('what is larger is moved in parts, and an upload that a killed try left goes 
   expect(left).toEqual([])
 })
 
-it('a bucket that keeps versions keeps one only, also after a try that was killed before it removed the other', async () => {
+it('keeps only one version in a versioned bucket, even if an attempt was killed before its cleanup', async () => {
   const store = s3.open('versions')
   await upload(store, KEY, Buffer.from('an artifact'))
   await upload(store, `${KEY}.more`, Buffer.from('not in the way'))
   await classesOf(store).moveTo(KEY, 'GLACIER_IR')
   expect(await versionsOf('versions')).toHaveLength(2)
-  // As a try leaves it that copied and went no further.
+  // Simulates an attempt that was killed after the copy, before it deleted the old version.
   const Key = `kept here/${KEY}`
   const CopySource = `versions/${Key.split('/').map(encodeURIComponent).join('/')}`
   await s3.client.send(new CopyObjectCommand({ Bucket: 'versions', Key, CopySource, StorageClass: 'GLACIER' }))
@@ -89,13 +89,13 @@ it('a bucket that keeps versions keeps one only, also after a try that was kille
   ])
 })
 
-/** What another one writes over it, in the class: as an accident does, or a try of the same move. */
+/** Writes a new version in the given storage class, like an accidental overwrite or a concurrent move. */
 async function overwrite(Bucket: string, Key: string, body: string, StorageClass: 'STANDARD' | 'GLACIER' = 'STANDARD') {
   const put = new PutObjectCommand({ Bucket, Key, Body: body, StorageClass, ChecksumAlgorithm: 'CRC32' })
   return (await s3.client.send(put)).VersionId
 }
 
-it('what was stored without a checksum leaves no version behind either, where the try that copied it comes to its end', async () => {
+it('deletes the old version after moving an object that has no checksum', async () => {
   await s3.createBucket('no-checksums', { versions: true })
   const store = s3.open('no-checksums')
   await store.put(KEY, Buffer.from('an artifact'), { ifAbsent: true })
@@ -104,7 +104,7 @@ it('what was stored without a checksum leaves no version behind either, where th
   expect((await versionsOf('no-checksums')).map(({ StorageClass }) => StorageClass)).toEqual(['GLACIER_IR'])
 })
 
-it('below an object that was written over, the version from before stays, however often it is moved', async () => {
+it('keeps the earlier version of an overwritten object across repeated moves', async () => {
   await s3.createBucket('written-over', { versions: true })
   const store = s3.open('written-over')
   await upload(store, KEY, Buffer.from('the good one'))
@@ -121,7 +121,7 @@ it('below an object that was written over, the version from before stays, howeve
   expect(left[1]?.VersionId).toBe(good?.VersionId)
 })
 
-it('what another try has put over the copy of this one stays', async () => {
+it('keeps a newer version that a concurrent attempt wrote during the move', async () => {
   await s3.createBucket('two-tries', { versions: true })
   const Key = `kept here/${KEY}`
   await upload(s3.open('two-tries'), KEY, Buffer.from('an artifact'))
@@ -146,7 +146,7 @@ function betweenHeadAndListing(act: () => Promise<void>) {
   }
 }
 
-it('one under a lock stays where it is: its version would go on costing what it costs', async () => {
+it('does not move a locked object, because its locked version would still be billed', async () => {
   const store = s3.open('locks')
   await upload(store, KEY, Buffer.from('locked'))
   const RetainUntilDate = new Date(Date.now() + 86_400_000)

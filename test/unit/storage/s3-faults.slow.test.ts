@@ -1,4 +1,4 @@
-/** A real S3 server behind a proxy that misbehaves. */
+/** Tests the S3 store against a real S3 server behind a fault-injecting proxy. */
 import { randomBytes } from 'node:crypto'
 import { ListObjectVersionsCommand, PutObjectRetentionCommand, S3Client } from '@aws-sdk/client-s3'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
@@ -47,7 +47,7 @@ afterAll(async () => {
   await server?.stop()
 })
 
-it('a storage class is asked for each artifact, and for nothing that is read every day', async () => {
+it('sets the configured storage class on artifact uploads, but not on small objects such as manifests', async () => {
   const infrequent = open({ storageClass: 'STANDARD_IA' })
   const since = proxy.requests.length
   await infrequent.put(fresh(), Buffer.from('a manifest'), { ifAbsent: true })
@@ -61,8 +61,8 @@ it('a storage class is asked for each artifact, and for nothing that is read eve
   infrequent.close()
 })
 
-describe('S3 that answers 503', () => {
-  it('is an error that may pass, and does with retries', async () => {
+describe('when S3 responds with 503', () => {
+  it('throws a retryable error, and succeeds with retries', async () => {
     const key = fresh()
     proxy.failNext(is('PUT', key), 'busy')
     await expect(bare.put(key, Buffer.from('x'), { ifAbsent: true })).rejects.toMatchObject({
@@ -75,7 +75,7 @@ describe('S3 that answers 503', () => {
     expect(await store.put(key, Buffer.from('x'), { ifAbsent: true })).toBe('created')
   })
 
-  it('asks the server no oftener than the decorator says', async () => {
+  it('sends no more requests than the configured number of attempts', async () => {
     const key = fresh()
     proxy.failNext(is('GET', key), 'busy', 99)
     const before = proxy.requests.length
@@ -84,15 +84,15 @@ describe('S3 that answers 503', () => {
   })
 })
 
-describe('S3 whose reply is lost', () => {
-  it('has the object of a conditional put all the same', async () => {
+describe('when the S3 response is lost', () => {
+  it('a retried conditional put still reports created', async () => {
     const key = fresh()
     proxy.failNext(is('PUT', key), 'lost reply')
     expect(await store.put(key, Buffer.from('mine'), { ifAbsent: true })).toBe('created')
     expect(await store.put(key, Buffer.from('other'), { ifAbsent: true })).toBe('exists')
   })
 
-  it('has the object of a complete all the same', async () => {
+  it('a multipart upload still completes with the correct content', async () => {
     const key = fresh()
     const body = randomBytes(6 * MiB)
     const upload = await store.startUpload(key)
@@ -105,7 +105,7 @@ describe('S3 whose reply is lost', () => {
   })
 })
 
-describe('S3 where a late part brings an aborted upload back', () => {
+describe('when a late part revives an aborted S3 upload', () => {
   const begun = async () => {
     const key = fresh()
     const upload = await bare.startUpload(key)
@@ -113,14 +113,14 @@ describe('S3 where a late part brings an aborted upload back', () => {
     return { key, upload }
   }
 
-  it('is told to abort it until it knows it no longer', async () => {
+  it('repeats the abort until the upload no longer exists', async () => {
     const { key, upload } = await begun()
     proxy.failNext(is('DELETE', key), 'no effect', 2)
     await upload.abort()
     for await (const left of bare.pendingUploads(key)) expect(left).toBeUndefined()
   })
 
-  it('and goes on doing so is an error that names the upload', async () => {
+  it('throws an error with the key if the upload still exists after 5 attempts', async () => {
     const { key, upload } = await begun()
     proxy.failNext(is('DELETE', key), 'no effect', 5)
     await expect(upload.abort()).rejects.toMatchObject({ object: key, message: expect.stringContaining('still exists after 5 attempts') })
@@ -128,7 +128,7 @@ describe('S3 where a late part brings an aborted upload back', () => {
   })
 })
 
-describe('S3 that stops in the middle', () => {
+describe('when an S3 response is interrupted', () => {
   const stored = async (size = 3 * MiB) => {
     const key = fresh()
     const body = randomBytes(size)
@@ -136,7 +136,7 @@ describe('S3 that stops in the middle', () => {
     return { key, body }
   }
 
-  it.each(['cut', 'silent'] as const)('of a download (%s) is an error of the stream, never a short read', async (fault) => {
+  it.each(['cut', 'silent'] as const)('a download (%s) fails with a stream error instead of returning truncated data', async (fault) => {
     const { key } = await stored()
     proxy.failNext(is('GET', key), fault)
     const impatient = open({ idleMs: 2_000 })
@@ -144,13 +144,13 @@ describe('S3 that stops in the middle', () => {
     impatient.close()
   })
 
-  it('of a download goes on from there with retries', async () => {
+  it('a download completes with retries', async () => {
     const { key, body } = await stored()
     proxy.failNext(is('GET', key), 'cut', 3)
     expect((await readObject(store, key)).equals(body)).toBe(true)
   })
 
-  it('of a listing lists everything with retries', async () => {
+  it('a listing returns all keys with retries', async () => {
     const keys = Array.from({ length: 5 }, (_, number) => `list/${number}`)
     for (const key of keys) await bare.put(key, Buffer.from('x'), { ifAbsent: true })
     proxy.failNext(is('GET', 'list-type=2'), 'cut')
@@ -160,8 +160,8 @@ describe('S3 that stops in the middle', () => {
   })
 })
 
-describe('S3 that refuses', () => {
-  it('a wrong key is denied, at once', async () => {
+describe('S3 errors', () => {
+  it('wrong credentials fail with a non-retryable STORE_DENIED', async () => {
     const denied = createRetryingStore(open({ credentials: { accessKeyId: server.accessKeyId, secretAccessKey: 'wrong' } }))
     await expect(denied.put(fresh(), Buffer.from('x'), { ifAbsent: true })).rejects.toMatchObject({
       code: 'STORE_DENIED',
@@ -171,7 +171,7 @@ describe('S3 that refuses', () => {
     denied.close()
   })
 
-  it('a bucket that is not there is named', async () => {
+  it('a missing bucket fails with NOT_FOUND and the bucket name', async () => {
     const nowhere = open({ bucket: 'nowhere' })
     await expect(nowhere.put('x', Buffer.from('x'), { ifAbsent: true })).rejects.toMatchObject({
       code: 'NOT_FOUND',
@@ -181,7 +181,7 @@ describe('S3 that refuses', () => {
     nowhere.close()
   })
 
-  it('a server that is not there may come back', async () => {
+  it('a refused connection is retryable', async () => {
     const gone = open({ endpoint: 'http://127.0.0.1:9' })
     await expect(gone.head('x')).rejects.toMatchObject({
       code: 'STORE_UNREACHABLE',
@@ -191,7 +191,7 @@ describe('S3 that refuses', () => {
     gone.close()
   })
 
-  it('to delete what is locked answers locked', async () => {
+  it('deleting an object under retention returns locked', async () => {
     const locked = open({ bucket: 'locked' })
     await locked.put('free', Buffer.from('x'), { ifAbsent: true })
     await locked.put('kept', Buffer.from('x'), { ifAbsent: true })
@@ -206,7 +206,7 @@ describe('S3 that refuses', () => {
 })
 
 describe('TLS', () => {
-  it('with an authority that is not ours is refused for good, naming caFile', async () => {
+  it('an untrusted certificate authority is a non-retryable error that suggests caFile', async () => {
     const tls = await startS3()
     try {
       await tls.createBucket('backups')
@@ -230,7 +230,7 @@ describe('TLS', () => {
   })
 })
 
-/** What the bucket still stores under the key, hidden or not. */
+/** Counts the versions and delete markers under the key. */
 async function versionsOf(key: string): Promise<number> {
   const { Versions = [], DeleteMarkers = [] } = await withClient((client) =>
     client.send(new ListObjectVersionsCommand({ Bucket: 'locked', Prefix: key })),

@@ -92,7 +92,7 @@ it('doctor offers the setting instead of blaming permissions', async () => {
 it.each([
   [403, 'AccessDenied', 'Access Denied', 'STORE_DENIED'],
   [400, 'BadDigest', 'The CRC32 you specified did not match the calculated checksum', 'STORE_UNREACHABLE'],
-])('does not take %d %s for a missing feature', async (status, name, message, code) => {
+])('does not mistake %d %s for a missing feature', async (status, name, message, code) => {
   await expect(put(await openStandIn({ reject: [CHECKSUM, status, name, message] }))).rejects.toMatchObject({ code })
 })
 

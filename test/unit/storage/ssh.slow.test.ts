@@ -1,4 +1,4 @@
-/** What a store on SSH does about its connection and its host, on a real sshd; its promises as a store are in test/conformance. */
+/** Tests connection and host handling of the SSH store against a real sshd. The store contract is tested in test/conformance. */
 import { spawnSync } from 'node:child_process'
 import { mkdir, mkdtemp, readdir, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -31,7 +31,7 @@ beforeEach(async () => {
   await mkdir(path)
 })
 
-async function on<T>(use: (store: Store) => Promise<T>, change: Partial<Parameters<typeof createSshStore>[0]> = {}): Promise<T> {
+async function withStore<T>(use: (store: Store) => Promise<T>, change: Partial<Parameters<typeof createSshStore>[0]> = {}): Promise<T> {
   const { pid: _, stop: __, ...access } = server
   const store = createSshStore({ type: 'ssh', path, ...access, ...change })
   try {
@@ -42,48 +42,51 @@ async function on<T>(use: (store: Store) => Promise<T>, change: Partial<Paramete
 }
 const put = (store: Store, key = 'key') => store.put(key, Buffer.from('body'), { ifAbsent: true })
 
-describe('is refused', () => {
-  it('a host whose key is not known', async () => {
+describe('connection errors', () => {
+  it('fails with STORE_DENIED if the host key is unknown', async () => {
     const knownHostsFile = join(dir, 'known-none')
     await writeFile(knownHostsFile, '')
-    await on((store) => expect(put(store)).rejects.toMatchObject({ code: 'STORE_DENIED', message: expect.stringMatching(/host key/i) }), {
-      knownHostsFile,
-    })
+    await withStore(
+      (store) => expect(put(store)).rejects.toMatchObject({ code: 'STORE_DENIED', message: expect.stringMatching(/host key/i) }),
+      {
+        knownHostsFile,
+      },
+    )
   })
 
-  it('by a host that does not know our key', async () => {
+  it('fails with STORE_DENIED if the host rejects the client key', async () => {
     const identityFile = join(dir, 'other-key')
     spawnSync('ssh-keygen', ['-q', '-t', 'ed25519', '-N', '', '-f', identityFile])
-    await on((store) => expect(put(store)).rejects.toMatchObject({ code: 'STORE_DENIED' }), { identityFile })
+    await withStore((store) => expect(put(store)).rejects.toMatchObject({ code: 'STORE_DENIED' }), { identityFile })
   })
 
-  it('a host that nobody answers on, as something that may pass', async () => {
-    await on((store) => expect(put(store)).rejects.toMatchObject({ code: 'STORE_UNREACHABLE', retryable: true }), { port: 1 })
+  it('fails with a retryable error if the host is unreachable', async () => {
+    await withStore((store) => expect(put(store)).rejects.toMatchObject({ code: 'STORE_UNREACHABLE', retryable: true }), { port: 1 })
   })
 })
 
-it('a folder that is not there is trouble, never an empty store: its disk may not be mounted', async () => {
+it('treats a missing folder as an error and not as an empty store, because its disk may be unmounted', async () => {
   await rm(path, { recursive: true })
   const trouble = { code: 'STORE_UNREACHABLE', retryable: false, object: path }
-  await on(async (store) => {
+  await withStore(async (store) => {
     const calls = [put, keysIn, ...(['head', 'get', 'delete', 'startUpload'] as const).map((name) => (to: Store) => to[name]('key'))]
     for (const call of calls) await expect(call(store)).rejects.toMatchObject(trouble)
   })
   expect(await readdir(root)).toEqual([])
 })
 
-it('bytes that did not all arrive become no object, and leave no file', async () => {
+it('a truncated transfer creates no object and leaves no temporary file', async () => {
   const body = Buffer.from('all of it')
   const far = (input: Buffer) => spawnSync('sh', ['-c', PUT_SCRIPT, 'holdfast', path, 'a/key', sha256(body), 'keep', 'unique'], { input })
   expect(far(body.subarray(0, 3)).status).toBe(SCRIPT_EXIT_CODES.unlike)
   expect(await readdir(path, { recursive: true })).toEqual(['.uploads'])
   expect(far(body).status).toBe(0)
-  await on(async (store) => expect(String(await readObject(store, 'a/key'))).toBe('all of it'))
+  await withStore(async (store) => expect(String(await readObject(store, 'a/key'))).toBe('all of it'))
 })
 
-it('keys that a shell would read otherwise are kept as they are', async () => {
+it('preserves keys that contain shell metacharacters', async () => {
   const keys = ['a b/c d', "it's/$(touch x)", 'q"uote/`id`', '-n/--', 'a*/?', '~/x;y|z&']
-  await on(async (store) => {
+  await withStore(async (store) => {
     for (const key of keys) {
       expect(await put(store, key)).toBe('created')
       expect(await put(store, key)).toBe('exists')
@@ -95,7 +98,7 @@ it('keys that a shell would read otherwise are kept as they are', async () => {
   expect((await readdir(path)).filter((name) => name !== '.uploads')).toEqual([])
 })
 
-/** Where connections keep what they need, as long as they are there. */
+/** Runs `use` with a private TMPDIR. Each open connection has one entry there, which `connections` counts. */
 async function inTemporaryFolder(use: (connections: () => Promise<number>) => Promise<void>): Promise<void> {
   const before = process.env['TMPDIR']
   const folder = join(root, 'tmp')
@@ -109,9 +112,9 @@ async function inTemporaryFolder(use: (connections: () => Promise<number>) => Pr
   }
 }
 
-it('goes on over a new connection after the first was lost', () =>
+it('reconnects after the connection was lost', () =>
   inTemporaryFolder((connections) =>
-    on(async (store) => {
+    withStore(async (store) => {
       await put(store, 'before')
       await server.stop()
       await expect(put(store, 'while it is down')).rejects.toMatchObject({ code: 'STORE_UNREACHABLE', retryable: true })
@@ -123,9 +126,9 @@ it('goes on over a new connection after the first was lost', () =>
     }),
   ))
 
-it('leaves neither a process nor a file of the connection behind', () =>
+it('leaves no ssh process or temporary file behind after close', () =>
   inTemporaryFolder(async (connections) => {
-    await on(async (store) => {
+    await withStore(async (store) => {
       await put(store)
       expect(await connections()).toBe(1)
     })

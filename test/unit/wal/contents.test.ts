@@ -1,4 +1,4 @@
-/** What an archive holds and lacks: over the bounds of names, across a change of timeline, for other sizes of segments. */
+/** Tests archive summaries and gap detection across name rollovers, timeline switches and segment sizes. */
 import fc from 'fast-check'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { type WalArchiveListing, segmentName } from '../../../src/core/wal.ts'
@@ -15,18 +15,18 @@ const archiveOf = (names: string[], histories: WalArchiveListing['histories'] = 
 })
 const names = (timeline: number, ...numbers: number[]) => numbers.map((number) => segmentName({ timeline, number }, SIZE))
 
-describe('gaps', () => {
-  it('are none between segments that follow each other, over the bound where the name jumps', () => {
+describe('findWalGaps', () => {
+  it('finds no gap between consecutive segments when the name rolls over', () => {
     expect(findWalGaps(archiveOf(['0000000100000000000000FE', '0000000100000000000000FF', '000000010000000100000000']))).toEqual([])
   })
 
-  it('name the first and the last segment that is missing', () => {
+  it('reports the first and last missing segment', () => {
     expect(findWalGaps(archiveOf(names(1, 0xfd, 0x102)))).toEqual([
       { from: '0000000100000000000000FE', to: '000000010000000100000001', segments: 4 },
     ])
   })
 
-  it('are exactly what was taken out, for any segments', () => {
+  it('counts exactly the missing segments, for any set of segments', () => {
     const held = fc.uniqueArray(fc.integer({ min: 0, max: 600 }), { minLength: 1 })
     fc.assert(
       fc.property(held, (numbers) => {
@@ -36,7 +36,7 @@ describe('gaps', () => {
     )
   })
 
-  it('are found where a timeline began: what the parent has not archived before the fork', () => {
+  it('finds missing segments on both sides of a timeline switch', () => {
     const histories = { 2: [{ timeline: 1, lsn: '0/5000100' }] }
     const whole = archiveOf([...names(1, 3, 4), ...names(2, 5, 6)], histories)
     expect(findWalGaps(whole)).toEqual([])
@@ -48,20 +48,20 @@ describe('gaps', () => {
     ])
   })
 
-  it('of the way that two timelines share are told once', () => {
+  it('reports a gap in the shared history of two timelines once', () => {
     const histories = { 2: [{ timeline: 1, lsn: '0/9000100' }], 3: [{ timeline: 1, lsn: '0/9000200' }] }
     expect(findWalGaps(archiveOf([...names(1, 3, 5, 6, 7, 8), ...names(2, 9), ...names(3, 9)], histories))).toHaveLength(1)
   })
 })
 
-describe('the contents of an archive', () => {
+describe('summarizeWalArchive', () => {
   let under: ArchiveUnderTest
   beforeAll(async () => {
     under = await createArchive()
   })
   afterAll(() => under.destroy())
 
-  it('are told by timeline, with its gaps, the size of segments as the cluster has it, and without a key', async () => {
+  it('reports timelines, gaps and the segment size without a decryption key', async () => {
     const store = createMemoryStore()
     const archive = under.on(store)
     for (const name of ['000000010000000000000FFE', '000000010000000100000000', '000000020000000100000002'])
@@ -71,9 +71,9 @@ describe('the contents of an archive', () => {
     await pushWal(archive, await under.file('some-other.log', 'x'))
     const { archive: name, verifier } = archive
     const contents = await summarizeWalArchive({ archive: name, store, verifier })
-    // With segments of 1 MiB there are 4096 of them to an id: FFE, FFF, then 1/0.
+    // With 1 MiB segments there are 4096 segments per log ID, so the order is FFE, FFF, then 1/0.
     expect(contents).toMatchObject({ segmentBytes: MIB, others: 3, unrecorded: 0 })
-    // And the first of the second timeline is missing, which only its history tells.
+    // The first segment of timeline 2 is also missing. Only the history file reveals that.
     expect(contents.gaps).toEqual([
       { from: '000000010000000000000FFF', to: '000000010000000000000FFF', segments: 1 },
       { from: '000000020000000100000001', to: '000000020000000100000001', segments: 1 },
@@ -84,7 +84,7 @@ describe('the contents of an archive', () => {
     ])
   })
 
-  it('are those of the one archive', async () => {
+  it('ignores other archives in the same store', async () => {
     const store = createMemoryStore()
     await pushWal(under.on(store, 'shop'), await under.file('000000010000000000000001', segmentBytes()))
     expect(await summarizeWalArchive(under.on(store, 'shop2'))).toMatchObject({ timelines: [], gaps: [], others: 0 })

@@ -1,4 +1,4 @@
-/** Archived files in a second repository: the same there, fetched from there, and never half of one. */
+/** Tests replication of archived WAL files to a second repository. */
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, expect, it } from 'vitest'
@@ -28,7 +28,7 @@ beforeEach(async () => {
 const copy = (names = NAMES, into: Store = to) => replicateWal(under.on(from), into, names, {})
 const held = async () => (await listWalFiles({ archive: 'shop', store: to })).held.map(({ name }) => name)
 
-it('what was named is there byte for byte, and is fetched from there', async () => {
+it('replicates the given files byte for byte, so that they can be fetched from the replica', async () => {
   const copied = await copy(NAMES.slice(1))
   expect(copied).toMatchObject({ segments: 2, bytes: expect.any(Number) })
   expect(await held()).toEqual(['11-20.wal', '21-30.wal'])
@@ -38,14 +38,14 @@ it('what was named is there byte for byte, and is fetched from there', async () 
   expect(await readFile(path, 'utf8')).toBe('content of 11-20.wal')
 })
 
-it('a second time nothing changes', async () => {
+it('is idempotent', async () => {
   await copy()
   const before = await keysIn(to)
   await copy()
   expect(await keysIn(to)).toEqual(before)
 })
 
-it('killed before any of its writes it leaves nothing that is taken for archived, and the next one brings the rest', async () => {
+it('leaves no partial file listed if killed before any one write, and the next run replicates the rest', async () => {
   for (let calls = 0; calls < 6; calls += 1) {
     to = createMemoryStore()
     let left = calls
@@ -67,7 +67,7 @@ it('killed before any of its writes it leaves nothing that is taken for archived
   }
 })
 
-it('a damaged file and a record of a stranger are not brought, and named; they keep no other from its copy', async () => {
+it('skips and reports a corrupt file and an untrusted record, and replicates the other files', async () => {
   const [key = ''] = (await keysIn(from)).filter((one) => one.includes('/11-20.wal/') && !one.endsWith('wal.json'))
   const body = await readObject(from, key)
   body[0] = (body[0] ?? 0) ^ 1
@@ -82,7 +82,7 @@ it('a damaged file and a record of a stranger are not brought, and named; they k
   expect(await held()).toEqual(['1-10.wal', '21-30.wal'])
 })
 
-it('another record that stands there is kept', async () => {
+it('fails with STORE_CONFLICT instead of overwriting a different record', async () => {
   const key = walRecordKey('shop', parseWalName('1-10.wal'))
   await to.put(key, Buffer.from('another'), { ifAbsent: true })
   await expect(copy(['1-10.wal'])).rejects.toMatchObject({ code: 'STORE_CONFLICT', object: key })

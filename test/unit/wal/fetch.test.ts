@@ -1,4 +1,4 @@
-/** Bringing a file back: whole and as it was archived, or not at all; and told apart why not. */
+/** Tests that fetchWal writes a file completely or not at all, and that its error codes distinguish the causes. */
 import { spawnSync } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
 import { mkdtemp, readdir, readFile, stat, writeFile } from 'node:fs/promises'
@@ -35,12 +35,12 @@ beforeEach(async () => {
 
 const keyOf = async (name: string, end: RegExp) => (await keysIn(store)).find((key) => key.includes(`/${name}/`) && end.test(key)) ?? ''
 
-async function refused(code: string, archive = under.on(store)): Promise<void> {
+async function expectFetchError(code: string, archive = under.on(store)): Promise<void> {
   await expect(fetchWal(archive, NAME, to)).rejects.toMatchObject({ code })
   expect(await readdir(folder)).toEqual([])
 }
 
-it('a file comes whole, readable by its owner only, and takes the place of what was there', async () => {
+it('writes the complete file with mode 0600, replacing an existing file', async () => {
   await writeFile(to, 'of an earlier try')
   expect(await fetchWal(under.on(store), NAME, to)).toMatchObject({ name: NAME })
   expect((await readFile(to)).equals(body)).toBe(true)
@@ -48,66 +48,66 @@ it('a file comes whole, readable by its owner only, and takes the place of what 
   expect(await readdir(folder)).toEqual(['RECOVERYXLOG'])
 })
 
-it('what was never archived is no error, and nothing is written', async () => {
+it('returns undefined and writes nothing if the file was never archived', async () => {
   expect(await fetchWal(under.on(store), NEXT, to)).toBeUndefined()
   expect(await readdir(folder)).toEqual([])
 })
 
-it('an archive that holds nothing at all is trouble: what belongs there may not be mounted', async () => {
+it('throws if the archive is empty, because its disk may be unmounted', async () => {
   await expect(fetchWal(under.on(store, 'other'), NAME, to)).rejects.toMatchObject({ code: 'NOT_FOUND' })
 })
 
-describe('nothing is written, and an error says why, where', () => {
-  it('the object is damaged, cut or gone', async () => {
+describe('fetchWal fails and writes nothing', () => {
+  it('if the data object is corrupt, truncated or missing', async () => {
     const key = await keyOf(NAME, /age$/)
     const stored = await readObject(store, key)
     const damaged = Buffer.from(stored)
     damaged[damaged.length >> 1] = (damaged[damaged.length >> 1] ?? 0) ^ 1
     store.overwrite(key, damaged)
-    await refused('INTEGRITY')
+    await expectFetchError('INTEGRITY')
     store.overwrite(key, stored.subarray(0, -1))
-    await refused('INTEGRITY')
+    await expectFetchError('INTEGRITY')
     await store.delete(key)
-    await refused('INTEGRITY')
+    await expectFetchError('INTEGRITY')
   })
 
-  it('the record was altered, or signed by a stranger', async () => {
+  it('if the record was altered or signed with an untrusted key', async () => {
     const key = await keyOf(NAME, /json$/)
     const record = JSON.parse(String(await readObject(store, key)))
     store.overwrite(key, canonicalBytes({ ...record, archivedAt: '2020-01-01T00:00:00Z' }))
-    await refused('SIGNATURE_INVALID')
+    await expectFetchError('SIGNATURE_INVALID')
     store.overwrite(key, canonicalBytes(stranger.sign(record)))
-    await refused('SIGNATURE_INVALID')
+    await expectFetchError('SIGNATURE_INVALID')
   })
 
-  it('the record is that of another name or of another archive', async () => {
+  it('if the record belongs to another file or archive', async () => {
     const key = await keyOf(NAME, /json$/)
     const own = JSON.parse(String(await readObject(store, key)))
     await pushWal(under.on(store), await under.file(NEXT))
     store.overwrite(key, await readObject(store, await keyOf(NEXT, /json$/)))
-    await refused('INTEGRITY')
+    await expectFetchError('INTEGRITY')
     store.overwrite(key, canonicalBytes(signer.sign({ ...own, archive: 'shop2' })))
-    await refused('INTEGRITY')
+    await expectFetchError('INTEGRITY')
   })
 
-  it('the content is not what was archived, whatever else fits', async () => {
+  it('if the content does not match the checksum in the record', async () => {
     const key = await keyOf(NAME, /json$/)
     const own = JSON.parse(String(await readObject(store, key)))
     store.overwrite(key, canonicalBytes(signer.sign({ ...own, artifact: { ...own.artifact, contentBlake3: '0'.repeat(64) } })))
-    await refused('INTEGRITY')
+    await expectFetchError('INTEGRITY')
   })
 
-  it('the identity is another, or none is there', async () => {
+  it('if the age identity is wrong or missing', async () => {
     const other = await makeIdentity(under.dir, `${randomBytes(4).toString('hex')}.txt`)
-    await refused('KEY_WRONG', { ...under.on(store), identityFile: other.file })
-    await refused('KEY_MISSING', { ...under.on(store), identityFile: '/nowhere/identity.txt' })
+    await expectFetchError('KEY_WRONG', { ...under.on(store), identityFile: other.file })
+    await expectFetchError('KEY_MISSING', { ...under.on(store), identityFile: '/nowhere/identity.txt' })
   })
 
-  it('the destination cannot be written', async () => {
+  it('if the destination cannot be written', async () => {
     await expect(fetchWal(under.on(store), NAME, join(folder, 'none', 'x'))).rejects.toMatchObject({ code: 'INPUT_INVALID' })
   })
 
-  it('it is stopped halfway', async () => {
+  it('if it is aborted during the download', async () => {
     await pushWal(under.on(store), await under.file(NEXT, randomBytes(8 * MIB)))
     const stop = new AbortController()
     const stopping = {
@@ -122,7 +122,7 @@ describe('nothing is written, and an error says why, where', () => {
   })
 })
 
-it('what a fetch left that was killed goes with the next one; what belongs to one that runs stays', async () => {
+it('removes the temporary file of a dead process, but keeps the file of a running process', async () => {
   const { pid: dead } = spawnSync('true')
   await writeFile(`${to}.holdfast-${dead}-00aa00aa`, 'half')
   await writeFile(`${to}.holdfast-${process.pid}-00aa00aa`, 'half')
@@ -130,7 +130,7 @@ it('what a fetch left that was killed goes with the next one; what belongs to on
   expect((await readdir(folder)).sort()).toEqual(['RECOVERYXLOG', `RECOVERYXLOG.holdfast-${process.pid}-00aa00aa`])
 })
 
-it('two at once to one place both end well', async () => {
+it('two concurrent fetches to the same path both succeed', async () => {
   await Promise.all([fetchWal(under.on(store), NAME, to), fetchWal(under.on(store), NAME, to)])
   expect((await readFile(to)).equals(body)).toBe(true)
   expect(await readdir(folder)).toEqual(['RECOVERYXLOG'])

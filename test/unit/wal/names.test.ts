@@ -2,7 +2,7 @@ import { describe, expect, it } from 'vitest'
 import { parsePointKey, CATALOG_ROOT, sourcePrefix } from '../../../src/repository/catalog/layout.ts'
 import { parseWalKey, parseWalName, walFilePrefix, walRecordKey } from '../../../src/repository/wal/layout.ts'
 
-describe('a name', () => {
+describe('parseWalName', () => {
   it.each([
     ['0000000A00000003000000FF', 'segment', 10],
     ['000000010000000000000003.partial', 'partial', 1],
@@ -11,20 +11,20 @@ describe('a name', () => {
     ['neumann-000123.log', 'other', undefined],
     ['00000001000000000000000g', 'other', undefined],
     ['00000001000000000000000a', 'other', undefined],
-  ])('%s is told for what it is', (name, kind, timeline) => {
+  ])('classifies %s', (name, kind, timeline) => {
     expect(parseWalName(name)).toEqual(timeline === undefined ? { name, kind } : { name, kind, timeline })
   })
 
   it.each(['', '.', '..', '.hidden', 'a/b', '../000000010000000000000003', 'a\\b', 'a\nb', 'ü', 'a'.repeat(201)])(
-    'that could leave its place, %j, is refused',
+    'rejects the unsafe name %j',
     (name) => {
       expect(() => parseWalName(name)).toThrow(expect.objectContaining({ code: 'INPUT_INVALID', object: name }))
     },
   )
 })
 
-describe('the place of a name', () => {
-  it('is found again by its key, the record told from the content', () => {
+describe('WAL storage keys', () => {
+  it('parse back to the file name, and distinguish the record from the data', () => {
     for (const text of ['000000010000000000000003', '00000002.history', 'wal.json', 'x.log']) {
       const name = parseWalName(text)
       expect(parseWalKey('shop', walRecordKey('shop', name))).toEqual({ name: text, isRecord: true })
@@ -32,13 +32,13 @@ describe('the place of a name', () => {
     }
   })
 
-  it('is apart for every name and every archive', () => {
+  it('have non-overlapping prefixes for different files and archives', () => {
     const names = ['000000010000000000000003', '000000010000000000000003.partial', '00000001', 'other', 'other.log']
     const places = ['shop', 'shop2', 'other'].flatMap((archive) => names.map((name) => walFilePrefix(archive, parseWalName(name))))
     for (const place of places) expect(places.filter((one) => one.startsWith(place))).toEqual([place])
   })
 
-  it('is below no source, so that no listing, sweep or retention of recovery points comes across it', () => {
+  it('are outside the catalog, so that recovery point listing and pruning never see them', () => {
     const key = walRecordKey('shop', parseWalName('000000010000000000000003'))
     expect(key.startsWith(CATALOG_ROOT)).toBe(false)
     expect(key.startsWith(sourcePrefix('shop'))).toBe(false)

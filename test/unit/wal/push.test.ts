@@ -1,4 +1,4 @@
-/** Archiving a file: durable before success, the same again is fine, anything else is refused and spoils nothing. */
+/** Tests that pushWal is durable before it succeeds, is idempotent, and never replaces an archived file. */
 import { randomBytes } from 'node:crypto'
 import { appendFile, readFile, truncate, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -25,21 +25,21 @@ beforeEach(() => {
   store = createMemoryStore()
 })
 
-/** What is fetched is compared with what was archived. */
+/** Fetches an archived file and returns its content. */
 async function fetched(name = NAME): Promise<Buffer> {
   const path = join(under.dir, randomBytes(4).toString('hex'))
   await fetchWal(under.on(store), name, path)
   return readFile(path)
 }
 
-/** The store, with something done before each put. */
+/** Wraps the store to call `act` before each put. */
 const beforePut = (act: (key: string) => Promise<void>): Store => ({
   ...store,
   put: async (key, body, options) => act(key).then(() => store.put(key, body, options)),
 })
 
-describe('a file that is archived', () => {
-  it('stands there as one encrypted object and one record, and comes back as it was', async () => {
+describe('pushWal', () => {
+  it('stores one encrypted object and one record, from which the file is fetched unchanged', async () => {
     const body = segmentBytes(2 * MIB)
     expect(await pushWal(under.on(store), await under.file(NAME, body))).toMatchObject({ outcome: 'archived', plainBytes: 2 * MIB })
     const keys = await keysIn(store)
@@ -53,12 +53,12 @@ describe('a file that is archived', () => {
     ['nothing', ''],
     ['one byte', 'x'],
     ['what cannot be compressed', randomBytes(3 * MIB)],
-  ])('may hold %s', async (_, body) => {
+  ])('archives a file that contains %s', async (_, body) => {
     await pushWal(under.on(store), await under.file('engine.log', body))
     expect((await fetched('engine.log')).equals(Buffer.from(body))).toBe(true)
   })
 
-  it('is the same again: nothing is uploaded a second time', async () => {
+  it('uploads nothing if the same file is pushed again', async () => {
     const path = await under.file(NAME)
     await pushWal(under.on(store), path)
     const keys = await keysIn(store)
@@ -69,7 +69,7 @@ describe('a file that is archived', () => {
     expect(await keysIn(store)).toEqual(keys)
   })
 
-  it('is not replaced by other content: refused loudly, the first is as it was', async () => {
+  it('rejects different content under the same name, and keeps the original', async () => {
     const first = segmentBytes()
     await pushWal(under.on(store), await under.file(NAME, first))
     const keys = await keysIn(store)
@@ -78,7 +78,7 @@ describe('a file that is archived', () => {
     expect((await fetched()).equals(first)).toBe(true)
   })
 
-  it('is not believed to be there where its object is gone or cut', async () => {
+  it('fails a repeated push if the stored object is truncated or missing', async () => {
     const path = await under.file(NAME)
     await pushWal(under.on(store), path)
     const [data = ''] = await keysIn(store)
@@ -88,15 +88,15 @@ describe('a file that is archived', () => {
     await expect(pushWal(under.on(store), path)).rejects.toMatchObject({ code: 'INTEGRITY', object: data })
   })
 
-  it('is not taken on the word of a stranger', async () => {
+  it('fails a repeated push if the existing record has an untrusted signature', async () => {
     const path = await under.file(NAME)
     await pushWal({ ...under.on(store), signer: stranger }, path)
     await expect(pushWal(under.on(store), path)).rejects.toMatchObject({ code: 'SIGNATURE_INVALID' })
   })
 })
 
-describe('two at once', () => {
-  it('of the same content both end well, and one object stays', async () => {
+describe('concurrent pushes', () => {
+  it('all succeed for identical content, and only one object remains', async () => {
     const body = segmentBytes()
     const paths = await Promise.all(Array.from({ length: 4 }, () => under.file(NAME, body)))
     const pushed = await Promise.all(paths.map((path) => pushWal(under.on(store), path)))
@@ -105,7 +105,7 @@ describe('two at once', () => {
     expect((await fetched()).equals(body)).toBe(true)
   })
 
-  it('of different content one ends well, the other is refused, and one object stays', async () => {
+  it('have one winner and one conflict for different content, and only one object remains', async () => {
     const bodies = [segmentBytes(), segmentBytes()] as const
     const paths = await Promise.all(bodies.map((body) => under.file(NAME, body)))
     const pushed = await Promise.allSettled(paths.map((path) => pushWal(under.on(store), path)))
@@ -115,14 +115,14 @@ describe('two at once', () => {
     expect((await fetched()).equals(bodies[winner] as Buffer)).toBe(true)
   })
 
-  it('of a large file both end well, also where the one sweeps the upload of the other', async () => {
+  it('both succeed for a large file, even if one cleans up the pending upload of the other', async () => {
     const path = await under.file('large.log', randomBytes(70 * MIB))
     let first: Promise<unknown> | undefined
     const slow: Store = {
       ...store,
       async startUpload(key) {
         const upload = await store.startUpload(key)
-        // The other one begins and ends while the parts of this one are under way.
+        // The second push starts and finishes while this upload is still pending.
         first ??= pushWal(under.on(store), path)
         return { ...upload, complete: async (whole) => first?.then(() => upload.complete(whole)) as ReturnType<typeof upload.complete> }
       },
@@ -133,8 +133,8 @@ describe('two at once', () => {
   })
 })
 
-describe('a push that does not get to its end', () => {
-  it('leaves nothing where it is stopped before the record', async () => {
+describe('an interrupted or failed push', () => {
+  it('leaves nothing behind if it is aborted before the record is written', async () => {
     const stop = new AbortController()
     const stopping = beforePut(async (key) => {
       if (!key.endsWith('wal.json')) stop.abort()
@@ -143,7 +143,7 @@ describe('a push that does not get to its end', () => {
     expect(await keysIn(store)).toEqual([])
   })
 
-  it('is not archived if the record cannot be stored', async () => {
+  it('does not archive the file if the record cannot be stored', async () => {
     const failing = beforePut(async (key) => {
       if (key.endsWith('wal.json')) throw new Error('the disk is full')
     })
@@ -151,7 +151,7 @@ describe('a push that does not get to its end', () => {
     expect(await keysIn(store)).not.toContain(`${PLACE}wal.json`)
   })
 
-  it('and was killed there is no archived file, and its data is pruned together with the segment', async () => {
+  it('leaves data that does not count as archived and is pruned together with the segment', async () => {
     await store.put(`${PLACE}00aa00aa00aa00aa.zst.age`, Buffer.from('half'), { ifAbsent: true })
     expect(await fetchWal(under.on(store), NAME, join(under.dir, 'nothing'))).toBeUndefined()
     const path = await under.file(NAME)
@@ -161,7 +161,7 @@ describe('a push that does not get to its end', () => {
     expect(await keysIn(store)).toEqual([])
   })
 
-  it('of a large file leaves no parts behind either', async () => {
+  it('has its multipart upload cleaned up by the next push', async () => {
     const path = await under.file('large.log', Buffer.alloc(65 * MIB))
     await (await store.startUpload('holdfast/wal/v1/shop/other/large.log/00aa00aa00aa00aa.zst.age')).part(1, Buffer.from('half'))
     await pushWal(under.on(store), path)
@@ -169,20 +169,20 @@ describe('a push that does not get to its end', () => {
     expect(await keysIn(store)).toHaveLength(2)
   })
 
-  it('stores nothing without a key to sign with', async () => {
+  it('stores nothing if the signing key is missing', async () => {
     await expect(pushWal({ ...under.on(store), signer: undefined }, await under.file(NAME))).rejects.toMatchObject({ code: 'KEY_MISSING' })
     expect(await keysIn(store)).toEqual([])
   })
 })
 
-describe('what is no finished file', () => {
-  it.each([0, 1000, MIB - 1, MIB + 8192])('a segment of %d bytes is refused', async (size) => {
+describe('invalid input', () => {
+  it.each([0, 1000, MIB - 1, MIB + 8192])('rejects a segment of %d bytes', async (size) => {
     const path = await under.file(NAME, Buffer.alloc(size))
     await expect(pushWal(under.on(store), path)).rejects.toMatchObject({ code: 'INPUT_INVALID', object: path })
     expect(await keysIn(store)).toEqual([])
   })
 
-  it('a file that is written to meanwhile is refused', async () => {
+  it('rejects a file that is modified during the push', async () => {
     for (const change of [appendFile, (path: string) => truncate(path, 3), writeFile]) {
       const path = await under.file('engine.log', 'begun')
       const changing = beforePut(() => change(path, 'and more') as Promise<void>)
@@ -191,7 +191,7 @@ describe('what is no finished file', () => {
     }
   })
 
-  it('a folder and what is not there are refused', async () => {
+  it('rejects a directory and a missing path', async () => {
     for (const path of [under.dir, join(under.dir, 'none')])
       await expect(pushWal(under.on(store), path)).rejects.toMatchObject({ code: 'INPUT_INVALID', object: path })
   })

@@ -1,4 +1,4 @@
-/** Archived files that go: oldest first, their record before their content; what was killed in between is taken away later. */
+/** Tests deletion of archived WAL files: oldest first, and the record before the data. Orphaned data is cleaned up later. */
 import { afterAll, beforeAll, beforeEach, expect, it } from 'vitest'
 import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
 import type { Store } from '../../../src/repository/stores/store.ts'
@@ -13,7 +13,7 @@ const NAMES = ['1-10.wal', '11-20.wal', '21-30.wal']
 const DAY = 86_400_000
 let under: ArchiveUnderTest
 let store: MemoryStore
-/** When the store believes it is. */
+/** The store's clock. */
 let now: Date
 beforeAll(async () => {
   under = await createArchive()
@@ -34,7 +34,7 @@ const remove = async (names: string[], on: Store = store) => {
   )
 }
 
-it('what was named goes whole, and nothing else', async () => {
+it('deletes the record and data of the given files, and nothing else', async () => {
   const others = await keysIn(store, 'holdfast/wal/v1/other/')
   expect(await remove(['1-10.wal', '11-20.wal'])).toBeUndefined()
   expect((await held()).map(({ name }) => name)).toEqual(['21-30.wal'])
@@ -42,13 +42,13 @@ it('what was named goes whole, and nothing else', async () => {
   expect(await keysIn(store, 'holdfast/wal/v1/other/')).toEqual(others)
 })
 
-it('what is locked ends it, so that nothing behind it goes, and is named', async () => {
+it('stops at the first locked file and returns its name', async () => {
   store.locked.add(walRecordKey('shop', parseWalName('11-20.wal')))
   expect(await remove(NAMES)).toBe('11-20.wal')
   expect((await held()).map(({ name }) => name)).toEqual(['11-20.wal', '21-30.wal'])
 })
 
-it('killed before any of its deletes, what is archived is the new end of the log, and the next one takes the rest', async () => {
+it('leaves a contiguous tail of the WAL if killed before any one delete, and orphaned data can be cleaned up', async () => {
   const before = (await keysIn(store, 'holdfast/wal/v1/shop/')).length
   for (let calls = 0; calls < before; calls += 1) {
     let left = calls
@@ -69,7 +69,7 @@ it('killed before any of its deletes, what is archived is the new end of the log
   }
 })
 
-it('what has no record stays while a push may be at it, and while it is younger than the rule', async () => {
+it('keeps data without a record if it is newer than the cutoff or a push may still be running', async () => {
   for (const name of NAMES) await store.delete(walRecordKey('shop', parseWalName(name)))
   const { unrecorded } = await listWalFiles({ archive: 'shop', store })
   expect(unrecorded).toHaveLength(3)

@@ -1,4 +1,6 @@
-/** Gaps in segments of other engines: told where the names count, and never a "none" where nobody can tell. */
+/**
+ * Tests gap detection for segments of other engines. Names without a recognizable sequence are reported as unknown, not as free of gaps.
+ */
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { DEFAULT_SEGMENT_PATTERN } from '../../../src/drivers/raft-cluster/config.ts'
@@ -8,8 +10,8 @@ const gapsOf = (names: string[], expression?: string) =>
   detectSeries(names, expression).series.map(({ form, counts, gaps }) => [form, counts, gaps])
 const numbered = (...numbers: number[]) => numbers.map((n) => `pages-${String(n).padStart(4, '0')}.wal`)
 
-describe('segments that count', () => {
-  it('in decimal have a gap where a number is missing, by its name', () => {
+describe('sequentially numbered segments', () => {
+  it('reports gaps in decimal numbers by file name', () => {
     expect(gapsOf(numbered(7, 8, 9, 10))).toEqual([['pages-*.wal', 'decimal', []]])
     expect(gapsOf(numbered(7, 8, 10, 11, 14))).toEqual([
       [
@@ -23,14 +25,14 @@ describe('segments that count', () => {
     ])
   })
 
-  it('may grow longer, stand last, and have what packed them behind them', () => {
+  it('accepts numbers that grow in width, end the name, or precede a compression suffix', () => {
     expect(gapsOf(['mysql-bin.000009', 'mysql-bin.000010', 'mysql-bin.000012'])).toEqual([
       ['mysql-bin.*', 'decimal', [{ from: 'mysql-bin.000011', to: 'mysql-bin.000011', missing: 1 }]],
     ])
     expect(gapsOf(['log9.wal.lz4', 'log10.wal.lz4', 'log11.wal.lz4'])).toEqual([['log*.wal.lz4', 'decimal', []]])
   })
 
-  it('in hexadecimal do as soon as one of them has a letter', () => {
+  it('reads numbers as hexadecimal if any of them contains a letter', () => {
     expect(gapsOf(['seg-0009', 'seg-000A', 'seg-000B'])).toEqual([['seg-*', 'hexadecimal', []]])
     expect(gapsOf(['0008.log', '0009.log', '000c.log', '000d.log'])).toEqual([
       ['*.log', 'hexadecimal', [{ from: '000a.log', to: '000b.log', missing: 2 }]],
@@ -39,20 +41,20 @@ describe('segments that count', () => {
     expect(gapsOf(['0008.log', '0009.log', '0010.log'])).toEqual([['*.log', 'decimal', []]])
   })
 
-  it('by the entries in them have those that are missing', () => {
+  it('reports the missing entries if names contain entry ranges', () => {
     expect(gapsOf(['1-100.wal', '101-200.wal', '301-400.wal'])).toEqual([
       ['*-*.wal', 'entries', [{ from: '201', to: '300', missing: 100 }]],
     ])
   })
 
-  it('are told apart by what stands around the number', () => {
+  it('separates series by the text around the number', () => {
     expect(gapsOf([...numbered(1, 2), ...numbered(1, 2).map((name) => `term2-${name}`)])).toEqual([
       ['pages-*.wal', 'decimal', []],
       ['term2-pages-*.wal', 'decimal', []],
     ])
   })
 
-  it('whatever they are, lack exactly what was taken out', () => {
+  it('counts exactly the missing segments, for any set of numbers', () => {
     const held = fc.uniqueArray(fc.integer({ min: 0, max: 300 }), { minLength: 2 })
     fc.assert(
       fc.property(held, (numbers) => {
@@ -65,8 +67,8 @@ describe('segments that count', () => {
   })
 })
 
-describe('the expression of the source', () => {
-  it('is taken at its word, where leaders overlap and where nothing follows upon anything', () => {
+describe('a configured segment pattern', () => {
+  it('is applied even if entry ranges overlap or none are consecutive', () => {
     expect(gapsOf(['1-5.wal', '3-9.wal', '6-9.wal', '12-14.wal'], DEFAULT_SEGMENT_PATTERN)).toEqual([
       [DEFAULT_SEGMENT_PATTERN, 'entries', [{ from: '10', to: '11', missing: 2 }]],
     ])
@@ -77,7 +79,7 @@ describe('the expression of the source', () => {
     ])
   })
 
-  it('leaves other names to be read as they are', () => {
+  it('leaves names that do not match to automatic detection', () => {
     const { series, unread } = detectSeries(['1-5.wal', '6-9.wal', 'seg-1', 'seg-2', 'notes'], DEFAULT_SEGMENT_PATTERN)
     expect(series.map(({ form, files }) => [form, files])).toEqual([
       [DEFAULT_SEGMENT_PATTERN, 2],
@@ -98,6 +100,6 @@ it.each([
   ['entries that overlap', ['1-5.wal', '6-9.wal', '8-12.wal']],
   ['no numbers at all', ['first.wal', 'second.wal']],
   ['numbers beyond what can be counted exactly', ['9007199254740991.wal', '9007199254740992.wal']],
-])('names that are %s tell of no gaps, and are said to tell nothing', (_, names) => {
+])('detects no series and returns the names as unrecognized: %s', (_, names) => {
   expect(detectSeries(names)).toEqual({ series: [], unread: names })
 })

@@ -1,4 +1,4 @@
-/** Files of an archive whose record is of no use: told from those that are gone, and from a store that does not answer. */
+/** Tests that damaged WAL records are distinguished from deleted records and from an unreachable store. */
 import { afterAll, beforeAll, beforeEach, expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
@@ -21,7 +21,7 @@ beforeEach(async () => {
   for (const name of NAMES) await pushWal(under.on(store), await under.file(name, name))
 })
 
-it('the record of another file in its place is named, and one that was removed meanwhile is not', async () => {
+it('reports a record that belongs to another file, and ignores a deleted record', async () => {
   expect(await findDamagedRecords(under.on(store), NAMES)).toEqual([])
   store.overwrite(keyOf('11-20.wal'), await readObject(store, keyOf('1-10.wal')))
   await store.delete(keyOf('21-30.wal'))
@@ -30,7 +30,7 @@ it('the record of another file in its place is named, and one that was removed m
   ])
 })
 
-it('a store that does not answer is trouble, and no record that cannot be read', async () => {
+it('throws if the store is unreachable, instead of reporting a damaged record', async () => {
   const get: Store['get'] = async (key, options) => {
     if (key === keyOf('21-30.wal')) throw new HoldfastError('STORE_UNREACHABLE', 'no answer', { object: key })
     return store.get(key, options)
@@ -38,6 +38,6 @@ it('a store that does not answer is trouble, and no record that cannot be read',
   await expect(findDamagedRecords(under.on({ ...store, get }), NAMES)).rejects.toMatchObject({ code: 'STORE_UNREACHABLE' })
 })
 
-it('ends where it is stopped', async () => {
+it('throws if it is aborted', async () => {
   await expect(findDamagedRecords(under.on(store), NAMES, AbortSignal.abort())).rejects.toThrow()
 })

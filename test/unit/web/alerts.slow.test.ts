@@ -7,12 +7,12 @@ import { run } from '../../../src/process/run.ts'
 const promtool = lookUpProgram('promtool')
 const read = (name: string) => parse(readFileSync(`docs/prometheus/${name}`, 'utf8'))
 
-it.skipIf(!promtool)('each alert fires when it should and not otherwise (needs promtool, of the package prometheus)', async () => {
+it.skipIf(!promtool)('the alert rules pass their promtool tests (requires promtool from the prometheus package)', async () => {
   const { stdout } = await run({ program: promtool ?? '', args: ['test', 'rules', 'docs/prometheus/holdfast.rules.test.yaml'] })
   expect(stdout).toContain('SUCCESS')
 })
 
-it('each alert has a case in which it fires, and one in which it does not', () => {
+it('every alert has a firing and a non-firing test case', () => {
   const { groups } = read('holdfast.rules.yaml') as { groups: { rules: { alert: string }[] }[] }
   const { tests } = read('holdfast.rules.test.yaml') as { tests: { alert_rule_test: { alertname: string; exp_alerts?: unknown[] }[] }[] }
   const cases = tests.flatMap((one) => one.alert_rule_test)

@@ -2,7 +2,7 @@ import { readFileSync } from 'node:fs'
 import { expect, it } from 'vitest'
 import { fingerprint, FINGERPRINT_FILE } from '../../../scripts/picture.ts'
 
-it('the picture in README.md is of the page as it is now; else: node scripts/picture.ts', () => {
+it('the screenshot in README.md is up to date (regenerate with node scripts/picture.ts)', () => {
   const { TZ } = process.env
   process.env['TZ'] = 'UTC'
   try {

@@ -15,8 +15,8 @@ beforeEach(async () => {
 afterEach(() => page.close())
 const get = (url: string, host = 'localhost:8600') => page.server.inject({ url, headers: { host, accept: 'text/html' } })
 
-describe('the page', () => {
-  it('says first whether everything can be recovered, and what to do', async () => {
+describe('the overview page', () => {
+  it('starts with the overall status, followed by the problem and the command to run', async () => {
     const { body, headers } = await get('/')
     expect(body).toMatch(
       /<h1 class="ill">1 of 1 source needs attention\.<\/h1>[\s\S]*It was never backed up[\s\S]*holdfast backup orders --verify full/,
@@ -24,7 +24,7 @@ describe('the page', () => {
     expect(headers['content-security-policy']).toContain("default-src 'none'")
   })
 
-  it('shows text from databases, runs and stores as text', async () => {
+  it('escapes HTML in text from databases, runs and stores', async () => {
     const run = { workflowId: EVIL, type: EVIL, about: EVIL, startedAt: overview.at, outcome: 'waiting' } as const
     const checked = {
       at: overview.at,
@@ -44,7 +44,7 @@ describe('the page', () => {
     expect(pages[0]?.body).toContain('&#60;img')
   })
 
-  it('fits into 100 kB with a hundred sources', async () => {
+  it('is smaller than 100 kB with 100 sources', async () => {
     const [source] = overview.sources as [Observations['sources'][number]]
     const days = source.days.map((_, at) => (at % 9 === 0 ? ('backup' as const) : ('verified' as const)))
     overview.sources = Array.from({ length: 100 }, (_, at) => ({ ...source, source: `service-${at}`, days }))
@@ -52,7 +52,7 @@ describe('the page', () => {
   })
 })
 
-it('the metrics have the names that alert rules ask for', async () => {
+it('exports the time and size of the last backup under the metric names that alert rules use', async () => {
   const [source] = overview.sources as [Observations['sources'][number]]
   overview.sources = [{ ...source, newestAt: '2026-03-10T00:00:00.000Z', sizeBytes: 1234 }]
   const { body } = await get('/metrics')
@@ -60,7 +60,7 @@ it('the metrics have the names that alert rules ask for', async () => {
   expect(body).toContain('backup_size_bytes{source="orders"} 1234\n')
 })
 
-it('each metric is in docs/monitoring.md, and the alerts and the dashboard ask for no other', async () => {
+it('docs/monitoring.md lists every metric, and the alerts and dashboard use only existing metrics', async () => {
   const { body } = await get('/metrics')
   const names = [...body.matchAll(/^# TYPE (\S+)/gm)].map(([, name]) => name)
   const [docs = '', rules = '', dashboard = ''] = ['monitoring.md', 'prometheus/holdfast.rules.yaml', 'grafana/holdfast.json'].map((path) =>
@@ -77,7 +77,7 @@ it('each metric is in docs/monitoring.md, and the alerts and the dashboard ask f
   }
 })
 
-it('who watches is told once something has changed, and not at each look', async () => {
+it('sends a change event only if the state changed, not on every poll', async () => {
   const source = (now: number, sizeBytes: number) => {
     const createdAt = new Date(NOW).toISOString()
     const point = { source: 'orders', id: '20260310_120000_manual', kind: 'manual', driver: 'postgres-logical', createdAt, sizeBytes }
@@ -112,7 +112,7 @@ it('who watches is told once something has changed, and not at each look', async
   }
 })
 
-it('who opens a page is also told what changed before the page listened', async () => {
+it('sends a change event for a change between page load and subscription', async () => {
   let group = 'first'
   const changing = await openSamplePage(() => ({ groups: [{ group, command: '' }] }))
   try {
@@ -128,7 +128,7 @@ it('who opens a page is also told what changed before the page listened', async 
   }
 })
 
-/** Reads events until one has the words; gives all that was said. */
+/** Opens an event stream. `told` reads until the given text arrives, and returns all text received so far. */
 async function listen(address: string) {
   const { body } = await fetch(address)
   const reader = (body as ReadableStream<Uint8Array>).pipeThrough(new TextDecoderStream()).getReader()

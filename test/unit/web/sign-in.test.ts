@@ -6,20 +6,20 @@ import { buildSourceFacts } from '../../../src/status/overview.ts'
 
 const AT = '2026-03-10T12:00:00.000Z'
 const source = buildSourceFacts('orders', { driver: 'postgres-logical', points: [], runs: [], now: Date.parse(AT) })
-const look = () => ({ at: AT, sources: [source], groups: [], waiting: [], runs: [], problems: [] })
+const observe = () => ({ at: AT, sources: [source], groups: [], waiting: [], runs: [], problems: [] })
 
 let page: SamplePage
 beforeEach(async () => {
-  page = await openSamplePage(look)
+  page = await openSamplePage(observe)
 })
 afterEach(() => page.close())
 
-interface Asked {
+interface RequestOptions {
   method?: 'GET' | 'POST'
   headers?: Record<string, string>
   payload?: object | string
 }
-async function ask(url: string, { method = 'GET', headers = {}, payload }: Asked = {}) {
+async function sendRequest(url: string, { method = 'GET', headers = {}, payload }: RequestOptions = {}) {
   const {
     statusCode,
     headers: said,
@@ -29,10 +29,10 @@ async function ask(url: string, { method = 'GET', headers = {}, payload }: Asked
 }
 const bearer = (token: string) => ({ authorization: `Bearer ${token}` })
 
-describe('without any token', () => {
-  it('whoever is on this machine may look, and nobody may act', async () => {
-    expect((await ask('/api/v1/status')).status).toBe(200)
-    const { status, problem } = await ask('/api/v1/admin/backup', { method: 'POST', payload: { source: 'orders' } })
+describe('when no token exists', () => {
+  it('allows local clients to read, but not to start actions', async () => {
+    expect((await sendRequest('/api/v1/status')).status).toBe(200)
+    const { status, problem } = await sendRequest('/api/v1/admin/backup', { method: 'POST', payload: { source: 'orders' } })
     expect([status, problem()]).toEqual([
       403,
       expect.objectContaining({ code: 'PERMISSION_DENIED', next: expect.stringContaining('holdfast token create') }),
@@ -42,56 +42,60 @@ describe('without any token', () => {
   it.each([
     ['a name that somebody else points at this machine', { host: 'attacker.example' }],
     ['a proxy, which lets in everybody', { 'x-forwarded-for': '203.0.113.9' }],
-  ])('nothing is told through %s', async (_, headers) => {
-    expect((await ask('/api/v1/status', { headers })).status).toBe(401)
+  ])('responds with 401 to a request through %s', async (_, headers) => {
+    expect((await sendRequest('/api/v1/status', { headers })).status).toBe(401)
   })
 })
 
-describe('once there is a token', () => {
-  it('nothing is told without one, and a page asks for it and comes back', async () => {
+describe('when a token exists', () => {
+  it('requires a token, and redirects browsers to sign-in with a return path', async () => {
     const token = await page.token('ana', 'viewer')
-    expect((await ask('/api/v1/status')).status).toBe(401)
-    expect((await ask('/metrics', { headers: bearer(token) })).status).toBe(200)
-    const { status, headers } = await ask('/sources/orders', { headers: { accept: 'text/html' } })
+    expect((await sendRequest('/api/v1/status')).status).toBe(401)
+    expect((await sendRequest('/metrics', { headers: bearer(token) })).status).toBe(200)
+    const { status, headers } = await sendRequest('/sources/orders', { headers: { accept: 'text/html' } })
     expect([status, headers.location]).toEqual([303, '/sign-in?next=%2Fsources%2Forders'])
   })
 
-  it('signing in gives a cookie that no script reads and no other site sends, and leads only to this page', async () => {
+  it('sign-in sets an HttpOnly, SameSite cookie and redirects only to local paths', async () => {
     const token = await page.token('ana', 'viewer')
     const form = { 'content-type': 'application/x-www-form-urlencoded' }
     const signIn = (next: string) =>
-      ask('/sign-in', { method: 'POST', headers: form, payload: new URLSearchParams({ token, next }).toString() })
+      sendRequest('/sign-in', { method: 'POST', headers: form, payload: new URLSearchParams({ token, next }).toString() })
     const { headers } = await signIn('/sources/orders')
     expect(headers.location).toBe('/sources/orders')
     expect(headers['set-cookie']).toMatch(/^holdfast=hft_[\w-]+; .*HttpOnly; SameSite=Lax$/)
-    expect((await ask('/', { headers: { cookie: String(headers['set-cookie']).split(';')[0] ?? '' } })).body).toContain('ana, viewer')
+    expect((await sendRequest('/', { headers: { cookie: String(headers['set-cookie']).split(';')[0] ?? '' } })).body).toContain(
+      'ana, viewer',
+    )
     for (const next of ['//attacker.example', 'https://attacker.example', '/\\attacker.example'])
       expect((await signIn(next)).headers.location).toBe('/')
-    expect((await ask('/sign-in', { method: 'POST', headers: form, payload: 'token=hft_wrong' })).body).toContain('This token is not valid')
+    expect((await sendRequest('/sign-in', { method: 'POST', headers: form, payload: 'token=hft_wrong' })).body).toContain(
+      'This token is not valid',
+    )
   })
 
-  it('a revoked one is refused from the next request on', async () => {
+  it('rejects a revoked token on the next request', async () => {
     const token = await page.token('ana', 'viewer')
     await page.token('bo', 'viewer')
-    expect((await ask('/api/v1/status', { headers: bearer(token) })).status).toBe(200)
+    expect((await sendRequest('/api/v1/status', { headers: bearer(token) })).status).toBe(200)
     await revokeToken(page.tokensFile, 'ana')
-    expect((await ask('/api/v1/status', { headers: bearer(token) })).status).toBe(401)
+    expect((await sendRequest('/api/v1/status', { headers: bearer(token) })).status).toBe(401)
   })
 
-  it('it is kept nowhere, and only its owner reads the file with the hashes', async () => {
+  it('does not store the token in plain text, and creates the tokens file with mode 0600', async () => {
     const token = await page.token('ana', 'viewer')
     expect(await readFile(page.tokensFile, 'utf8')).not.toContain(token)
     expect((await stat(page.tokensFile)).mode & 0o777).toBe(0o600)
   })
 
-  it('one in a URL is refused, for others can read it there', async () => {
+  it('rejects a token in the URL and advises revoking it', async () => {
     const token = await page.token('ana', 'viewer')
-    const { status, problem } = await ask(`/api/v1/status?token=${token}`)
+    const { status, problem } = await sendRequest(`/api/v1/status?token=${token}`)
     expect([status, problem().next]).toEqual([400, expect.stringContaining('revoke it')])
   })
 })
 
-describe('a role', () => {
+describe('roles', () => {
   it.each([
     ['viewer', '/api/v1/admin/backup', 403],
     ['operator', '/api/v1/admin/backup', 503],
@@ -100,42 +104,46 @@ describe('a role', () => {
     ['operator', '/api/v1/runs/failover%2Fshop/approve', 403],
     ['approver', '/api/v1/runs/failover%2Fshop/approve', 503],
     ['admin', '/api/v1/admin/delete-recovery-point', 503],
-  ] as const)('%s gets from %s the answer %d', async (role, url, expected) => {
+  ] as const)('%s posting to %s gets status %d', async (role, url, expected) => {
     const token = await page.token('ana', role)
     const point = { recoveryPoint: '1', confirm: '1' }
     const payload = url.endsWith('approve') ? { reason: 'seen', planHash: 'x' } : { source: 'orders', ...(url.includes('delete') && point) }
-    // 503: allowed, and behind this page there is no Temporal.
-    expect((await ask(url, { method: 'POST', headers: bearer(token), payload })).status).toBe(expected)
+    // 503 means that the request was authorized, but the test server has no Temporal connection.
+    expect((await sendRequest(url, { method: 'POST', headers: bearer(token), payload })).status).toBe(expected)
   })
 
-  it('of an agent is not that of a second person', async () => {
+  it('an agent token does not count as the second person', async () => {
     const [ana, bot] = [
       await page.token('ana', 'approver'),
       await createToken(page.tokensFile, { name: 'bot', role: 'approver', agent: true }),
     ]
     const payload = { reason: 'it is off', secondToken: bot }
-    const { status, problem } = await ask('/api/v1/runs/failover%2Fshop/attest-fenced', { method: 'POST', headers: bearer(ana), payload })
+    const { status, problem } = await sendRequest('/api/v1/runs/failover%2Fshop/attest-fenced', {
+      method: 'POST',
+      headers: bearer(ana),
+      payload,
+    })
     expect([status, problem().detail]).toEqual([401, expect.stringContaining('not that of a person')])
   })
 
-  it('of a viewer gets no buttons; that of an operator does', async () => {
+  it('a viewer sees the command, and an operator sees a button', async () => {
     const [viewer, operator] = [await page.token('vi', 'viewer'), await page.token('op', 'operator')]
-    expect((await ask('/', { headers: bearer(viewer) })).body).toContain('holdfast backup orders')
-    expect((await ask('/', { headers: bearer(operator) })).body).toContain('<button>Back up now</button>')
+    expect((await sendRequest('/', { headers: bearer(viewer) })).body).toContain('holdfast backup orders')
+    expect((await sendRequest('/', { headers: bearer(operator) })).body).toContain('<button>Back up now</button>')
   })
 })
 
-describe('bad input', () => {
+describe('invalid requests', () => {
   const post = async (payload: object | string, headers: Record<string, string> = {}, url = '/api/v1/admin/backup') =>
-    ask(url, { method: 'POST', payload, headers: { ...bearer(await page.token(`ana ${Math.random()}`, 'admin')), ...headers } })
+    sendRequest(url, { method: 'POST', payload, headers: { ...bearer(await page.token(`ana ${Math.random()}`, 'admin')), ...headers } })
 
-  it('a form of another site is refused', async () => {
+  it('rejects cross-site form submissions', async () => {
     for (const headers of [{ 'sec-fetch-site': 'cross-site' }, { origin: 'https://attacker.example' }] as Record<string, string>[])
       expect((await post({ source: 'orders' }, headers)).status).toBe(403)
     expect((await post({ source: 'orders' }, { 'sec-fetch-site': 'same-origin' })).status).toBe(503)
   })
 
-  it('is named, with what would be right', async () => {
+  it('rejects invalid fields, oversized bodies and path traversal', async () => {
     const wrong = await post({ source: 'orders', kind: 'weekly' })
     expect([wrong.status, wrong.headers['content-type'], wrong.problem()]).toEqual([
       400,
@@ -144,24 +152,24 @@ describe('bad input', () => {
     ])
     expect((await post({ source: 'orders', requestedBy: 'somebody else' }, {}, '/api/v1/admin/restore')).status).toBe(400)
     expect((await post({ source: 'x'.repeat(100_000) })).status).toBe(413)
-    expect((await ask('/api/v1/admin/backups/orders/..%2F..%2Fkeys')).status).toBe(401)
+    expect((await sendRequest('/api/v1/admin/backups/orders/..%2F..%2Fkeys')).status).toBe(401)
     const token = await page.token('ana', 'viewer')
-    expect((await ask('/api/v1/admin/backups/orders/..%2F..%2Fkeys', { headers: bearer(token) })).status).toBe(400)
+    expect((await sendRequest('/api/v1/admin/backups/orders/..%2F..%2Fkeys', { headers: bearer(token) })).status).toBe(400)
   })
 })
 
-it('a trusted proxy says who somebody is; who does not know its secret cannot', async () => {
+it('accepts the user name from a proxy only with the correct secret', async () => {
   await page.close()
-  page = await openSamplePage(look, { config: 'access: { proxy: { secret: s3cret, roles: { ana: operator } } }' })
+  page = await openSamplePage(observe, { config: 'access: { proxy: { secret: s3cret, roles: { ana: operator } } }' })
   const as = (secret: string, user: string) =>
-    ask('/', { headers: { host: 'backup.example.com', 'x-holdfast-proxy': secret, 'x-forwarded-user': user } })
+    sendRequest('/', { headers: { host: 'backup.example.com', 'x-holdfast-proxy': secret, 'x-forwarded-user': user } })
   expect((await as('s3cret', 'ana')).body).toContain('ana, operator')
   expect((await as('s3cret', 'bo')).body).toContain('bo, viewer')
   expect((await as('guessed', 'ana')).status).toBe(401)
 })
 
-it('the API describes each of its routes, with what they take', async () => {
-  const description = (await ask('/api/v1/openapi.json')).problem()
+it('serves an OpenAPI document with the routes and their request schemas', async () => {
+  const description = (await sendRequest('/api/v1/openapi.json')).problem()
   expect(description.openapi).toBe('3.1.0')
   const routes = Object.keys(description.paths)
   expect(routes).toEqual(
@@ -178,5 +186,5 @@ it('the API describes each of its routes, with what they take', async () => {
   const { properties, required } = requestBody.content['application/json'].schema
   expect(required).toEqual(['source', 'recoveryPoint'])
   expect(Object.keys(properties)).not.toContain('requestedBy')
-  expect((await ask('/api/docs/')).status).toBe(200)
+  expect((await sendRequest('/api/docs/')).status).toBe(200)
 })

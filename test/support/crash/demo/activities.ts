@@ -1,4 +1,4 @@
-/** Two ways to have an effect, to show what the harness sees: one may happen twice, one may not. */
+/** Demo activities for testing the crash harness: an idempotent activity and a non-idempotent activity. */
 import { appendFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { activityInfo } from '@temporalio/activity'
@@ -7,14 +7,14 @@ export interface DemoInput {
   folder: string
 }
 
-/** Adds a line for each attempt that has its effect: not idempotent. */
+/** Appends a line on every attempt. Not idempotent. */
 export async function append({ folder }: DemoInput): Promise<{ attempt: number }> {
   const { attempt } = activityInfo()
   appendFileSync(join(folder, 'appended'), `${attempt}\n`)
   return { attempt }
 }
 
-/** Creates a file once, whoever comes first: idempotent. */
+/** Creates a file unless it exists. Idempotent. */
 export async function create({ folder }: DemoInput): Promise<{ attempt: number }> {
   const { attempt } = activityInfo()
   try {

@@ -1,4 +1,4 @@
-/** The smallest run that can be hit: one activity after the other. */
+/** A minimal workflow for testing the crash harness: two activities in sequence. */
 import { proxyActivities } from '@temporalio/workflow'
 import type * as activities from './activities.ts'
 

@@ -1,21 +1,21 @@
-/** A backup from before Holdfast: one point of it, as old as it is, and nothing beside. */
+/** Crash scenario for importing an older backup: exactly one recovery point must result, with the backup's original date. */
 import { cp, mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { ImportResult } from '../../../../src/contract/results.ts'
 import { freshId, type Scenario } from '../scenario.ts'
-import { common, idsOf, starting, type Subject } from './points.ts'
+import { commonProblems, idsOf, starting, type Subject } from './points.ts'
 import { reportOf } from './restores.ts'
 
 const DAY_MS = 24 * 3_600_000
 
 export interface Manager {
-  /** Below which the store's own manager keeps its backups. */
+  /** The directory in which the store's own backup manager keeps its backups. */
   dir: string
-  /** The store. */
+  /** The path of the store. */
   path: string
 }
 
-export const adoption = (subject: Subject, manager: Manager): Scenario => ({
+export const importScenario = (subject: Subject, manager: Manager): Scenario => ({
   name: 'adopt',
   lane: subject.lane,
   async prepare() {
@@ -35,7 +35,7 @@ export const adoption = (subject: Subject, manager: Manager): Scenario => ({
         const strange = manifests
           .filter(({ adopted, createdAt: at }) => adopted?.from !== folder || at !== createdAt)
           .map(({ id, adopted, createdAt: at }) => `${id} is of ${adopted?.from} at ${at} instead of ${folder} at ${createdAt}`)
-        return [...count, ...strange, ...(await common(subject, crashed, { fresh }))]
+        return [...count, ...strange, ...(await commonProblems(subject, crashed, { fresh }))]
       },
     }
   },

@@ -1,4 +1,4 @@
-/** The lane of the logical source: a small database of its own, backed up, proved, brought back and expired without any pair. */
+/** The crash lane for a logical source: backup, verification, restore and retention of a small standalone database. */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { type Cluster, createCluster } from '../../../../scripts/toolbox/postgres.ts'
@@ -8,7 +8,7 @@ import { instanceProblems } from '../world/instances.ts'
 import { serverProblems } from '../world/source.ts'
 import { expiry } from './expiry.ts'
 import { backup, type Subject, verifyRestore } from './points.ts'
-import { copyBack, discard, restoreBeside, restoreLive } from './restores.ts'
+import { copyBack, discard, restoreToNewInstance, restoreLive } from './restores.ts'
 
 const CONTENT = `create table book (id int primary key, title text not null);
   insert into book select n, 'title ' || n from generate_series(1, 2000) n;
@@ -37,7 +37,7 @@ export async function openBooks(stage: CrashStage): Promise<Books> {
     backup: backup(books),
     verifyRestore: verifyRestore(books),
     retention: expiry({ lane, source: 'shelf', problems }),
-    restore: restoreBeside(books),
+    restore: restoreToNewInstance(books),
     restoreLive: restoreLive(books, cluster, 'books'),
     copyBack: copyBack(books, cluster, 'books'),
     discard: discard(books),

@@ -1,8 +1,8 @@
-/** Points in a second repository: what was missing there is there once, whole and looked at. */
+/** Crash scenario for replication: each missing recovery point must be replicated once, completely, and verified. */
 import type { CopyReport } from '../../../../src/contract/results.ts'
 import type { Scenario } from '../scenario.ts'
 import { pointsOf, repositoryProblems } from '../world/repository.ts'
-import { common, idsOf, nameOf, starting, type Subject, takePoint } from './points.ts'
+import { commonProblems, idsOf, nameOf, starting, type Subject, takePoint } from './points.ts'
 import { reportOf } from './restores.ts'
 
 export const copies = (subject: Subject, to: string): Scenario => ({
@@ -19,17 +19,17 @@ export const copies = (subject: Subject, to: string): Scenario => ({
         return [
           ...(there.join() === here.join() ? [] : [`${to} has ${there.join(', ') || 'no point'} instead of ${here.join(', ')}`]),
           ...(copied.join() === id ? [] : [`the run says that it copied ${copied.join(', ') || 'nothing'} instead of ${id}`]),
-          ...(await lookProblems(subject, to, id)),
+          ...(await replicaProblems(subject, to, id)),
           ...(await repositoryProblems(lane, source, [id], to)).map((problem) => `${to}: ${problem}`),
-          ...(await common(subject, crashed)),
+          ...(await commonProblems(subject, crashed)),
         ]
       },
     }
   },
 })
 
-/** What was said of the points went along, and there is one proof that somebody read the new copy there. */
-async function lookProblems({ lane: { services }, source }: Subject, to: string, id: string): Promise<string[]> {
+/** Checks that the notes were replicated and that the new replica has exactly one successful `read` verification. */
+async function replicaProblems({ lane: { services }, source }: Subject, to: string, id: string): Promise<string[]> {
   const states = await (await services.catalog('hot')).compareCopies(await services.store(to), source)
   const proofs = (await (await services.catalog(to)).proofsOf(source, id)).filter(({ depth, ok }) => depth === 'read' && ok)
   return [

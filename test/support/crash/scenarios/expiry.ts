@@ -1,7 +1,7 @@
-/** Retention: three points of which one is to stay, put there as if they had been taken. */
+/** Crash scenario for retention: of three synthetic recovery points, only the newest must remain. */
 import { addPoint } from '../../catalog.ts'
 import type { Scenario } from '../scenario.ts'
-import { common, idsOf, nameOf, starting, type Subject } from './points.ts'
+import { commonProblems, idsOf, nameOf, starting, type Subject } from './points.ts'
 
 const HOUR_MS = 3_600_000
 
@@ -19,7 +19,7 @@ export const expiry = (subject: Subject): Scenario => ({
         const left = await idsOf(subject)
         const right = left.length === 1 && left[0] === ids.at(-1)
         const wrong = right ? [] : [`left: ${left.join(', ') || 'none'} instead of ${ids.at(-1)}`]
-        return [...wrong, ...(await common(subject, crashed, { evidence: false }))]
+        return [...wrong, ...(await commonProblems(subject, crashed, { evidence: false }))]
       },
     }
   },

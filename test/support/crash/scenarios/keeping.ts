@@ -1,4 +1,4 @@
-/** The lane of what becomes of points once they are taken, and of what is taken over: one small store, a source for each use. */
+/** The crash lane for managing recovery points: replication, keys, holds, deletion and import. Its sources share one small store. */
 import { randomUUID } from 'node:crypto'
 import { appendFile, copyFile, mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -6,18 +6,18 @@ import { fillStore } from '../../../../scripts/sources/rocksdb.ts'
 import { findProgram } from '../../../../scripts/toolbox/find.ts'
 import type { Scenario } from '../scenario.ts'
 import type { CrashStage, Settings } from '../stage.ts'
-import { adoption } from './adoption.ts'
+import { importScenario } from './adoption.ts'
 import { copies } from './copies.ts'
 import { keyCheck, rotation } from './keys.ts'
 import { instanceProblems } from '../world/instances.ts'
 import type { Subject } from './points.ts'
 import { deletion, hold, release } from './single-points.ts'
 
-/** The second repository. */
+/** The name of the replica repository. */
 export const COPIES = 'dr'
 const BUCKET = 'backups-dr'
 
-export async function openKeeping(stage: CrashStage): Promise<Scenario[]> {
+export async function openLifecycleLane(stage: CrashStage): Promise<Scenario[]> {
   const dir = join(stage.stack.dir, 'keeping')
   await mkdir(dir)
   const path = join(dir, 'store')
@@ -31,7 +31,7 @@ export async function openKeeping(stage: CrashStage): Promise<Scenario[]> {
     settings['repositories'][COPIES] = { ...(settings['repositories'] as Settings)['hot'], bucket: BUCKET, id: randomUUID() }
     settings['encryption'].identityFile = identityFile
     settings['sources'] = {
-      // By calendar: a backup makes none, and the run has something to do.
+      // With a calendar schedule a backup does not replicate by itself, which leaves work for the run under test.
       copied: { ...source, retention, copies: [{ to: COPIES, schedule: { calendar: 'Sun 04:00' } }] },
       sealed: { ...source, retention },
       marked: { ...source, retention },
@@ -48,6 +48,6 @@ export async function openKeeping(stage: CrashStage): Promise<Scenario[]> {
     hold(subject('marked')),
     release(subject('marked')),
     deletion(subject('marked')),
-    adoption(subject('adopting'), { dir, path }),
+    importScenario(subject('adopting'), { dir, path }),
   ]
 }

@@ -1,4 +1,7 @@
-/** Keys: every point opens for a person who was none of its readers, by one note each; and a look that changes nothing. */
+/**
+ * Crash scenarios for key rotation and the key check. After a rotation, a new recipient must be able to decrypt every recovery point, and
+ * each has exactly one note for that recipient.
+ */
 import { readFile } from 'node:fs/promises'
 import { listOwnEncryptedArtifacts } from '../../../../src/repository/catalog/annotations.ts'
 import type { KeyCheck, RotationReport } from '../../../../src/contract/results.ts'
@@ -6,13 +9,13 @@ import { messageOf } from '../../../../src/core/errors.ts'
 import { checkDecryptable } from '../../../../src/repository/stream/artifact-source.ts'
 import { type Identity, makeIdentity } from '../../age.ts'
 import { freshId, type Scenario } from '../scenario.ts'
-import { common, idsOf, starting, type Subject, takePoint } from './points.ts'
+import { commonProblems, idsOf, starting, type Subject, takePoint } from './points.ts'
 import { reportOf } from './restores.ts'
 
 export interface KeyRing {
-  /** Where identities are made. */
+  /** The directory for new identities. */
   dir: string
-  /** Puts one more into the file of the workers. */
+  /** Appends an identity to the workers' identity file. */
   know(identity: string): Promise<void>
 }
 
@@ -33,14 +36,14 @@ export const rotation = (subject: Subject, { dir, know }: KeyRing): Scenario => 
       async compare(crashed) {
         const report = reportOf<{ sources: RotationReport[] }>(crashed)?.sources[0]
         const told = report?.points === ids.length ? [] : [`the run says ${report?.points} points instead of ${ids.length}`]
-        const closed = await Promise.all(ids.map((id) => closedFor(subject, id, next)))
-        return [...told, ...closed.flat(), ...(await common(subject, crashed))]
+        const closed = await Promise.all(ids.map((id) => decryptionProblems(subject, id, next)))
+        return [...told, ...closed.flat(), ...(await commonProblems(subject, crashed))]
       },
     }
   },
 })
 
-async function closedFor({ lane: { services }, source }: Subject, id: string, { file, recipient }: Identity): Promise<string[]> {
+async function decryptionProblems({ lane: { services }, source }: Subject, id: string, { file, recipient }: Identity): Promise<string[]> {
   const [store, catalog] = [await services.store('hot'), await services.catalog('hot')]
   const notes = (await catalog.keysOf(source, id)).filter(({ recipients }) => recipients.includes(recipient))
   const counted = notes.length === 1 ? [] : [`${id} has ${notes.length} notes for the new recipient`]
@@ -65,7 +68,7 @@ export const keyCheck = (subject: Subject): Scenario => ({
       start: starting(lane, 'checkKeys', { source }),
       async compare(crashed) {
         const opened = reportOf<{ sources: KeyCheck[] }>(crashed)?.sources[0]?.point
-        return [...(opened === oldest ? [] : [`it opened ${opened} instead of ${oldest}`]), ...(await common(subject, crashed))]
+        return [...(opened === oldest ? [] : [`it opened ${opened} instead of ${oldest}`]), ...(await commonProblems(subject, crashed))]
       },
     }
   },

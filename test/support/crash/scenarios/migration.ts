@@ -1,9 +1,9 @@
-/** A migration runs once: it is done, or the source is what it was before; never half of it. */
+/** Crash scenario for a migration: it must either complete or be rolled back entirely. */
 import { findProgram } from '../../../../scripts/toolbox/find.ts'
 import { run } from '../../../../src/process/run.ts'
 import { formatErrorChain } from '../../../../scripts/causes.ts'
 import { freshId, type Scenario } from '../scenario.ts'
-import { common, idsOf, starting } from './points.ts'
+import { commonProblems, idsOf, starting } from './points.ts'
 import type { Member } from './site.ts'
 
 const NAME = 'renumber'
@@ -11,7 +11,7 @@ const KEY = 'version'
 
 const ldb = (path: unknown, ...args: string[]) => [findProgram('ldb'), `--db=${String(path)}`, ...args]
 
-/** What {schemaVersion} becomes is what the store holds afterwards. */
+/** Configures a migration that writes `{schemaVersion}` to the store. */
 export const migrationOf = ({ path }: Record<string, unknown>) => ({
   [NAME]: { run: ldb(path, 'put', KEY, '{schemaVersion}'), check: ldb(path, 'get', KEY) },
 })
@@ -19,7 +19,7 @@ export const migrationOf = ({ path }: Record<string, unknown>) => ({
 export const migration = (member: Member): Scenario => ({
   name: 'migrate',
   lane: member.lane,
-  // What a killed migration has done nobody knows: it is undone, and the run says so.
+  // The effects of a killed migration are unknown, so the run rolls it back and reports a failure.
   mayFail: /the migration failed: .* was restored from/s,
   async prepare() {
     const { lane, source, sample } = member
@@ -36,7 +36,7 @@ export const migration = (member: Member): Scenario => ({
         return [
           ...(now === wanted ? [] : [`the store is at ${now} instead of ${wanted}; ${ending(crashed.outcome)}`]),
           ...(fresh.length === 1 && fresh[0]?.endsWith('_pre_migration') ? [] : [`new points: ${fresh.join(', ') || 'none'}`]),
-          ...(await common(member, crashed, { fresh })),
+          ...(await commonProblems(member, crashed, { fresh })),
         ]
       },
     }

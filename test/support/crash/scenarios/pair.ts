@@ -1,4 +1,4 @@
-/** The lane of the pair: switched over on purpose and after a fence, and brought home. */
+/** The crash lane for a failover group: planned and unplanned failover, failback, standby rebuild and restore in place. */
 import { rm } from 'node:fs/promises'
 import type { RunCompletion } from '../../../../src/contract/messages.ts'
 import type { FailbackReport, FailoverReport, StandbyReport } from '../../../../src/contract/failover.ts'
@@ -15,14 +15,14 @@ import { foldersOf, highestEpoch, type Other, pairProblems, primariesOf, sitesOf
 export interface PairLane {
   lane: Lane
   readiness: Scenario
-  /** To the other side and with a clean stop, from whichever takes writes. */
+  /** A planned failover from the current primary site. */
   failoverPlanned: Scenario
-  /** From home, with a primary that is taken by surprise. */
+  /** An unplanned failover from the original primary site. */
   failover: Scenario
   failback: Scenario
-  /** From whichever takes writes, after the other one was taken by surprise. */
+  /** Rebuilds the standby after an unplanned failover. */
   rebuildStandby: Scenario
-  /** The side that takes writes replaced by what was archived of it. */
+  /** Restores the current primary in place from its backup and archived WAL. */
   restoreLive: Scenario
 }
 
@@ -32,7 +32,7 @@ const why = { reason: 'a crash round', requestedBy: 'crash' }
 
 export async function openPair(stage: CrashStage): Promise<PairLane> {
   const { stack } = stage
-  // Whichever scenario comes first: the check of the group asks for a row.
+  // Created up front, because the failover group's check needs a row in every scenario.
   await stack.pair.primary.query("create table kept (id bigserial primary key, note text unique); insert into kept (note) values ('first')")
   const lane = await stage.openLane('pair', (settings) => {
     const group = settings['failoverGroups'][GROUP] as Config['failoverGroups'][string]
@@ -41,7 +41,7 @@ export async function openPair(stage: CrashStage): Promise<PairLane> {
     const shop = { ...settings['sources'].shop, schedules: {}, verify: {} }
     settings['sources'] = { [KEPT]: { ...shop, retention: { keepLast: 1_000 } }, [SHORT]: { ...shop, retention: { keepLast: 1 } } }
   })
-  const place: Place = { stage, lane, folders: await foldersOf(stack) }
+  const place: ScenarioContext = { stage, lane, folders: await foldersOf(stack) }
   return {
     lane,
     readiness: readiness(place),
@@ -53,7 +53,7 @@ export async function openPair(stage: CrashStage): Promise<PairLane> {
   }
 }
 
-interface Place {
+interface ScenarioContext {
   stage: CrashStage
   lane: Lane
   folders: Record<string, string[]>
@@ -61,13 +61,13 @@ interface Place {
 
 const switchOver = (lane: Lane, type: string, input: object): Start => starting(lane, type, { group: GROUP, ...why, ...input })
 
-/** Looks and changes nothing. */
-const readiness = (place: Place): Scenario => ({
+/** The readiness check must not change the failover group. */
+const readiness = (place: ScenarioContext): Scenario => ({
   name: 'evaluateReadiness',
   lane: place.lane,
   async prepare() {
     const { stack } = place.stage
-    const now = await healthy(place)
+    const now = await ensureStreaming(place)
     const epoch = await highestEpoch(stack)
     return {
       start: starting(place.lane, 'evaluateReadiness', { group: GROUP }),
@@ -83,41 +83,41 @@ const readiness = (place: Place): Scenario => ({
   },
 })
 
-const failoverPlanned = (place: Place): Scenario => ({
+const failoverPlanned = (place: ScenarioContext): Scenario => ({
   name: 'failover planned',
   lane: place.lane,
   async prepare() {
-    const from = await healthy(place)
+    const from = await ensureStreaming(place)
     return switching(place, switchOver(place.lane, 'failover', { mode: 'planned' }), { from, other: 'streaming' })
   },
 })
 
-const failover = (place: Place): Scenario => ({
+const failover = (place: ScenarioContext): Scenario => ({
   name: 'failover',
   lane: place.lane,
   async prepare() {
-    if ((await healthy(place)) !== HOME) await calm(place, 'failover', { mode: 'planned' })
+    if ((await ensureStreaming(place)) !== HOME) await runWithoutCrash(place, 'failover', { mode: 'planned' })
     return switching(place, switchOver(place.lane, 'failover', { mode: 'unplanned', acceptLoss: true }), { from: HOME, other: 'fenced' })
   },
 })
 
-const failback = (place: Place): Scenario => ({
+const failback = (place: ScenarioContext): Scenario => ({
   name: 'failback',
   lane: place.lane,
   async prepare() {
     const from = await primary(place)
-    if (from === HOME) await calm(place, 'failover', { mode: 'unplanned', acceptLoss: true })
+    if (from === HOME) await runWithoutCrash(place, 'failover', { mode: 'unplanned', acceptLoss: true })
     return switching(place, switchOver(place.lane, 'failback', {}), { from: other(place, HOME), other: 'streaming' })
   },
 })
 
-const rebuildStandby = (place: Place): Scenario => ({
+const rebuildStandby = (place: ScenarioContext): Scenario => ({
   name: 'rebuildStandby',
   lane: place.lane,
   async prepare() {
     const { stage, lane, folders } = place
-    await healthy(place)
-    await calm(place, 'failover', { mode: 'unplanned', acceptLoss: true })
+    await ensureStreaming(place)
+    await runWithoutCrash(place, 'failover', { mode: 'unplanned', acceptLoss: true })
     const [now, before] = [await primary(place), await highestEpoch(stage.stack)]
     const own = await readEpoch(site(stage, now).config)
     const row = freshId('row')
@@ -135,17 +135,17 @@ const rebuildStandby = (place: Place): Scenario => ({
   },
 })
 
-const restoreLive = (place: Place): Scenario => ({
+const restoreLive = (place: ScenarioContext): Scenario => ({
   name: 'restore live physical',
   lane: place.lane,
   async prepare() {
     const { stage, lane, folders } = place
-    const now = await healthy(place)
+    const now = await ensureStreaming(place)
     const id = await ensurePoint({ lane, source: KEPT, problems: async () => [] })
     const [before, own] = [await highestEpoch(stage.stack), await readEpoch(site(stage, now).config)]
     const row = freshId('row')
     await site(stage, now).query(`insert into kept (note) values ('${row}')`)
-    await calm(place, 'walSwitch', { source: KEPT })
+    await runWithoutCrash(place, 'walSwitch', { source: KEPT })
     const [control] = await site(stage, now).query('select system_identifier::text as id from pg_control_system()')
     const { host, dataDir } = site(stage, now).config
     const confirm = `${host}:${dataDir}:${control?.['id']}`
@@ -166,7 +166,7 @@ const restoreLive = (place: Place): Scenario => ({
         const told = end === 'success' ? [] : [`the outcome is ${end}: ${warnings.join('; ')}`]
         if (keptAs !== undefined) await rm(keptAs, { recursive: true })
         const left = keptAs === undefined ? ['what was replaced is not kept'] : []
-        // Fenced for the data change, and again to be rebuilt.
+        // The standby is fenced twice: for the restore and for its rebuild.
         const epoch = { [now]: own, [other(place, now)]: before + 2 }
         return [...told, ...left, ...(await pairProblems(stage.stack, { primary: now, other: 'streaming', epoch, folders, row }))]
       },
@@ -174,9 +174,9 @@ const restoreLive = (place: Place): Scenario => ({
   },
 })
 
-/** A row that is there before the switch, and the pair as it has to be afterwards. */
+/** Inserts a row before the role switch, and checks the failover group afterwards. */
 async function switching(
-  { stage, folders }: Place,
+  { stage, folders }: ScenarioContext,
   start: Start,
   { from, other: state }: { from: string; other: Other },
 ): Promise<Prepared> {
@@ -205,24 +205,24 @@ const site = ({ stack }: CrashStage, name: string) => {
   if (!found) throw new Error(`no site ${name}`)
   return found
 }
-const other = ({ stage }: Place, name: string) => sitesOf(stage.stack).find((one) => one.name !== name)?.name ?? ''
+const other = ({ stage }: ScenarioContext, name: string) => sitesOf(stage.stack).find((one) => one.name !== name)?.name ?? ''
 
-async function primary({ stage }: Place): Promise<string> {
+async function primary({ stage }: ScenarioContext): Promise<string> {
   const primaries = await primariesOf(stage.stack)
   if (primaries.length === 1 && primaries[0]) return primaries[0]
   throw new Error(`the pair cannot be used: ${primaries.join(' and ') || 'nobody'} takes writes`)
 }
 
-/** Both sides up, one streaming from the other: brought home where it is not so. Gives the primary. */
-async function healthy(place: Place): Promise<string> {
+/** Runs a failback unless the standby is streaming. Returns the name of the primary site. */
+async function ensureStreaming(place: ScenarioContext): Promise<string> {
   const now = await primary(place)
   const streaming = await site(place.stage, now).query("select 1 from pg_stat_replication where state = 'streaming'")
   if (streaming.length > 0) return now
-  await calm(place, 'failback', {})
+  await runWithoutCrash(place, 'failback', {})
   return primary(place)
 }
 
-async function calm({ lane }: Place, type: string, input: object): Promise<Crashed> {
+async function runWithoutCrash({ lane }: ScenarioContext, type: string, input: object): Promise<Crashed> {
   const ran = await lane.calm('source' in input ? starting(lane, type, input) : switchOver(lane, type, input))
   if ('error' in ran.outcome) throw new Error(`the pair could not be prepared: ${type} failed: ${formatErrorChain(ran.outcome.error)}`)
   return ran

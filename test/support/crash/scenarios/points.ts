@@ -1,4 +1,4 @@
-/** What every source has in common: a point is taken, a point is proved, and what a calm run would leave is all there is. */
+/** Crash scenarios and checks shared by all sources: backup, verification, and the absence of leftovers. */
 import type { WorkflowHandle } from '@temporalio/client'
 import { formatErrorChain } from '../../../../scripts/causes.ts'
 import { freshId, type Scenario } from '../scenario.ts'
@@ -8,9 +8,9 @@ import { evidenceProblems, pointsOf, repositoryProblems } from '../world/reposit
 export interface Subject {
   lane: Lane
   source: string
-  /** Behind the workflow's name, where more than one source has such a scenario. */
+  /** Appended to the workflow's name if several sources have the same scenario. */
   kind?: string
-  /** The pair, the server, the engine's own repository: what this source stands on. */
+  /** Checks the systems behind this source, such as its server, failover group or the engine's own repository. */
   problems(): Promise<string[]>
 }
 
@@ -23,7 +23,7 @@ export const starting =
 
 export const idsOf = async ({ lane, source }: Subject): Promise<string[]> => (await pointsOf(lane, source)).map(({ id }) => id)
 
-/** The newest point that a run was asked for, taken now where there is none. */
+/** Returns the id of the newest recovery point that is not a safety backup. Takes a backup if there is none. */
 export async function ensurePoint(subject: Subject): Promise<string> {
   const found = (await idsOf(subject)).filter((id) => !id.endsWith('_pre_restore')).at(-1)
   return found ?? takePoint(subject)
@@ -35,8 +35,8 @@ export async function takePoint({ lane, source }: Subject): Promise<string> {
   throw new Error(`no backup of ${source} could be taken: ${formatErrorChain(outcome.error)}`)
 }
 
-/** What holds after every run; `fresh` are points to be read to their end. */
-export async function common(
+/** Checks the invariants that apply after every run. The recovery points in `fresh` are read completely. */
+export async function commonProblems(
   subject: Subject,
   { handle }: Crashed,
   { fresh = [], evidence = true }: { fresh?: string[]; evidence?: boolean } = {},
@@ -60,7 +60,7 @@ export const backup = (subject: Subject): Scenario => ({
         const fresh = (await idsOf(subject)).filter((id) => !before.has(id))
         const told = 'value' in crashed.outcome ? (crashed.outcome.value as { id: string }).id : undefined
         const count = fresh.length === 1 && fresh[0] === told ? [] : [`new points: ${fresh.join(', ') || 'none'}; the run says ${told}`]
-        return [...count, ...(await common(subject, crashed, { fresh }))]
+        return [...count, ...(await commonProblems(subject, crashed, { fresh }))]
       },
     }
   },
@@ -79,7 +79,7 @@ export const verifyRestore = (subject: Subject): Scenario => ({
         const catalog = await lane.services.catalog('hot')
         const proofs = (await catalog.proofsOf(source, id)).filter((proof) => proof.runId === runId)
         const wrong = proofs.length !== 1 || proofs.some(({ ok }) => !ok)
-        return [...(wrong ? [`the run left ${proofs.length} proofs`] : []), ...(await common(subject, crashed))]
+        return [...(wrong ? [`the run left ${proofs.length} proofs`] : []), ...(await commonProblems(subject, crashed))]
       },
     }
   },

@@ -1,4 +1,4 @@
-/** A projection built anew by an application of this process: to its end, and never two at a time. */
+/** Crash scenario for a projection rebuild by a fake application: the rebuild must finish, and rebuilds must not overlap. */
 import { createServer } from 'node:http'
 import type { AddressInfo } from 'node:net'
 import { once } from 'node:events'
@@ -7,16 +7,16 @@ import type { CrashStage, Lane, Settings } from '../stage.ts'
 import { starting } from './points.ts'
 
 const NAME = 'shelf-view'
-/** Looks at its state until a rebuild is done. */
-const LOOKS = 3
+/** The number of status polls that a rebuild takes. */
+const POLLS_PER_REBUILD = 3
 
 export interface Application {
-  /** What of it stands in holdfast.yaml. */
+  /** The application's section of holdfast.yaml. */
   settings: Settings
-  /** Looks until it is done. */
+  /** Returns the number of status polls until the current rebuild is done. */
   left(): number
   rebuilds: number
-  /** Of these, how many it was asked for while it was at one. */
+  /** The number of rebuilds requested while another was running. */
   overlaps: number
 }
 
@@ -26,7 +26,7 @@ export async function openApplication(stage: CrashStage): Promise<Application> {
     if (request.method === 'POST') {
       if (left > 0) application.overlaps += 1
       application.rebuilds += 1
-      left = LOOKS
+      left = POLLS_PER_REBUILD
     } else if (left > 0) left -= 1
     reply.end(JSON.stringify({ status: left > 0 ? 'running' : 'completed' }))
   })

@@ -1,15 +1,15 @@
-/** A point brought back beside the live database, and in its place. */
+/** Crash scenarios for restoring to a new instance and in place. */
 import { basename, join } from 'node:path'
 import type { Cluster } from '../../../../scripts/toolbox/postgres.ts'
 import type { RestoreReport } from '../../../../src/contract/results.ts'
 import { withClient } from '../../session.ts'
 import type { Scenario } from '../scenario.ts'
 import type { Crashed, Lane } from '../stage.ts'
-import { common, ensurePoint, idsOf, nameOf, starting, type Subject } from './points.ts'
+import { commonProblems, ensurePoint, idsOf, nameOf, starting, type Subject } from './points.ts'
 
 const COUNT = 'select count(*)::int as books, count(*) filter (where id > 2000)::int as strange from book'
 
-/** Looks at an instance that a run left running for whoever asked for it, then ends it. */
+/** Inspects an instance that a run left running for its requester, then destroys it. */
 export async function withInstance(subject: Subject, name: string, look: () => Promise<string[]>): Promise<string[]> {
   const found = await look().catch((error: Error) => [`the instance ${name} is not as it was reported: ${error.message}`])
   const driver = await subject.lane.services.driver(subject.source)
@@ -17,7 +17,7 @@ export async function withInstance(subject: Subject, name: string, look: () => P
   return found
 }
 
-export const restoreBeside = (subject: Subject): Scenario => ({
+export const restoreToNewInstance = (subject: Subject): Scenario => ({
   name: nameOf('restore', subject),
   lane: subject.lane,
   async prepare() {
@@ -27,14 +27,14 @@ export const restoreBeside = (subject: Subject): Scenario => ({
       start: starting(lane, 'restore', { source, recoveryPoint: id, requestedBy: 'crash' }),
       async compare(crashed) {
         const report = reportOf<RestoreReport>(crashed)
-        const found = report ? await withInstance(subject, report.instance, () => holds(report.connection ?? '')) : []
-        return [...found, ...(await common(subject, crashed))]
+        const found = report ? await withInstance(subject, report.instance, () => contentProblems(report.connection ?? '')) : []
+        return [...found, ...(await commonProblems(subject, crashed))]
       },
     }
   },
 })
 
-/** An instance that somebody asked for and needs no more. */
+/** Discards an instance that an earlier restore created. */
 export const discard = (subject: Subject): Scenario => ({
   name: nameOf('discardInstance', subject),
   lane: subject.lane,
@@ -45,12 +45,12 @@ export const discard = (subject: Subject): Scenario => ({
     if (!made) throw new Error(`${id} could not be restored beside`)
     return {
       start: starting(lane, 'discardInstance', { source, instance: basename(made.instance) }),
-      compare: (crashed) => common(subject, crashed, { evidence: false }),
+      compare: (crashed) => commonProblems(subject, crashed, { evidence: false }),
     }
   },
 })
 
-/** Into a new table: a second attempt that did not know of the first would find its name taken. */
+/** Copies into a new table, so a retry that is not idempotent would fail on the existing name. */
 export const copyBack = (subject: Subject, cluster: Cluster, database: string): Scenario => ({
   name: nameOf('copyBack', subject),
   lane: subject.lane,
@@ -68,12 +68,12 @@ export const copyBack = (subject: Subject, cluster: Cluster, database: string): 
     }
     return {
       start: starting(lane, 'copyBack', { ...asked, instance: made.instance, into: 'book_before' }),
-      compare: async (crashed) => [...(await withInstance(subject, made.instance, look)), ...(await common(subject, crashed))],
+      compare: async (crashed) => [...(await withInstance(subject, made.instance, look)), ...(await commonProblems(subject, crashed))],
     }
   },
 })
 
-/** The live database has a book that the point has not; afterwards it has not either, and the old one is kept. */
+/** Adds a row after the backup. The restore must remove that row and take exactly one safety backup. */
 export const restoreLive = (subject: Subject, cluster: Cluster, database: string): Scenario => ({
   name: nameOf('restore live', subject),
   lane: subject.lane,
@@ -92,9 +92,9 @@ export const restoreLive = (subject: Subject, cluster: Cluster, database: string
           fresh.length === 1 && fresh[0] === report?.safetyBackup
             ? []
             : [`new points: ${fresh.join(', ') || 'none'}; the safety backup is ${report?.safetyBackup}`]
-        const content = await holds(cluster.connection(database))
+        const content = await contentProblems(cluster.connection(database))
         if (report?.keptAs) await cluster.query(`drop database "${report.keptAs}"`)
-        return [...safety, ...content, ...(await common(subject, crashed, { fresh }))]
+        return [...safety, ...content, ...(await commonProblems(subject, crashed, { fresh }))]
       },
     }
   },
@@ -106,7 +106,7 @@ export async function fingerprintOf({ services }: Lane, source: string): Promise
   return live.fingerprint()
 }
 
-async function holds(connection: string): Promise<string[]> {
+async function contentProblems(connection: string): Promise<string[]> {
   const row = await withClient(connection, {}, async (client) => (await client.query<{ books: number; strange: number }>(COUNT)).rows[0])
   return row?.books === 2000 && row.strange === 0 ? [] : [`it holds ${row?.books} books, ${row?.strange} of them strange`]
 }

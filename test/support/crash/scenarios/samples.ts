@@ -1,4 +1,4 @@
-/** A lane for each other kind of source: backed up, proved and brought back over itself, whatever happens to the worker. */
+/** A crash lane for each remaining kind of source: backup, verification and restore in place. */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { SampleSource } from '../../../../scripts/sources/sample.ts'
@@ -7,7 +7,7 @@ import type { RestoreReport } from '../../../../src/contract/results.ts'
 import type { Scenario } from '../scenario.ts'
 import type { CrashStage } from '../stage.ts'
 import { ALL_SAMPLES } from '../../sources/index.ts'
-import { backup, common, ensurePoint, idsOf, nameOf, starting, type Subject, verifyRestore } from './points.ts'
+import { backup, commonProblems, ensurePoint, idsOf, nameOf, starting, type Subject, verifyRestore } from './points.ts'
 import { fingerprintOf, reportOf } from './restores.ts'
 
 export interface SampleLane {
@@ -23,7 +23,7 @@ export async function openSampleLane(stage: CrashStage, name: string): Promise<S
   await mkdir(dir, { recursive: true, mode: 0o755 })
   const sample = await open(dir)
   stage.onClose(() => sample.close())
-  // This process looks at the source as well.
+  // The test process also accesses the source.
   Object.assign(process.env, sample.env)
   const configure = (settings: Record<string, unknown>) => {
     settings['sources'] = { [name]: { driver: sample.driver, repository: 'hot', retention: { keepLast: 1_000 }, ...sample.config } }
@@ -35,10 +35,10 @@ export async function openSampleLane(stage: CrashStage, name: string): Promise<S
   return { backup: backup(subject), verifyRestore: verifyRestore(subject), restoreLive: restoreLive(subject, sample) }
 }
 
-/** What a live restore has to be told where it goes over what was changed, and not over what was lost. */
-const OVER: Readonly<Record<string, Pick<RestoreInputOptions, 'mode'>>> = { temporal: { mode: 'replace' } }
+/** Extra options, by source, for a restore in place that overwrites changed data instead of replacing lost data. */
+const OVERWRITE_OPTIONS: Readonly<Record<string, Pick<RestoreInputOptions, 'mode'>>> = { temporal: { mode: 'replace' } }
 
-/** What was changed after the point is gone again, and a safety backup has it. */
+/** The restore must undo the changes made after the recovery point and take exactly one safety backup. */
 function restoreLive(subject: Subject, sample: SampleSource): Scenario {
   let asCaptured: string | undefined
   return {
@@ -46,21 +46,28 @@ function restoreLive(subject: Subject, sample: SampleSource): Scenario {
     lane: subject.lane,
     async prepare() {
       const { lane, source } = subject
-      // Every round ends with these contents, so that the next may begin with its change.
+      // Every round ends with these contents, so the next round can apply its change again.
       asCaptured ??= await sample.contents()
       const id = await ensurePoint(subject)
       await sample.change()
       const before = new Set(await idsOf(subject))
       const confirm = await fingerprintOf(lane, source)
       return {
-        start: starting(lane, 'restore', { source, recoveryPoint: id, target: 'live', ...OVER[source], confirm, requestedBy: 'crash' }),
+        start: starting(lane, 'restore', {
+          source,
+          recoveryPoint: id,
+          target: 'live',
+          ...OVERWRITE_OPTIONS[source],
+          confirm,
+          requestedBy: 'crash',
+        }),
         async compare(crashed) {
           const safety = reportOf<RestoreReport>(crashed)?.safetyBackup
           const fresh = (await idsOf(subject)).filter((one) => !before.has(one))
           const points =
             fresh.length === 1 && fresh[0] === safety ? [] : [`new points: ${fresh.join(', ') || 'none'}; the safety backup is ${safety}`]
           const content = (await sample.contents()) === asCaptured ? [] : [`${source} does not hold what it held when ${id} was taken`]
-          return [...points, ...content, ...(await common(subject, crashed, { fresh }))]
+          return [...points, ...content, ...(await commonProblems(subject, crashed, { fresh }))]
         },
       }
     },

@@ -1,4 +1,4 @@
-/** Sources taken together, under one record; and all of them brought back by it, each once and after those that it names. */
+/** Crash scenarios for sets: backing up several sources under one record, and recovering all of them from that record. */
 import { createSetActivities } from '../../../../activities/backup/sets.ts'
 import type { Services } from '../../../../activities/runtime/services.ts'
 import type { BackupSetResult } from '../../../../src/contract/results.ts'
@@ -6,7 +6,7 @@ import type { SetRecord } from '../../../../src/core/sets.ts'
 import { formatErrorChain } from '../../../../scripts/causes.ts'
 import type { Scenario } from '../scenario.ts'
 import type { Crashed, Lane } from '../stage.ts'
-import { common, idsOf, starting } from './points.ts'
+import { commonProblems, idsOf, starting } from './points.ts'
 import { fingerprintOf, reportOf } from './restores.ts'
 import type { Member } from './site.ts'
 
@@ -39,7 +39,7 @@ export function setBackup(members: readonly Member[], set: string): Scenario {
             const named = record?.members.find(({ source }) => source === member.source)?.id
             if (fresh.join() !== named)
               problems.push(`new points of ${member.source}: ${fresh.join(', ') || 'none'}; the set names ${named}`)
-            problems.push(...(await common(member, crashed, { fresh })))
+            problems.push(...(await commonProblems(member, crashed, { fresh })))
           }
           return problems
         },
@@ -48,20 +48,20 @@ export function setBackup(members: readonly Member[], set: string): Scenario {
   }
 }
 
-/** The set that is brought back, with what every member held then. */
-interface Kept {
+/** The recovery set to restore, with each member's contents at the time of the backup. */
+interface SetBaseline {
   id: string
   contents: Map<string, string>
 }
 
 export function siteRecovery(members: readonly Member[], set: string): Scenario {
   const lane = laneOf(members)
-  let kept: Kept | undefined
+  let kept: SetBaseline | undefined
   return {
     name: 'recoverSite',
     lane,
     async prepare() {
-      kept ??= await keep(members, set)
+      kept ??= await takeBaseline(members, set)
       const { id, contents } = kept
       for (const { sample } of members) await sample.change()
       const known = new Set((await Promise.all(members.map(idsOf))).flat())
@@ -75,7 +75,7 @@ export function siteRecovery(members: readonly Member[], set: string): Scenario 
             if ((await sample.contents()) !== contents.get(source))
               problems.push(`${source} does not hold what it held when ${id} was taken`)
             problems.push(...(await idsOf(member)).filter((one) => !known.has(one)).map((one) => `new point ${one} of ${source}`))
-            problems.push(...(await common(member, crashed)))
+            problems.push(...(await commonProblems(member, crashed)))
           }
           return problems
         },
@@ -84,7 +84,7 @@ export function siteRecovery(members: readonly Member[], set: string): Scenario 
   }
 }
 
-async function keep(members: readonly Member[], set: string): Promise<Kept> {
+async function takeBaseline(members: readonly Member[], set: string): Promise<SetBaseline> {
   const lane = laneOf(members)
   const ran: Crashed = await lane.calm(starting(lane, 'backupSet', { set }))
   if ('error' in ran.outcome) throw new Error(`no set could be taken: ${formatErrorChain(ran.outcome.error)}`)

@@ -1,6 +1,6 @@
-/** One point held, let go and deleted, each time once. */
+/** Crash scenarios that hold, release and delete a recovery point. Each operation must take effect exactly once. */
 import { freshId, type Scenario } from '../scenario.ts'
-import { common, ensurePoint, idsOf, starting, type Subject, takePoint } from './points.ts'
+import { commonProblems, ensurePoint, idsOf, starting, type Subject, takePoint } from './points.ts'
 
 export const hold = (subject: Subject): Scenario => holding(subject, 'holdRecoveryPoint', true)
 export const release = (subject: Subject): Scenario => holding(subject, 'holdRecoveryPoint release', false)
@@ -20,7 +20,7 @@ function holding(subject: Subject, name: string, held: boolean): Scenario {
           const own = holds.filter((one) => one.reason === reason)
           const right = own.length === 1 && own[0]?.held === held
           const wrong = right ? [] : [`${id} has ${own.length} notes of the run`]
-          return [...wrong, ...(await common(subject, crashed, { evidence: false }))]
+          return [...wrong, ...(await commonProblems(subject, crashed, { evidence: false }))]
         },
       }
     },
@@ -32,7 +32,7 @@ export const deletion = (subject: Subject): Scenario => ({
   lane: subject.lane,
   async prepare() {
     const { lane, source } = subject
-    // The last good one would be kept.
+    // The last verified recovery point is protected from deletion, so make sure that another exists.
     await ensurePoint(subject)
     const id = await takePoint(subject)
     const before = await idsOf(subject)
@@ -41,7 +41,7 @@ export const deletion = (subject: Subject): Scenario => ({
       async compare(crashed) {
         const left = await idsOf(subject)
         const right = left.join() === before.filter((one) => one !== id).join()
-        return [...(right ? [] : [`left: ${left.join(', ') || 'none'}`]), ...(await common(subject, crashed))]
+        return [...(right ? [] : [`left: ${left.join(', ') || 'none'}`]), ...(await commonProblems(subject, crashed))]
       },
     }
   },

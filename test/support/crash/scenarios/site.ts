@@ -1,4 +1,4 @@
-/** The lane of a small site: a folder and a store that are taken and come back together, a migration, and an application that is asked. */
+/** The crash lane for a small site: a set of a directory and a RocksDB store, a migration, and a projection rebuild. */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { openFiles } from '../../../../scripts/sources/files.ts'

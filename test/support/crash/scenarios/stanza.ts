@@ -1,4 +1,4 @@
-/** The physical source of the pair: its points reference what the engine keeps, and both have to agree. */
+/** Crash scenarios for the failover group's physical source. Its recovery points must match pgBackRest's backups. */
 import { STANZA } from '../../../../scripts/quickstart/names.ts'
 import type { PairSite } from '../../../../scripts/toolbox/pair.ts'
 import type { RecoveryReport } from '../../../../src/contract/results.ts'
@@ -10,7 +10,7 @@ import { instanceProblems } from '../world/instances.ts'
 import { primariesOf, sitesOf } from '../world/pair.ts'
 import { pointsOf } from '../world/repository.ts'
 import { serverProblems } from '../world/source.ts'
-import { backup, common, ensurePoint, idsOf, nameOf, starting, type Subject, verifyRestore } from './points.ts'
+import { backup, commonProblems, ensurePoint, idsOf, nameOf, starting, type Subject, verifyRestore } from './points.ts'
 import { reportOf, withInstance } from './restores.ts'
 
 export interface StanzaScenarios {
@@ -21,7 +21,7 @@ export interface StanzaScenarios {
   retention: Scenario
 }
 
-/** Sources of one stanza: all points are kept of the first, one of the second. */
+/** Two sources on one stanza. `KEPT` retains all recovery points, and `SHORT` only the newest. */
 export const KEPT = 'shop'
 export const SHORT = 'shop-short'
 
@@ -48,7 +48,7 @@ async function primarySite({ stack }: CrashStage): Promise<PairSite> {
   return site
 }
 
-/** Every backup of the engine belongs to one point, and every point's backup is there. */
+/** Checks that every pgBackRest backup belongs to exactly one recovery point, and that every recovery point's backup exists. */
 async function engineProblems(stage: CrashStage, lane: Lane): Promise<string[]> {
   const { config } = await primarySite(stage)
   const configFile = lane.config.failoverGroups['shop']?.sites[config.host]?.pgbackrestConfig ?? ''
@@ -66,7 +66,7 @@ async function engineProblems(stage: CrashStage, lane: Lane): Promise<string[]> 
   ]
 }
 
-/** A row before the moment and one after it: the copy has the first, the live database both. */
+/** Inserts a row before and a row after the target time. The new instance must have only the first, and the live database both. */
 const pointInTimeRecovery = (subject: Subject, stage: CrashStage): Scenario => ({
   name: 'pointInTimeRecovery',
   lane: subject.lane,
@@ -90,13 +90,13 @@ const pointInTimeRecovery = (subject: Subject, stage: CrashStage): Scenario => (
         const copy = report ? await withInstance(subject, report.instance, () => look(report.connection)) : []
         const [now] = await live.query(count)
         const untouched = now?.['wanted'] === 1 && now['late'] === 1 ? [] : [`the live database holds ${JSON.stringify(now)}`]
-        return [...copy, ...untouched, ...(await common(subject, crashed))]
+        return [...copy, ...untouched, ...(await commonProblems(subject, crashed))]
       },
     }
   },
 })
 
-/** What was written before it is in the archive. */
+/** WAL written before the switch must be archived afterwards. */
 const walSwitch = (subject: Subject, stage: CrashStage): Scenario => ({
   name: 'walSwitch',
   lane: subject.lane,
@@ -112,19 +112,19 @@ const walSwitch = (subject: Subject, stage: CrashStage): Scenario => ({
         const archived = archiver?.['segment']
         const there = typeof archived === 'string' && archived >= written
         const late = there ? [] : [`the archive ends with ${archived ?? 'nothing'}, before ${written}`]
-        return [...late, ...(await common(subject, crashed, { evidence: false }))]
+        return [...late, ...(await commonProblems(subject, crashed, { evidence: false }))]
       },
     }
   },
 })
 
-/** Two points of which the older goes, and with it what the engine keeps of it. */
+/** Retention must prune the older of two recovery points together with its pgBackRest backup. */
 const retention = (subject: Subject): Scenario => ({
   name: nameOf('retention', subject),
   lane: subject.lane,
   async prepare() {
     const { lane, source } = subject
-    // A backup ends with its retention: only a hold keeps the older one until the round.
+    // A backup applies retention when it ends, so a hold must protect the older recovery point until the round starts.
     const older = await ensurePoint(subject)
     const held = { format: 'holdfast/v1', type: 'hold', source, id: older, actor: 'crash', reason: 'until the round' } as const
     const catalog = await lane.services.catalog('hot')
@@ -139,7 +139,7 @@ const retention = (subject: Subject): Scenario => ({
         const right = left.length === 1 && left[0] === newer && newer !== older
         return [
           ...(right ? [] : [`left: ${left.join(', ') || 'none'} instead of ${newer}`]),
-          ...(await common(subject, crashed, { evidence: false })),
+          ...(await commonProblems(subject, crashed, { evidence: false })),
         ]
       },
     }

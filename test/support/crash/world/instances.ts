@@ -1,9 +1,9 @@
-/** Scratch instances: folders, servers. */
+/** Checks for leftover scratch instances. */
 import { readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { processesIn } from '../../../../src/process/find-processes.ts'
 
-/** What is in the folder of scratch instances and should not be; `kept` are the instances that the run was asked for. */
+/** Lists unexpected directories and processes in `scratchDir`. `kept` names the instances that are meant to remain. */
 export async function instanceProblems(scratchDir: string, kept: readonly string[] = []): Promise<string[]> {
   const folders = (await readdir(scratchDir)).filter((name) => !kept.includes(name))
   const servers = (await processesIn(scratchDir)).filter(({ cwd }) => !kept.some((name) => cwd.startsWith(join(scratchDir, name))))

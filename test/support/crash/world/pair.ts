@@ -1,4 +1,4 @@
-/** A pair after a switch: one side takes writes, the other streams or is fenced, clients are sent to the first. */
+/** Checks a failover group after a role switch: one site is primary, the other is streaming or fenced, and DNS points to the primary. */
 import { readdir } from 'node:fs/promises'
 import type { PairSite } from '../../../../scripts/toolbox/pair.ts'
 import { RECORD } from '../../../../scripts/quickstart/names.ts'
@@ -16,7 +16,7 @@ export type Other = 'streaming' | 'fenced'
 
 export const sitesOf = ({ pair }: Stack): PairSite[] => [pair.primary, pair.standby]
 
-/** Which sides take writes at this moment. */
+/** Returns the names of the sites that currently accept writes. */
 export async function primariesOf(stack: Stack): Promise<string[]> {
   const asked = sitesOf(stack).map(async (site) => {
     const rows = await site.query('select pg_is_in_recovery() as standby').catch(() => [])
@@ -29,22 +29,22 @@ export async function highestEpoch(stack: Stack): Promise<number> {
   return Math.max(...(await Promise.all(sitesOf(stack).map(({ config }) => readEpoch(config)))))
 }
 
-/** What stands beside the data directories: a rebuilding leaves nothing there. */
+/** Lists the entries next to each site's data directory, to detect leftovers of a rebuild. */
 export async function foldersOf(stack: Stack): Promise<Record<string, string[]>> {
   return Object.fromEntries(await Promise.all(sitesOf(stack).map(async ({ name, dir }) => [name, (await readdir(dir)).sort()] as const)))
 }
 
-export interface Wanted {
+export interface ExpectedPairState {
   primary: string
   other: Other
-  /** Of both sides, or of each. */
+  /** One epoch for both sites, or an epoch per site. */
   epoch: number | Readonly<Record<string, number>>
   folders: Record<string, string[]>
-  /** A row that has to be there, by its note. */
+  /** The `note` of a row that must exist. */
   row: string
 }
 
-export async function pairProblems(stack: Stack, wanted: Wanted): Promise<string[]> {
+export async function pairProblems(stack: Stack, wanted: ExpectedPairState): Promise<string[]> {
   const [primary, other] = sitesOf(stack).sort(({ name }) => (name === wanted.primary ? -1 : 1)) as [PairSite, PairSite]
   const primaries = await primariesOf(stack)
   if (primaries.join() !== wanted.primary) return [`${primaries.join(' and ') || 'nobody'} takes writes instead of ${wanted.primary}`]
@@ -62,7 +62,7 @@ export async function pairProblems(stack: Stack, wanted: Wanted): Promise<string
   ]
 }
 
-async function epochProblems(stack: Stack, { primary, other, epoch }: Wanted): Promise<string[]> {
+async function epochProblems(stack: Stack, { primary, other, epoch }: ExpectedPairState): Promise<string[]> {
   const epochs = await Promise.all(sitesOf(stack).map(async ({ name, config }) => ({ name, at: await readEpoch(config) })))
   return epochs.flatMap(({ name, at }) => {
     const wanted = epochOf(epoch, name)
@@ -70,10 +70,10 @@ async function epochProblems(stack: Stack, { primary, other, epoch }: Wanted): P
   })
 }
 
-const epochOf = (epoch: Wanted['epoch'], site: string): number | undefined => (typeof epoch === 'number' ? epoch : epoch[site])
+const epochOf = (epoch: ExpectedPairState['epoch'], site: string): number | undefined => (typeof epoch === 'number' ? epoch : epoch[site])
 
-/** The promoted side keeps its own for a step that is sent again; any other is of a promotion that nobody settled. */
-async function intentProblems(stack: Stack, { primary, epoch }: Wanted): Promise<string[]> {
+/** Finds unresolved promotion intents. The promoted site keeps its current intent so that a retried step is idempotent. */
+async function intentProblems(stack: Stack, { primary, epoch }: ExpectedPairState): Promise<string[]> {
   const found = sitesOf(stack).map(async (site) => {
     const own = site.name === primary ? `promote-${epochOf(epoch, primary)}.json` : ''
     return (await listPromotionIntents(siteOf(stack.pair, site))).filter((name) => name !== own).map((name) => `${name} on ${site.name}`)
@@ -89,7 +89,7 @@ function unexpected(site: string, before: string[], now: string[]): string[] {
   ]
 }
 
-/** Nothing runs there, and a start is refused, whoever asks for it. */
+/** Checks that no process runs on the fenced site and that it cannot be started. */
 async function fencedProblems(stack: Stack, site: PairSite): Promise<string[]> {
   const started = await site.supervise('start').catch((error: Error) => ({ exitCode: 1, message: error.message }))
   const running = await processesIn(site.config.dataDir)

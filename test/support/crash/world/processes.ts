@@ -1,11 +1,11 @@
-/** Processes that a crash run's workers started, however long ago and whoever their parent is now. */
+/** Finds processes started by a crash run's workers, including orphans. */
 import { readdir, readFile, readlink } from 'node:fs/promises'
 import { until } from '../../../../src/process/wait.ts'
 import { CRASH_ENV } from '../plan.ts'
 
 /**
- * Lines for those that are still there after a moment; `mark` is part of the crash plan, which every child inherits. What works
- * in `except` is looked at by others.
+ * Describes the processes that are still running after 30 s. `mark` is part of the crash plan, which every child inherits. Processes
+ * working under the directory `except` are checked separately.
  */
 export async function markedProcesses(mark: string, except: string): Promise<string[]> {
   let left: string[] = []

@@ -1,4 +1,4 @@
-/** A source's part of the repository, looked at object by object: what is listed is whole, and nothing else is there. */
+/** Checks a source's objects in the repository: every listed recovery point is complete, and no other objects exist. */
 import {
   holdsPrefix,
   manifestKey,
@@ -17,7 +17,7 @@ export async function pointsOf(lane: Lane, source: string, repository = reposito
   return (await lane.services.catalog(repository)).listPoints(source)
 }
 
-/** Everything that should not be so. `fresh` are the points whose artifacts are read to their end. */
+/** Returns all problems found. The artifacts of the recovery points in `fresh` are read completely. */
 export async function repositoryProblems(
   lane: Lane,
   source: string,
@@ -56,7 +56,7 @@ async function unreadable({ config }: Lane, store: Store, point: string, manifes
   return problems
 }
 
-/** How many records of evidence the run left, and whether the chain is whole. */
+/** Checks that the run wrote exactly one evidence record and that the evidence chains are intact. */
 export async function evidenceProblems({ services, config }: Lane, source: string, runId: string): Promise<string[]> {
   const repository = repositoryOf({ config }, source)
   const [store, catalog] = [await services.store(repository), await services.catalog(repository)]

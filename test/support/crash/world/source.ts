@@ -1,4 +1,4 @@
-/** A source's own server: nothing of a run stays on it. */
+/** Checks that a run left no sessions, slots, prepared transactions or databases on a source's server. */
 import { until } from '../../../../src/process/wait.ts'
 import type { Row } from '../../../../scripts/toolbox/postgres.ts'
 
@@ -17,7 +17,7 @@ export interface Expected {
   databases?: readonly string[]
 }
 
-/** Sessions get a moment: a server sees only in time that its client was killed. */
+/** Waits up to 30 s for sessions to end, because the server takes time to notice a killed client. */
 export async function serverProblems(server: Server, { slots = [], databases = [] }: Expected = {}): Promise<string[]> {
   let sessions: string[] = []
   await until(

@@ -1,11 +1,11 @@
-/** `nats stream restore <folder>` and `nats stream ls`, as natscli 0.3.0 does them, written from its behaviour and not from the driver. */
+/** A stand-in for `nats stream restore <folder>` and `nats stream ls`. It is based on the behaviour of natscli 0.3.0, not on the driver. */
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { connect } from 'nats'
 
 const [noun, verb, folder = ''] = process.argv.slice(2)
 const { NATS_URL: servers = '127.0.0.1:4222', NATS_USER: token } = process.env
-// The option is the name of a user, or a token where there is no password.
+// natscli treats the user name as a token if no password is given.
 const nc = await connect({ servers, ...(token && { token }) })
 
 async function restore(): Promise<void> {

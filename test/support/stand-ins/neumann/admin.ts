@@ -1,4 +1,7 @@
-/** The command neumann-admin: asks a node by --addr or NEUMANN_ADDR; wal-replay works on a folder whose node is stopped. */
+/**
+ * A stand-in for the neumann-admin command. It contacts the node in --addr or NEUMANN_ADDR. `wal-replay` works on a stopped node's
+ * directory.
+ */
 import { parseArgs } from 'node:util'
 import { type Checked, checkFiles } from './check.ts'
 import { replay } from './replay.ts'
@@ -45,7 +48,7 @@ async function ask<T>(method: 'GET' | 'POST', path: string, addr = values.addr):
   return body
 }
 
-/** The leader knows of all; another node only of itself. */
+/** Fetches the cluster info from the leader if there is one, because only the leader knows every member's health. */
 async function leadersView(): Promise<Info> {
   const info = await ask<Info>('GET', '/admin/cluster')
   return info.leader_addr ? ask<Info>('GET', '/admin/cluster', info.leader_addr) : info

@@ -1,4 +1,4 @@
-/** The leader's archive_command, segment by segment in their order, each until it exits 0. */
+/** Runs archive_command on the leader for each segment in order, retrying until it exits with 0. */
 import { run } from '../../../../src/process/run.ts'
 import { messageOf } from '../../../../src/core/errors.ts'
 import type { Segment } from './log.ts'
@@ -19,12 +19,12 @@ export class Archiver {
     this.stopping = stopping
   }
 
-  /** Closed segments that the archive does not have. */
+  /** Closed segments that are not archived yet. */
   get pending(): Segment[] {
     return this.raft.folder.log.closed.filter(({ last }) => last > this.raft.archived)
   }
 
-  /** Called again and again. */
+  /** Called periodically. */
   async work(): Promise<void> {
     const { folder } = this.raft
     const { archive_command: command, archive_timeout: seconds } = folder.config.wal
@@ -32,7 +32,7 @@ export class Archiver {
     if (this.busy || !command || !this.raft.isLeader || performance.now() < this.notBefore) return
     this.busy = true
     try {
-      // What is not committed may yet be replaced: it has no place in an archive.
+      // Archive only committed entries, because uncommitted entries may still be replaced.
       for (const segment of this.pending.filter(({ last }) => last <= this.raft.commit)) await this.archive(segment, command)
     } catch (error) {
       this.failures++

@@ -1,4 +1,4 @@
-/** Reads every file of a node again and compares the checksums: verify-checksums. */
+/** Implements `verify-checksums`: reads every data file of a node and compares its checksums. */
 import { basename, join } from 'node:path'
 import { readRecords } from './entry.ts'
 import { logDir } from './folder.ts'
@@ -17,7 +17,7 @@ export function checkFiles(dir: string): Checked[] {
   return [
     ...snapshotFiles(dir).map((file) => check(file, () => readSnapshot(file))),
     ...segmentsIn(log).map(({ path }) => check(path, () => readRecords(path))),
-    // Entries may be on their way into these two.
+    // These two files may be in the middle of an append.
     ...[join(log, 'open.wal'), storeFile(dir)].map((file) => check(file, () => readRecords(file, { torn: true }))),
   ]
 }

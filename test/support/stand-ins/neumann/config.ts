@@ -1,4 +1,4 @@
-/** A node's etc/config.toml. */
+/** Reads and writes a node's etc/config.toml. */
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { parse, stringify } from 'smol-toml'
@@ -9,7 +9,7 @@ export interface Member {
 }
 export interface Config {
   node: { id: number }
-  /** Every node of the cluster, this one among them. */
+  /** All nodes of the cluster, including this node. */
   cluster: { members: Member[] }
   raft: {
     heartbeat_ms: number
@@ -22,7 +22,7 @@ export interface Config {
   wal: {
     /** Run for each closed segment until it exits 0: %p is its path, %f its name. Empty: segments are not archived. */
     archive_command: string
-    /** Seconds after which a segment with entries is closed, however small. */
+    /** Seconds after which a non-empty segment is closed, regardless of its size. */
     archive_timeout: number
     segment_bytes: number
   }

@@ -1,4 +1,4 @@
-/** One entry of the replicated log, and its line in a file: a CRC of what follows, then JSON. */
+/** Entries of the Raft log and their file format: one line per entry, with a CRC followed by JSON. */
 import { existsSync, readFileSync } from 'node:fs'
 import { basename } from 'node:path'
 import { crc32 } from 'node:zlib'
@@ -6,9 +6,9 @@ import { crc32 } from 'node:zlib'
 export interface Entry {
   index: number
   term: number
-  /** The leader's clock; grows with every entry, so that each moment is before or after it. */
+  /** The leader's clock. Strictly increasing, so that any time maps to one position in the log. */
   time: string
-  /** Absent in the entry that a new leader begins its term with. */
+  /** Absent in a no-op entry, such as the first entry of a leader's term. */
   key?: string
   /** Null deletes the key. */
   value?: string | null
@@ -25,10 +25,7 @@ export function encode(record: unknown): string {
   return `${sum(json)} ${json}\n`
 }
 
-/**
- * The records of a file. A last line that is not whole is what a killed process left: it is passed over where `torn` is
- * allowed. Any other damage throws.
- */
+/** Reads the records of a file. With `torn`, skips an incomplete last line left by a killed process. Throws on any other corruption. */
 export function readRecords<T>(file: string, { torn = false } = {}): T[] {
   const lines = existsSync(file) ? readFileSync(file, 'utf8').split('\n') : ['']
   const rest = lines.pop()

@@ -1,8 +1,8 @@
-/** Refusals that a client of a node gets. */
+/** Errors that a node returns to clients. */
 
 export class Refused extends Error {
   readonly status: number
-  /** Where it should ask instead. */
+  /** The id of the leader to redirect to. */
   readonly leader: number | undefined
   constructor(status: number, message: string, leader?: number) {
     super(message)

@@ -1,12 +1,12 @@
-/** Faults that a test orders with POST /_stand-in/fault: they hold until the next order; `{}` ends them. */
+/** Faults that a test injects with POST /_stand-in/fault. Each request replaces the previous faults, and `{}` clears them. */
 import { Refused } from './errors.ts'
 
 export interface Fault {
-  /** How long snapshots take, in the place of `snapshot_ms`. */
+  /** Snapshot duration. Overrides `snapshot_ms`. */
   snapshotMs?: number
-  /** A `held` snapshot stays in progress until the next order. */
+  /** A `held` snapshot stays in progress until the next fault request. */
   snapshot?: 'fails' | 'held'
-  /** Neither an entry nor a snapshot can be written. */
+  /** Makes client writes and snapshots fail with ENOSPC. */
   disk?: 'full'
 }
 

@@ -1,4 +1,4 @@
-/** Everything of one node on disk, opened: as a node does at its start, and as offline commands do. */
+/** Opens a node's data directory, at startup and for offline commands. */
 import { randomUUID } from 'node:crypto'
 import { join } from 'node:path'
 import { type Config, readConfig } from './config.ts'
@@ -19,26 +19,26 @@ export interface Folder {
   snapshotIndex: number
 }
 
-/** Throws where the newest snapshot, or a line that is not the last, is damaged. */
+/** Throws if the newest snapshot is corrupt, or any line other than a torn last line. */
 export function openFolder(dir: string): Folder {
   const config = readConfig(dir)
   const snapshot = newestSnapshot(dir)
   const { index, term, cluster, members } = snapshot?.header ?? { index: 0, term: 0, cluster: null, members: [] }
   const log = new Log(logDir(dir), { index, term }, config.wal.segment_bytes)
   const store = new Store(dir)
-  // The log and its snapshot are the truth: a store that is ahead of them belongs to data that was put aside.
+  // The Raft log and the snapshot are authoritative. Reload the store if it is ahead of the log or behind the snapshot.
   if (store.applied > log.last.index || store.applied < index) store.load(snapshot)
-  // A folder with nothing but a snapshot is a restored one: it is of the cluster that the snapshot was taken of.
+  // A directory with only a snapshot has been restored, so it belongs to the snapshot's cluster.
   const state = readState(dir) ?? { cluster, members, term: log.last.term, votedFor: null, paused: false, archived: 0 }
   return { dir, config, state, log, store, snapshotIndex: index }
 }
 
-/** Whether the node's members are those of its config: moved to other addresses, it must be initialized again. */
+/** Returns whether the stored members match the configuration. If the addresses have changed, the node must be initialized again. */
 export function hasItsMembers({ config, state }: Folder): boolean {
   return JSON.stringify(state.members) === JSON.stringify(config.cluster.members)
 }
 
-/** A new cluster that begins with what this folder holds. */
+/** Initializes a new cluster with this directory's data. */
 export function initialize(folder: Folder): void {
   Object.assign(folder.state, { cluster: randomUUID(), members: folder.config.cluster.members })
   writeState(folder.dir, folder.state)

@@ -1,4 +1,4 @@
-/** A node's HTTP API: for clients, for operators, for other nodes. */
+/** A node's HTTP API for clients, operators and peers. */
 import { type IncomingMessage, type Server, type ServerResponse, createServer } from 'node:http'
 import { addrOf } from './config.ts'
 import { Refused } from './errors.ts'
@@ -72,7 +72,7 @@ export function createNodeServer(node: Node): Server {
   return createServer((incoming, outgoing) => void answer(incoming, outgoing))
 }
 
-/** A follower sends to the leader, and says in words who that is. */
+/** Sends an error response. A follower redirects to the leader and names it in the body. */
 function refuse(outgoing: ServerResponse, error: Error, locationOf: (leader: number) => string | undefined): void {
   const { status, leader } = error instanceof Refused ? error : { status: 500, leader: undefined }
   const location = leader === undefined ? undefined : locationOf(leader)

@@ -1,4 +1,4 @@
-/** The write-ahead log: segments on disk, and in memory what is newer than the base. */
+/** The write-ahead log: segment files on disk, with the entries after `base` also in memory. */
 import { appendFileSync, existsSync, mkdirSync, readdirSync, renameSync, rmSync } from 'node:fs'
 import { join } from 'node:path'
 import { type Entry, type Place, encode, readRecords } from './entry.ts'
@@ -14,10 +14,10 @@ interface Range {
 const OPEN = 'open.wal'
 const padded = (index: number) => String(index).padStart(20, '0')
 
-/** `<first>-<last>.wal`: of committed entries, equal names mean equal bytes, whichever node wrote them. */
+/** Returns `<first>-<last>.wal`. For committed entries, segments with the same name are identical on all nodes. */
 export const segmentName = ({ first, last }: Range): string => `${padded(first)}-${padded(last)}.wal`
 
-/** The closed segments of a folder, oldest first; a folder that was only just restored has none. */
+/** Lists the closed segments in a directory, oldest first. A freshly restored node has none. */
 export function segmentsIn(dir: string): Segment[] {
   return (existsSync(dir) ? readdirSync(dir) : []).sort().flatMap((name) => {
     const [, first, last] = /^(\d{20})-(\d{20})\.wal$/.exec(name) ?? []
@@ -26,14 +26,14 @@ export function segmentsIn(dir: string): Segment[] {
 }
 
 export class Log {
-  /** The entry before the first that is in memory: a snapshot covers it. */
+  /** The position just before the first entry in memory. A snapshot covers it. */
   base: Place
   private entries: Entry[] = []
   private readonly dir: string
   private readonly segmentBytes: number
   private open: { first: number; bytes: number; since: number } | undefined
 
-  /** Reads what there is; entries up to `base` are left on disk for the archive. */
+  /** Loads the existing segments. Entries up to `base` stay on disk for archiving. */
   constructor(dir: string, base: Place, segmentBytes: number) {
     this.dir = dir
     this.base = base
@@ -45,7 +45,7 @@ export class Log {
     const [first] = this.entries
     if (first && first.index !== base.index + 1)
       throw new Error(`the log begins at ${first.index}, but the newest snapshot ends at ${base.index}`)
-    // Written anew, so that nothing is appended to a torn line.
+    // Rewrite the open segment, so that nothing is appended to a torn line.
     rmSync(this.openFile, { force: true })
     this.write(open)
   }
@@ -66,7 +66,7 @@ export class Log {
     return this.entries.at(-1)?.time
   }
 
-  /** Undefined where it is not in memory. */
+  /** Returns undefined if the entry is not in memory. */
   termAt(index: number): number | undefined {
     return index === this.base.index ? this.base.term : this.entries[index - this.base.index - 1]?.term
   }
@@ -100,7 +100,7 @@ export class Log {
     this.open = undefined
   }
 
-  /** Removes what was never committed, from this index on. */
+  /** Removes uncommitted entries, starting at index `from`. */
   truncate(from: number): void {
     const affected = [...this.closed.filter(({ last }) => last >= from).map(({ path }) => path), this.openFile]
     const kept = affected.flatMap((path) => readRecords<Entry>(path)).filter(({ index }) => index < from)
@@ -110,7 +110,7 @@ export class Log {
     this.write(kept)
   }
 
-  /** After a snapshot that came from elsewhere. */
+  /** Discards all entries and restarts at `base`, for example after installing the leader's snapshot. */
   reset(base: Place): void {
     for (const path of [...this.closed.map((segment) => segment.path), this.openFile]) rmSync(path, { force: true })
     this.open = undefined
@@ -118,7 +118,7 @@ export class Log {
     this.base = base
   }
 
-  /** Forgets entries up to the index, and removes their segments up to `archived`. */
+  /** Drops entries up to `index` from memory, and deletes their segments up to `archived`. */
   dropThrough(index: number, archived: number): void {
     const term = this.termAt(index)
     if (term !== undefined) {

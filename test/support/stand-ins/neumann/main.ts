@@ -1,4 +1,4 @@
-/** The stand-in for one Neumann node, as a process: node main.ts <folder>, with etc/config.toml in it. */
+/** A stand-in for one Neumann node. Usage: `node main.ts <folder>`, where the folder contains etc/config.toml. */
 import { addrOf } from './config.ts'
 import { openFolder } from './folder.ts'
 import { createNodeServer } from './http.ts'

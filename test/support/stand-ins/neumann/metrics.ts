@@ -1,4 +1,4 @@
-/** A node's metrics as Prometheus reads them. */
+/** A node's metrics in the Prometheus text format. */
 import type { Node } from './node.ts'
 
 export function metricsOf({ raft, folder, snapshotter, archiver }: Node): string {

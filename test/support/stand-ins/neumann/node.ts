@@ -1,4 +1,4 @@
-/** One running node: its parts, and what its admin API does with them. */
+/** A running node: its components and the operations of its admin API. */
 import { Archiver } from './archiver.ts'
 import { checkFiles } from './check.ts'
 import type { Entry } from './entry.ts'
@@ -51,7 +51,10 @@ export class Node {
     return this.snapshotter.begin()
   }
 
-  /** Followers hear of it with the next heartbeat, and keep it when they lead. No entry is on its way any more once this resolves. */
+  /**
+   * Pauses or resumes writes. Followers get the flag with the next heartbeat and keep it if elected. No write is in flight once this
+   * resolves.
+   */
   async pause(paused: boolean) {
     this.leadersOnly()
     this.folder.state.paused = paused

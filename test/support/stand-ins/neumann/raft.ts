@@ -1,6 +1,6 @@
 /**
- * One node of the cluster: a small Raft. What is its own: of the nodes that live and have the longest log, the one
- * with the lowest id stands for election, so that it is known beforehand who leads next.
+ * A small Raft implementation. Unlike in standard Raft, elections are deterministic: among the live nodes with the most recent log, the
+ * node with the lowest id is the candidate.
  */
 import { type Member, addrOf } from './config.ts'
 import type { Entry } from './entry.ts'
@@ -71,7 +71,7 @@ export class Raft {
     this.giveUp(late, 'not acknowledged by a majority in time: its outcome is unknown')
     if (this.replication) {
       this.replication.send()
-      // A leader that hears of no majority may have been replaced: it must not go on as one.
+      // A leader that cannot reach a majority may have been replaced, so it steps down.
       if (this.replication.heardWithin(this.silenceMs) + 1 < this.majority) this.follow(undefined)
     } else if (performance.now() - this.heardAt > election_ms) void this.onElectionTimeout()
   }
@@ -94,7 +94,7 @@ export class Raft {
     return ask<T>(peer, path, body, Math.max(timeoutMs, this.folder.config.raft.grace_ms))
   }
 
-  /** Resolves once a majority has the entry; rejects where that is not so in time, and then nobody knows. */
+  /** Resolves once a majority has the entry. Rejects on timeout or loss of leadership, in which case the outcome is unknown. */
   propose(data: Pick<Entry, 'key' | 'value'>): Promise<Entry> {
     const { log, state, store } = this.folder
     if (!this.isLeader) throw notLeader(this.leader)
@@ -142,7 +142,7 @@ export class Raft {
       const others = (await Promise.all(this.peers.map((peer) => this.ask<Standing>(peer, '/raft/status')))).filter(
         (other) => other !== undefined,
       )
-      // Somebody may have won while the others were asked.
+      // Another node may have been elected during the status requests.
       if (this.leader !== undefined || others.length + 1 < this.majority || others.some((other) => this.isBetter(other))) return
       Object.assign(state, { term: state.term + 1, votedFor: this.id })
       writeState(dir, state)
@@ -165,7 +165,7 @@ export class Raft {
   private lead(): void {
     this.leader = this.id
     this.replication = new Replication(this)
-    // Entries of earlier terms count as committed only once one of this term is.
+    // Entries from earlier terms are committed only once an entry from this term is committed.
     this.propose({}).catch(() => {})
   }
 
@@ -186,7 +186,7 @@ export class Raft {
     return { term: state.term, granted }
   }
 
-  /** Takes the node into a cluster where it is in none. False where the sender leads no more. */
+  /** Follows the sender, and joins its cluster if this node has none. Returns false if the sender's term is stale. */
   private accept({ cluster, members, term, leader, paused, archived }: Append): boolean {
     this.admit(cluster)
     const { state, dir } = this.folder
@@ -212,7 +212,7 @@ export class Raft {
     return answer(true)
   }
 
-  /** A snapshot in the place of entries that the leader has no more. */
+  /** Installs a snapshot that replaces entries which the leader has compacted. */
   onInstall(append: Append, text: string): Appended {
     const { log, state, store, dir } = this.folder
     if (!this.accept(append)) return { term: state.term, ok: false, last: log.last.index }
@@ -224,11 +224,11 @@ export class Raft {
       this.commit = snapshot.header.index
       this.folder.snapshotIndex = snapshot.header.index
     }
-    // What it has beyond that may not be what the leader has.
+    // Report only the commit index, because later entries may differ from the leader's.
     return { term: state.term, ok: true, last: this.commit }
   }
 
-  /** The lowest entry that every node which answers has; what follows may still have to be sent. */
+  /** The highest index that all responsive nodes have. Later entries may still need to be sent. */
   get heldByAll(): number {
     return this.replication?.heldByAll ?? this.commit
   }

@@ -1,4 +1,4 @@
-/** wal-replay: on a node that does not run, archived segments on top of its newest snapshot, to a moment and no further. */
+/** Implements `wal-replay`: applies archived segments to a stopped node's newest snapshot, up to a target time. */
 import { type Entry, readRecords } from './entry.ts'
 import { openFolder } from './folder.ts'
 import { segmentsIn } from './log.ts'
@@ -9,18 +9,18 @@ export interface Replayed {
   replayed: number
   index: number
   term: number
-  /** Of the last entry that was replayed; of the snapshot where none was. */
+  /** The time of the last replayed entry, or of the snapshot if no entry was replayed. */
   time: string | null
   total_entries: number
-  /** The first entry that was left out; absent where the archive ended. */
+  /** The first entry after the target. Absent if replay reached the end of the archive. */
   stopped_before?: { index: number; time: string }
 }
 
-/** Throws on a gap, on a damaged segment and where the snapshot is already past `until`. May be run again. */
+/** Idempotent. Throws on a gap, on a corrupt segment, or if the snapshot is later than `until`. */
 export function replay(dir: string, walDir: string, until: Date | undefined): Replayed {
   const folder = openFolder(dir)
   const { log, store, state } = folder
-  // The log that stands there may hold other entries than the archive: only the snapshot is begun with.
+  // Start from the snapshot alone, because the local entries may differ from the archive.
   const base = log.base
   log.reset(base)
   store.load(newestSnapshot(dir))
@@ -40,7 +40,7 @@ export function replay(dir: string, walDir: string, until: Date | undefined): Re
   return { ...result, total_entries: store.entries }
 }
 
-/** Entries after the index, each once, without a gap: segments of two leaders may overlap. */
+/** Yields the entries after index `after`, each once, because segments from different leaders may overlap. Throws on a gap. */
 function* archived(walDir: string, after: number): Generator<Entry> {
   let last = after
   for (const { path, name } of segmentsIn(walDir))

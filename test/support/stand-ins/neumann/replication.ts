@@ -1,4 +1,4 @@
-/** A leader's side: what each follower has, and sending it the rest. Lives for one term. */
+/** The leader's side of replication for one term: tracks each follower's position and sends the missing entries. */
 import { readFileSync } from 'node:fs'
 import type { Member } from './config.ts'
 import type { Raft } from './raft.ts'
@@ -9,7 +9,7 @@ interface Follower {
   member: Member
   next: number
   match: number
-  /** Of one that never answered: when the term began, so that it has time to. */
+  /** The time of the last reply. Initially the start of the term, so that the follower has time to answer. */
   heardAt: number
   busy: boolean
 }
@@ -50,7 +50,7 @@ export class Replication {
     }
   }
 
-  /** True where there is more to send. */
+  /** Sends one request. Returns true if more entries must be sent. */
   private async round(follower: Follower): Promise<boolean> {
     const { log } = this.raft.folder
     const install = follower.next <= log.base.index
@@ -94,7 +94,7 @@ export class Replication {
     return this.raft.ask<Appended>(member, '/raft/install', `${JSON.stringify(append)}\n${file ? readFileSync(file, 'utf8') : ''}`, 10_000)
   }
 
-  /** Commits what a majority has, this node among it. */
+  /** Commits the entries stored on a majority of nodes, counting the leader. */
   advance(): void {
     const { folder, majority, commit } = this.raft
     const held = [folder.log.last.index, ...this.followers.map(({ match }) => match)].sort((a, b) => b - a)

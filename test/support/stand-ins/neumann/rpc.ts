@@ -1,4 +1,4 @@
-/** What nodes say to each other, over HTTP. */
+/** The HTTP messages exchanged between nodes. */
 import type { Member } from './config.ts'
 import type { Entry, Place } from './entry.ts'
 import { send } from './request.ts'
@@ -12,7 +12,7 @@ export interface Append {
   entries: Entry[]
   commit: number
   paused: boolean
-  /** Through which entry segments are in the archive: nobody needs to keep those. */
+  /** The index of the last archived entry. Nodes do not need to keep segments up to it. */
   archived: number
 }
 export interface Appended {
@@ -34,11 +34,11 @@ export interface Standing {
   id: number
   cluster: string | null
   last: Place
-  /** Of this node's own knowledge, and only where it was heard lately. */
+  /** The leader known to this node, or null if it has not heard from a leader recently. */
   leader: number | null
 }
 
-/** Undefined where the node does not answer, or refuses. */
+/** Returns undefined if the node does not answer or returns an error. */
 export async function ask<T>(member: Member, path: string, body: unknown, timeoutMs: number): Promise<T | undefined> {
   try {
     const text = body === undefined || typeof body === 'string' ? body : JSON.stringify(body)
@@ -49,7 +49,7 @@ export async function ask<T>(member: Member, path: string, body: unknown, timeou
   }
 }
 
-/** The higher term wins, then the longer log, as Raft has it. */
+/** Orders Raft log positions by term, then by index. */
 export function compareLogs(a: Place, b: Place): number {
   return a.term - b.term || a.index - b.index
 }

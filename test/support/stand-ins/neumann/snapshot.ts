@@ -1,4 +1,4 @@
-/** Snapshot files: a header line with index, term and SHA-256, then every key with its value, a line each. */
+/** Snapshot files: a header line with index, term and SHA-256, followed by one line per key and value. */
 import { createHash } from 'node:crypto'
 import { existsSync, readFileSync, readdirSync } from 'node:fs'
 import { basename, join } from 'node:path'
@@ -9,9 +9,9 @@ export interface Header {
   format: 'neumann-snapshot/1'
   index: number
   term: number
-  /** Entries with data, from the first on: what `stats` calls total_entries. */
+  /** The total number of entries with data, reported by `stats` as total_entries. */
   entries: number
-  /** Of the last entry that is in it. */
+  /** The time of the last included entry. */
   time: string | null
   cluster: string
   members: Member[]
@@ -32,7 +32,7 @@ export function printSnapshot(header: Omit<Header, 'sha256' | 'format'>, rows: M
   return `${JSON.stringify({ format: 'neumann-snapshot/1', ...header, sha256: sha256(body) } satisfies Header)}\n${body}`
 }
 
-/** Throws where the checksum does not fit. */
+/** Throws on a checksum mismatch. */
 export function parseSnapshot(text: string, name: string): Snapshot {
   const end = text.indexOf('\n') + 1
   const body = text.slice(end)
@@ -57,7 +57,7 @@ export function snapshotFiles(dir: string): string[] {
 
 export const readSnapshot = (file: string): Snapshot => parseSnapshot(readFileSync(file, 'utf8'), basename(file))
 
-/** The newest one is the one that counts: where it is damaged nothing is taken in its place. */
+/** Reads the newest snapshot. Throws if it is corrupt, without falling back to an older snapshot. */
 export function newestSnapshot(dir: string): Snapshot | undefined {
   const file = snapshotFiles(dir).at(-1)
   return file === undefined ? undefined : readSnapshot(file)

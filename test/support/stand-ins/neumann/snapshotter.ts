@@ -1,4 +1,4 @@
-/** Takes a node's snapshots, one at a time, while it goes on serving; and drops the log that they make needless. */
+/** Takes a node's snapshots, one at a time and in the background, and compacts the Raft log afterwards. */
 import { setTimeout as pause } from 'node:timers/promises'
 import type { Faults } from './faults.ts'
 import { Refused } from './errors.ts'
@@ -18,13 +18,13 @@ export class Snapshotter {
     this.faults = faults
   }
 
-  /** Begins one and says what it will be called; how it went is for /metrics to tell. */
+  /** Starts a snapshot and returns its name. The outcome is reported through /metrics. */
   begin(): { name: string; index: number; term: number } {
     if (this.running) throw new Refused(409, 'a snapshot is in progress')
     const { log, store, state } = this.raft.folder
     const place = { index: store.applied, term: log.termAt(store.applied) ?? 0 }
     if (place.index === 0) throw new Refused(409, 'there is nothing to take a snapshot of')
-    // Copied now: writes that come while it is written are not in it.
+    // Serialize now, so that concurrent writes are not included.
     const text = printSnapshot(
       { ...place, entries: store.entries, time: store.time, cluster: state.cluster ?? '', members: state.members },
       store.rows,
@@ -56,7 +56,7 @@ export class Snapshotter {
     }
   }
 
-  /** Once enough entries came since the last. */
+  /** Starts a snapshot if `snapshot_entries` entries have been applied since the last snapshot. */
   whenDue(): void {
     const { folder } = this.raft
     const since = folder.store.applied - folder.snapshotIndex

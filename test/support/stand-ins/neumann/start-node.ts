@@ -8,17 +8,17 @@ import type { Fault } from './faults.ts'
 export interface NeumannNode {
   id: number
   url: string
-  /** Holds etc/, raft/ and store/. */
+  /** The data directory, which contains etc/, raft/ and store/. */
   dir: string
   readonly pid: number
   readonly running: boolean
-  /** Resolves once it answers; throws with what it said where it ends instead. */
+  /** Resolves once the node responds. Throws with the node's output if it exits instead. */
   start(): Promise<void>
-  /** May be called twice. */
+  /** Idempotent. */
   stop(): Promise<void>
   /** SIGKILL. */
   kill(): Promise<void>
-  /** Holds until the next call; `{}` ends it. */
+  /** Injects a fault until the next call. `{}` clears it. */
   fail(fault: Fault): Promise<void>
 }
 

@@ -1,6 +1,6 @@
 /**
- * A stand-in for Neumann, the home-grown replicated store of one of the teams that Holdfast is for: nobody outside has
- * it. A process for each node, with files, a log, elections and an admin API as that team's own pages describe them.
+ * A stand-in for Neumann, the proprietary replicated store of one of Holdfast's target teams. Each node is a process with files, a Raft
+ * log, elections and an admin API, modelled on that team's documentation.
  */
 import { mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { existsSync } from 'node:fs'
@@ -13,20 +13,20 @@ import { type Config, type Member, configFile, printConfig, readConfig } from '.
 import { type NeumannNode, createNode } from './start-node.ts'
 
 export type { NeumannNode } from './start-node.ts'
-/** To be put on PATH, for what runs the command by its name. */
+/** Add this directory to PATH for code that runs neumann-admin by name. */
 export const NEUMANN_BIN = import.meta.dirname
 
 export interface Neumann {
-  /** In the order of their ids, from 1. */
+  /** Ordered by id, starting at 1. */
   nodes: NeumannNode[]
   dir: string
-  /** Runs neumann-admin with NEUMANN_ADDR set to the node, the first that runs by default. Throws where it exits with another code. */
+  /** Runs neumann-admin against the node (by default the first running node). Throws unless it exits with `exitCode`. */
   admin(args: readonly string[], node?: NeumannNode, exitCode?: number): Promise<RunResult>
-  /** Waits until every node that runs names the same one, and that one runs. */
+  /** Waits until all running nodes agree on a running leader. */
   leader(): Promise<NeumannNode>
-  /** By way of any node; resolves once a majority has it. A null deletes. Throws where it is refused. */
+  /** Writes through any node and resolves once committed. A null value deletes the key. Throws if the write is refused. */
   put(key: string, value: string | null): Promise<{ index: number; term: number; time: string }>
-  /** Of one node's own store: the first that runs by default. */
+  /** Reads from a node's local store (by default the first running node). */
   get(key: string, node?: NeumannNode): Promise<string | undefined>
   metric(name: string, node: NeumannNode): Promise<number>
   stop(): Promise<void>
@@ -34,18 +34,18 @@ export interface Neumann {
 export interface NeumannOptions {
   nodes?: number
   dir?: string
-  /** Over the stand-in's defaults, for every node. */
+  /** Overrides the stand-in's defaults on every node. */
   raft?: Partial<Config['raft']>
   wal?: Partial<Config['wal']>
-  /** False: folders and configs only, as on machines where Neumann was just installed. */
+  /** If false, creates only the directories and configuration, like a fresh installation. */
   start?: boolean
   /** Interval at which `leader()` polls the nodes; 50 ms by default. */
   pollMs?: number
 }
 
 /**
- * Folders `<dir>/node-1`, …, each with `etc/config.toml`, `raft/` and `store/`. On a `dir` of an earlier one that
- * cluster goes on, on the same ports; a new one is initialized here, unless it is only prepared.
+ * Starts a cluster in `<dir>/node-1`, …, each with `etc/config.toml`, `raft/` and `store/`. An existing cluster in `dir` restarts on the
+ * same ports. A new cluster is initialized unless `start` is false.
  */
 export async function startNeumann(options: NeumannOptions = {}): Promise<Neumann> {
   const dir = options.dir ?? (await mkdtemp(join(tmpdir(), 'holdfast-neumann-')))

@@ -1,17 +1,17 @@
-/** What a node must not forget: its cluster, its term, its vote, whether writes are paused. */
+/** A node's persistent state: its cluster, term and vote, and whether writes are paused. */
 import { existsSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { replaceFile } from '../files.ts'
 import type { Member } from './config.ts'
 
 export interface State {
-  /** Null until the node is initialized or taken in by a leader. */
+  /** Null until the node is initialized or joins a leader's cluster. */
   cluster: string | null
   members: Member[]
   term: number
   votedFor: number | null
   paused: boolean
-  /** Through which entry the archive has all segments. */
+  /** The index up to which all segments are archived. */
   archived: number
 }
 

@@ -1,4 +1,4 @@
-/** The data: keys and values in memory, and in store/kv.db the entries that were applied since it was last written anew. */
+/** The key-value store. It lives in memory and is persisted in store/kv.db as a base followed by the applied entries. */
 import { appendFileSync, mkdirSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { replaceFile } from '../files.ts'
@@ -24,17 +24,17 @@ export class Store {
     mkdirSync(dirname(this.file), { recursive: true })
     const records = readRecords<Base | Row | Entry>(this.file, { torn: true })
     for (const record of records) this.take(record)
-    // A torn line goes; the log still has its entry.
+    // Drop a torn last line. Its entry is still in the Raft log.
     replaceFile(this.file, records.map(encode).join(''))
   }
 
-  /** Once the entry is committed. */
+  /** Applies a committed entry. */
   apply(entry: Entry): void {
     appendFileSync(this.file, encode(entry))
     this.take(entry)
   }
 
-  /** Becomes what the snapshot holds; without one, empty. */
+  /** Replaces the contents with the snapshot's, or empties the store if there is no snapshot. */
   load(snapshot: Snapshot | undefined): void {
     const { index, entries, time } = snapshot?.header ?? { index: 0, entries: 0, time: null }
     const rows = [...(snapshot?.rows ?? [])]
@@ -59,7 +59,7 @@ export class Store {
     }
   }
 
-  /** Rows of a table are keys that begin with its name and a slash; `kv` is all of them. */
+  /** Counts the keys with the prefix `<table>/`. The table `kv` counts all keys. */
   count(table: string): number {
     return table === 'kv' ? this.rows.size : [...this.rows.keys()].filter((key) => key.startsWith(`${table}/`)).length
   }

@@ -1,4 +1,4 @@
-/** One collection: its configuration in a file, its points in memory and in a log that is replayed at start. */
+/** A collection. Its configuration is in a file, and its points are in memory and in a journal that is replayed at startup. */
 import { appendFileSync, existsSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { replaceFile, wholeLines } from '../files.ts'
@@ -41,7 +41,7 @@ export class Collection {
   private operations = 0
   private written = 0
 
-  /** Reads it from its folder; throws where that holds no whole collection. */
+  /** Loads the collection from its directory. Throws if it is incomplete. */
   constructor(dir: string) {
     this.dir = dir
     this.state = parseJson(readFileSync(join(dir, STATE_FILE), 'utf8')) as State
@@ -64,7 +64,7 @@ export class Collection {
     return this.points.size
   }
 
-  /** By id, numbers before UUIDs: the order that scroll goes by. */
+  /** The points in scroll order: by id, with numbers before UUIDs. */
   get inOrder(): readonly Point[] {
     this.sorted ??= [...this.points.values()].sort((a, b) => compareIds(a.id, b.id))
     return this.sorted
@@ -74,7 +74,7 @@ export class Collection {
     return this.points.get(id)
   }
 
-  /** Written to the log, then applied; returns the number of the operation. */
+  /** Appends the operation to the journal, applies it, and returns the operation id. */
   write(operation: Operation): number {
     appendFileSync(join(this.dir, LOG_FILE), `${printJson(operation)}\n`)
     this.apply(operation)
@@ -102,7 +102,7 @@ export class Collection {
     replaceFile(join(this.dir, STATE_FILE), printJson(this.state))
   }
 
-  /** `points` counts a point that was written again twice until the server starts anew: the real one is off so, too. */
+  /** Like the real server, `points` counts an overwritten point twice until the next restart. */
   get payloadSchema(): Record<string, Index & { points: number }> {
     const again = this.written - this.points.size
     const schema = Object.entries(this.state.indexes).map(([field, index]) => {

@@ -1,4 +1,4 @@
-/** Collections, payload indexes, aliases and what the server says of itself. */
+/** Routes for collections, payload indexes, aliases and server information. */
 import type { Collection, Params } from './collection.ts'
 import { badInput, notFound } from './errors.ts'
 import { type Routes, Text } from './routing.ts'
@@ -12,7 +12,7 @@ interface AliasAction {
   rename_alias?: { old_alias_name: string; new_alias_name: string }
 }
 type Sections = Record<string, Record<string, unknown> | undefined>
-/** What PATCH changes; of the sections of a new collection those that are objects of their own. */
+/** The body of a request that creates or updates a collection, by section. */
 interface Given {
   [section: string]: unknown
 }
@@ -31,7 +31,7 @@ const DEFAULTS: Sections = {
   },
   wal_config: { wal_capacity_mb: 32, wal_segments_ahead: 0, wal_retain_closed: 1 },
 }
-/** Of a request and of a configuration the sections have different names. */
+/** Maps section names in a request to their names in the stored configuration. */
 const SECTIONS = { hnsw_config: 'hnsw_config', optimizers_config: 'optimizer_config', wal_config: 'wal_config' } as const
 const WHOLE = ['quantization_config', 'strict_mode_config', 'metadata'] as const
 const PARAMS = ['sharding_method', 'on_disk_payload', 'replication_factor', 'write_consistency_factor', 'read_fan_out_factor']
@@ -116,7 +116,7 @@ function update(collection: Collection, given: Given): void {
   collection.save()
 }
 
-/** Named vectors change one by one; the unnamed one goes by the name of nothing. */
+/** Merges changes into each named vector's settings. The empty name refers to the unnamed vector. */
 function merge(present: Sections | undefined, given: Sections | undefined): void {
   for (const [name, change] of Object.entries(given ?? {})) {
     const target = name === '' ? present : present?.[name]

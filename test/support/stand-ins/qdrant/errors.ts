@@ -1,4 +1,4 @@
-/** The errors of Qdrant's storage layer, with its words and its HTTP codes. */
+/** The errors of Qdrant's storage layer, with the real messages and HTTP status codes. */
 
 export class QdrantError extends Error {
   readonly status: number
@@ -15,9 +15,9 @@ export const forbidden = (text: string) => new QdrantError(403, `Forbidden: ${te
 export const notFound = (text: string) => new QdrantError(404, `Not found: ${text}`)
 export const exists = (text: string) => new QdrantError(409, `Wrong input: ${text}`)
 export const internal = (text: string) => new QdrantError(500, `Service internal error: ${text}`)
-/** What the stand-in does not do, said so that nobody takes it for Qdrant's own answer. */
+/** An unimplemented feature. The message names the stand-in, so that it is not mistaken for Qdrant's own response. */
 export const unknownHere = (text: string) => new QdrantError(501, `the stand-in for Qdrant does not know ${text}`)
 
-/** Named the wrong way round, as the real server does it: "expected" is what the file has. */
+/** The labels are swapped, as in the real server: "expected" is the file's actual checksum. */
 export const checksumMismatch = (ofFile: string, given: string) =>
   new QdrantError(400, `Checksum mismatch: expected ${ofFile}, actual ${given}`)

@@ -1,20 +1,20 @@
-/** Faults that a test orders with POST /_stand-in/fault. Each meets one request, the next that fits, and is gone. */
+/** Faults that a test injects with POST /_stand-in/fault. Each applies only to the next matching request. */
 import type { ServerResponse } from 'node:http'
 
 export interface Fault {
-  /** Of the request, without the query; `*` stands for anything. */
+  /** The request path without the query. `*` is a wildcard. */
   path: string
   method?: string
-  /** Waits so long before it looks at the request. */
+  /** Delay before the request is handled. */
   delayMs?: number
-  /** Does not look at the request until `POST /_stand-in/release`. Only the stand-in for Qdrant supports it. */
+  /** Blocks the request until `POST /_stand-in/release`. Only the stand-in for Qdrant supports it. */
   hold?: boolean
-  /** Answers with this status and does nothing. */
+  /** Responds with this status without handling the request. */
   status?: number
   error?: string
-  /** Cuts the connection after so many bytes of the reply's body. */
+  /** Closes the connection after this many bytes of the response body. */
   cutAfterBytes?: number
-  /** Gives a checksum that the snapshot does not have. */
+  /** Reports a wrong checksum for the snapshot. */
   wrongChecksum?: boolean
 }
 
@@ -28,7 +28,7 @@ const held: (() => void)[] = []
 
 export const hold = (): Promise<void> => new Promise((resolve) => held.push(resolve))
 
-/** By path: how many requests are held, their release, and the removal of all faults and held requests. */
+/** Control endpoints that count held requests, release them, or discard all faults and held requests. */
 export const CONTROLS: Record<string, () => number> = {
   '/_stand-in/held': () => held.length,
   '/_stand-in/release': () => held.splice(0).map((release) => release()).length,
@@ -45,7 +45,7 @@ function pattern(path: string): RegExp {
   return new RegExp(`^${path.replace(/[^\w*/-]/g, '\\$&').replaceAll('*', '.*')}$`)
 }
 
-/** Lets so many bytes of the body through and then breaks the connection, as a network does. */
+/** Simulates a network failure by closing the connection after `bytes` bytes of the body. */
 export function cutAfter(response: ServerResponse, bytes: number): void {
   let left = bytes
   const write = response.write.bind(response)

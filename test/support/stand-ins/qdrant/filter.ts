@@ -1,4 +1,4 @@
-/** The part of Qdrant's filters that a check of a backup needs: ids and exact values. */
+/** The subset of Qdrant's filters that verification checks need: ids and exact values. */
 import { unknownHere } from './errors.ts'
 import type { Point } from './collection.ts'
 

@@ -1,6 +1,6 @@
-/** JSON as Qdrant reads and writes it: ids and payloads have 64-bit integers, which JavaScript's numbers round. */
+/** JSON that preserves the 64-bit integers in Qdrant's ids and payloads, which JavaScript numbers would round. */
 
-// Node 22 and later know both; the library's types do not yet.
+// Node 22 and later support `JSON.rawJSON` and the reviver's `context`, but the type definitions do not yet.
 const { rawJSON } = JSON as unknown as { rawJSON(text: string): unknown }
 
 export function parseJson(text: string): unknown {

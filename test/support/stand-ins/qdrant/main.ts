@@ -1,4 +1,4 @@
-/** The stand-in for a Qdrant server, as a process: node main.ts --dir D --port P [--latency MS]; the key in QDRANT_API_KEY. */
+/** A stand-in for a Qdrant server. Usage: `node main.ts --dir D --port P [--latency MS]`, with the API key in QDRANT_API_KEY. */
 import { parseArgs } from 'node:util'
 import { collectionRoutes } from './collections.ts'
 import { pointRoutes } from './points.ts'

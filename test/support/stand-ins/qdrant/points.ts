@@ -1,4 +1,4 @@
-/** Points: upsert, delete, scroll, count, retrieve. */
+/** Routes for points: upsert, delete, scroll, count and retrieve. */
 import { type Collection, type Point, type PointId, compareIds } from './collection.ts'
 import { updated } from './collections.ts'
 import { badFormat, notFound } from './errors.ts'
@@ -81,7 +81,7 @@ function stored({ id, vector, payload }: Given, { state }: Collection): Point {
   return { id: checkedId(id), vector: storedVectors(vector, state.config.params), payload: payload ?? {} }
 }
 
-/** A UUID is written in many ways and is one id. */
+/** Validates a point id, and normalizes the different spellings of a UUID. */
 function checkedId(id: PointId): PointId {
   if (typeof id === 'bigint' || (Number.isInteger(id) && (id as number) >= 0)) return id
   const hex = typeof id === 'string' ? id.toLowerCase().replace(/^urn:uuid:|-/g, '') : ''

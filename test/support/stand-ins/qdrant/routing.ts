@@ -1,4 +1,4 @@
-/** The HTTP side: which handler a request is for, Qdrant's envelope around what it gives, its API key. */
+/** The HTTP layer: routing, Qdrant's response envelope and API key authentication. */
 import { type IncomingMessage, type Server, type ServerResponse, createServer } from 'node:http'
 import { setTimeout as pause } from 'node:timers/promises'
 import { QdrantError, badFormat } from './errors.ts'
@@ -6,7 +6,7 @@ import { CONTROLS, type Fault, cutAfter, hold, order, take } from './faults.ts'
 import { parseJson, printJson } from './json.ts'
 
 export interface Request {
-  /** What stands in the place of `{name}` in the route's path. */
+  /** The values of the `{name}` placeholders in the route's path. */
   params: Record<string, string>
   query: URLSearchParams
   incoming: IncomingMessage
@@ -14,7 +14,7 @@ export interface Request {
   body<T>(): Promise<T>
   fault: Fault | undefined
 }
-/** Gives the `result`; Accepted where the work goes on in the background; Streamed where it wrote the reply itself. */
+/** Returns the response's `result`, ACCEPTED if the work continues in the background, or STREAMED if the handler wrote the response. */
 type Handler = (request: Request) => unknown
 export const ACCEPTED = Symbol('accepted')
 export const STREAMED = Symbol('streamed')
@@ -26,7 +26,7 @@ export class Text {
     this.type = type
   }
 }
-/** By method and path: `GET /collections/{collection}`. */
+/** Handlers by method and path, such as `GET /collections/{collection}`. */
 export type Routes = Record<string, Handler>
 
 const OPEN = ['/', '/healthz', '/livez', '/readyz']
@@ -47,7 +47,7 @@ export function createQdrantServer(routes: Routes, options: { apiKey?: string | 
       if (control) return send(200, { result: control(), status: 'ok' })
       const fault = take(method, pathname)
       if (fault?.hold) await hold()
-      // Nobody waits for a slow reply once the server is told to stop.
+      // The timer is unreferenced, so that a delayed response does not block shutdown.
       await pause(options.latencyMs + (fault?.delayMs ?? 0), undefined, { ref: false })
       if (fault?.cutAfterBytes !== undefined) cutAfter(outgoing, fault.cutAfterBytes)
       if (fault?.status) throw new QdrantError(fault.status, fault.error ?? 'Service internal error: ordered by a test')
@@ -71,7 +71,7 @@ export function createQdrantServer(routes: Routes, options: { apiKey?: string | 
       else if (error instanceof QdrantError) send(error.status, { status: { error: error.message } })
       else send(500, { status: { error: `Service internal error: ${String((error as Error).stack)}` } })
     } finally {
-      // A reply that comes before the request's end would meet a closed connection otherwise.
+      // Drain the request. Otherwise an early response could be lost when the connection closes.
       incoming.resume()
     }
   }

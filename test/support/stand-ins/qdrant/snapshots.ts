@@ -1,4 +1,7 @@
-/** Snapshots: a tar of a collection's folder under `snapshots/<collection>/`, its SHA-256 in a file beside it. */
+/**
+ * Routes for snapshots. A snapshot is a tar of the collection's directory in `snapshots/<collection>/`, with its SHA-256 in a `.checksum`
+ * file.
+ */
 import { createHash } from 'node:crypto'
 import { copyFileSync, createReadStream } from 'node:fs'
 import { mkdir, readFile, readdir, realpath, rename, rm, stat, writeFile } from 'node:fs/promises'
@@ -39,7 +42,7 @@ export function snapshotRoutes(storage: Storage): Routes {
     },
     [`GET ${one}/{snapshot}`]: async ({ params, outgoing }) => {
       const file = await existing(storage, params)
-      // Without a length, as the real one: only size and checksum tell that it came whole.
+      // Like the real server, sends no Content-Length. Only the size and checksum reveal a truncated download.
       outgoing.writeHead(200, {
         'content-type': 'application/octet-stream',
         'content-disposition': `attachment; filename="${params['snapshot']}"`,
@@ -57,7 +60,7 @@ export function snapshotRoutes(storage: Storage): Routes {
   }
 }
 
-/** With `wait=false` the work goes on after the reply, and nobody hears how it ended. */
+/** With `wait=false`, the work continues after the response and the client never learns the outcome. */
 async function orAccepted(request: Request, work: () => Promise<unknown>): Promise<unknown> {
   if (request.query.get('wait') !== 'false') return work()
   work().catch((error) => process.stderr.write(`${request.incoming.url}: ${messageOf(error)}\n`))
@@ -68,7 +71,7 @@ async function create(storage: Storage, name: string) {
   const { dir } = storage.collection(name)
   const scratch = await storage.scratchFolder('snapshot')
   try {
-    // Copied in one go, between two writes: one moment of the collection.
+    // Copy synchronously, so that no write can interleave and the snapshot is consistent.
     for (const file of [STATE_FILE, LOG_FILE]) copyFileSync(join(dir, file), join(scratch, file))
     const made = join(scratch, 'made')
     await run({ program: 'tar', args: ['--blocking-factor=1', '-cf', made, '-C', scratch, STATE_FILE, LOG_FILE] })
@@ -89,7 +92,7 @@ async function describe(file: string) {
   return { name: basename(file), creation_time: mtime.toISOString().slice(0, 19), size, checksum }
 }
 
-/** The uploaded file stays among the snapshots of the collection, also where the recovery from it fails. */
+/** The uploaded file remains among the collection's snapshots, even if the recovery fails. */
 async function upload(storage: Storage, request: Request): Promise<unknown> {
   const collection = request.params['collection'] ?? ''
   storage.checkName(collection)
@@ -122,7 +125,7 @@ async function recover(storage: Storage, name: string, file: string): Promise<bo
   }
 }
 
-/** Only what lies among the snapshots; a link that leads out of them does not. */
+/** Resolves a `file:` URL. Rejects paths and symlinks that lead outside the snapshots directory. */
 async function localFile({ snapshotsDir }: Storage, location: string): Promise<string> {
   if (!location.startsWith('file:')) throw forbidden('recovery from a remote URL is disabled')
   const path = fileURLToPath(location)

@@ -1,6 +1,6 @@
 /**
- * A stand-in for Qdrant 1.19: no package registry carries the server. A process of its own with files, errors and
- * latency, made after the replies of a real one; test/stand-ins/qdrant.slow.test.ts asks both, where there is a real one.
+ * A stand-in for Qdrant 1.19, whose server is not in any package registry. It is a separate process with files, errors and latency,
+ * modelled on a real server's responses. test/stand-ins/qdrant.slow.test.ts also runs against a real server if one is available.
  */
 import { join } from 'node:path'
 import { type StandIn, type StandInOptions, startStandIn } from '../start.ts'

@@ -1,4 +1,4 @@
-/** Everything that the server keeps on disk: collections, aliases, snapshots. Read again at start. */
+/** The server's persistent data: collections, aliases and snapshots. Reloaded at startup. */
 import { existsSync, mkdirSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync } from 'node:fs'
 import { mkdtemp } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -8,7 +8,7 @@ import { badInput, exists, notFound } from './errors.ts'
 
 export class Storage {
   readonly snapshotsDir: string
-  /** Stands in the names of snapshots; one of its own for each server. */
+  /** Unique per server. Appears in snapshot names. */
   readonly peerId: number
   readonly aliases: Map<string, string>
   readonly collections = new Map<string, Collection>()
@@ -18,14 +18,14 @@ export class Storage {
     this.dir = dir
     this.snapshotsDir = join(dir, 'snapshots')
     for (const folder of ['collections', 'snapshots']) mkdirSync(join(dir, folder), { recursive: true })
-    // What a server that was killed had in the making.
+    // Remove temporary files left by a killed server.
     rmSync(join(dir, 'tmp'), { recursive: true, force: true })
     mkdirSync(join(dir, 'tmp'))
     const peer = join(dir, 'raft_state.json')
     if (!existsSync(peer)) writeFileSync(peer, JSON.stringify({ peer_id: Math.floor(Math.random() * 2 ** 50) }))
     this.peerId = (JSON.parse(readFileSync(peer, 'utf8')) as { peer_id: number }).peer_id
     this.aliases = new Map(Object.entries(existsSync(this.aliasFile) ? JSON.parse(readFileSync(this.aliasFile, 'utf8')) : {}))
-    // A folder that a killed server was making is no collection: nobody was told of it.
+    // Skip collections that a killed server left incomplete. Their creation was never acknowledged.
     const names = readdirSync(join(dir, 'collections')).filter((name) => Collection.isIn(this.folderOf(name)))
     for (const name of names) this.collections.set(name, new Collection(this.folderOf(name)))
   }
@@ -42,7 +42,7 @@ export class Storage {
     return mkdtemp(join(this.dir, 'tmp', `${purpose}-`))
   }
 
-  /** By its name or one of its aliases. */
+  /** Finds a collection by name or alias. */
   collection(name: string): Collection {
     const found = this.collections.get(this.aliases.get(name) ?? name)
     if (!found) throw notFound(`Collection \`${name}\` doesn't exist!`)
@@ -60,7 +60,7 @@ export class Storage {
     if (!/^(?!\.)[^<>:"/\\|?*\0]{1,255}$/.test(name)) throw badInput(`collection name cannot be "${name}"`)
   }
 
-  /** Its aliases go with it; its snapshots stay. False where there is none. */
+  /** Deletes a collection and its aliases, but not its snapshots. Returns false if it does not exist. */
   delete(name: string): boolean {
     const found = this.collections.delete(name)
     rmSync(this.folderOf(name), { recursive: true, force: true })
@@ -70,7 +70,7 @@ export class Storage {
     return found
   }
 
-  /** All of the changes or none. */
+  /** Applies the changes atomically. */
   changeAliases(change: (aliases: Map<string, string>) => void): void {
     const changed = new Map(this.aliases)
     change(changed)
@@ -79,7 +79,7 @@ export class Storage {
     replaceFile(this.aliasFile, JSON.stringify(Object.fromEntries(changed)))
   }
 
-  /** Puts the collection of a folder in the place of one that there may be. */
+  /** Installs the collection in `folder` under `name`, replacing any existing collection. */
   replace(name: string, folder: string): void {
     const found = this.collections.get(name)
     const wanted = new Collection(folder).state.config.params

@@ -1,4 +1,4 @@
-/** An uploaded file on its way to disk: in constant memory, however large it is. */
+/** Streams an uploaded file to disk in constant memory. */
 import { createHash, randomUUID } from 'node:crypto'
 import { createWriteStream } from 'node:fs'
 import type { IncomingMessage } from 'node:http'
@@ -15,7 +15,7 @@ export interface Received {
   digest: string
 }
 
-/** The file of the form's field `snapshot`, stored in the folder. Rejects where the request ends early or has none. */
+/** Stores the form field `snapshot` in `folder`. Rejects if the request is truncated or lacks that field. */
 export async function receive(incoming: IncomingMessage, folder: string): Promise<Received> {
   let file: Promise<Received> | undefined
   const cut = new AbortController()
@@ -27,7 +27,7 @@ export async function receive(incoming: IncomingMessage, folder: string): Promis
   try {
     await pipeline(incoming, form)
   } catch (error) {
-    // The form says nothing to the stream of its file: it would wait for the rest for ever.
+    // Busboy does not end the file stream on an error, so it would wait forever.
     cut.abort(error)
     await file?.catch(() => {})
     throw badRequest(`Multipart error: ${messageOf(error)}`)

@@ -1,4 +1,4 @@
-/** What Qdrant makes of a vector on its way in (32-bit floats, length 1 for Cosine) and on its way out. */
+/** Reproduces how Qdrant stores vectors (32-bit floats, normalized for Cosine) and returns them. */
 import { badInput } from './errors.ts'
 
 export interface VectorParams {
@@ -17,7 +17,7 @@ export type Vectors = Vector | Record<string, Vector>
 
 const isUnnamed = (vectors: VectorsConfig['vectors']): vectors is VectorParams => typeof vectors?.size === 'number'
 
-/** A point's vectors as they are stored. Throws Qdrant's error where they do not fit the collection. */
+/** Converts a point's vectors to their stored form. Throws Qdrant's error if they do not match the collection. */
 export function storedVectors(given: Vectors | undefined, config: VectorsConfig): Vectors {
   if (Array.isArray(given)) {
     if (!isUnnamed(config.vectors)) throw badInput('Not existing vector name error: ')
@@ -49,7 +49,7 @@ function storedRow(row: number[], { size, distance }: VectorParams): number[] {
   if (row.length !== size) throw badInput(`Vector dimension error: expected dim: ${size}, got ${row.length}`)
   const floats = row.map(Math.fround)
   const square = floats.reduce((sum, value) => sum + value * value, 0)
-  // What is of length 1 already is left as it is: a vector that was read and is written again does not change.
+  // Do not normalize a unit vector again, so that reading and rewriting a vector does not change it.
   const asIs = distance !== 'Cosine' || square < Number.EPSILON || Math.abs(square - 1) <= 1e-6
   return (asIs ? floats : floats.map((value) => value / Math.sqrt(square))).map(shortest)
 }
@@ -60,7 +60,7 @@ function storedSparse({ indices, values }: Sparse): Sparse {
   return { indices: order.map((place) => indices[place] ?? 0), values: order.map((place) => shortest(values[place] ?? 0)) }
 }
 
-/** The shortest decimal that means the same 32-bit float: what Qdrant prints. */
+/** Returns the shortest decimal that represents the same 32-bit float, as Qdrant prints it. */
 function shortest(value: number): number {
   const float = Math.fround(value)
   for (let digits = 6; digits < 9; digits++) {
@@ -72,7 +72,7 @@ function shortest(value: number): number {
 
 let turn = 0
 
-/** Qdrant keeps names in a hash map: their order differs from reply to reply. */
+/** Varies the order of named vectors between responses, because Qdrant keeps them in a hash map. */
 export function printedVectors(stored: Vectors, only?: readonly string[]): Vectors {
   if (Array.isArray(stored)) return stored
   const named = Object.entries(stored as Record<string, Vector>).filter(([name]) => !only || only.includes(name))

@@ -1,4 +1,4 @@
-/** A raft snapshot as an archive: written as OpenBao writes it, read with its words for what is damaged. */
+/** Writes and reads Raft snapshot archives in OpenBao's format, with OpenBao's error messages for corruption. */
 import { createHash } from 'node:crypto'
 import { gunzipSync, gzipSync } from 'node:zlib'
 
@@ -33,7 +33,7 @@ function header(name: string, size: number): Buffer {
   return block
 }
 
-/** Throws with what OpenBao says. */
+/** Throws OpenBao's error message if the archive is corrupt. */
 export function unpack(archive: Buffer): Record<string, Buffer> {
   const files = members(decompressed(archive))
   const sums = files['SHA256SUMS']?.toString('utf8') ?? ''
@@ -45,7 +45,7 @@ export function unpack(archive: Buffer): Record<string, Buffer> {
   return files
 }
 
-/** Go reads while it decompresses: a flipped bit is found by the hash of a member before it is found by gzip. */
+/** OpenBao reads while it decompresses, so a member's hash check detects a flipped bit before gzip's checksum does. */
 function decompressed(archive: Buffer): Buffer {
   try {
     return gunzipSync(archive)

@@ -1,4 +1,4 @@
-/** What a Vault keeps: one file, encrypted under a root key that is in memory only while the node is unsealed. */
+/** The Vault stand-in's storage: one file, encrypted with a root key that is in memory only while the node is unsealed. */
 import { createCipheriv, createDecipheriv, randomBytes, randomUUID } from 'node:crypto'
 import { existsSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
@@ -11,7 +11,7 @@ export interface Mount {
   description: string
 }
 
-/** All of it is in a snapshot, so that a node takes over the name, the tokens and the keys of what it is restored from. */
+/** A snapshot includes all of this, so a restored node takes over the source's name, tokens and keys. */
 export interface Contents {
   clusterId: string
   clusterName: string
@@ -19,7 +19,7 @@ export interface Contents {
   auth: Record<string, Mount>
   policies: Record<string, Policy>
   tokens: Record<string, string[]>
-  /** By mount and path: the versions of a secret, null where one was deleted. */
+  /** The versions of each secret, by mount and path. Null marks a deleted version. */
   secrets: Record<string, Record<string, unknown[]>>
   /** By token and path. */
   cubbyholes?: Record<string, unknown>
@@ -31,7 +31,7 @@ interface Stored {
   box: string
 }
 
-/** Of the node, and not of what it stores: a restore leaves it. */
+/** The node's own state, which is not replaced by a restore. */
 interface Raft {
   index: number
   term: number
@@ -62,12 +62,12 @@ export class Barrier {
     return this.initialized ? (JSON.parse(readFileSync(this.files.state, 'utf8')) as Stored) : undefined
   }
 
-  /** The file as it is on the disk: what a snapshot has as state.bin. */
+  /** The raw file, which becomes state.bin in a snapshot. */
   get bytes(): Buffer {
     return readFileSync(this.files.state)
   }
 
-  /** A share is the root key and a number, which is no secret sharing: enough are asked for all the same. */
+  /** Each share is just the root key plus a number, not real secret sharing. The threshold is still enforced. */
   initialize(shares: number, threshold: number): { keys: string[]; rootToken: string } {
     const key = randomBytes(KEY_BYTES)
     const rootToken = `s.${randomBytes(12).toString('hex')}`
@@ -86,7 +86,7 @@ export class Barrier {
     return { keys, rootToken }
   }
 
-  /** Throws what Vault says of keys that do not fit, once enough were given. */
+  /** Adds a key share. Once the threshold is reached, unseals the node or throws Vault's error for wrong keys. */
   unseal(share: string): void {
     const { threshold = 1, box = '' } = this.stored ?? {}
     if (!this.progress.includes(share)) this.progress.push(share)
@@ -118,7 +118,7 @@ export class Barrier {
     return seal(this.key, text)
   }
 
-  /** Whether this node's own keys open it. */
+  /** Returns whether this node's root key decrypts `box`. */
   opens(box: string): boolean {
     try {
       return this.key !== undefined && open(this.key, box) !== ''
@@ -127,7 +127,7 @@ export class Barrier {
     }
   }
 
-  /** In the place of everything; the node stays unsealed where its keys fit. */
+  /** Replaces all stored data. Seals the node unless `stayOpen` is set, which requires the same root key. */
   replace(state: Buffer, index: number, stayOpen: boolean): void {
     const stored = JSON.parse(state.toString('utf8')) as Stored
     const { key } = this

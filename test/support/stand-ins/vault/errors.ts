@@ -1,4 +1,4 @@
-/** What Vault answers with a status that is not a good one: `{"errors": […]}`. */
+/** An error that is sent as Vault's error response: `{"errors": […]}`. */
 export class VaultError extends Error {
   readonly status: number
   constructor(status: number, message = '') {

@@ -1,4 +1,4 @@
-/** The stand-in for an OpenBao or Vault node with raft storage, as a process: node main.ts --dir D --port P [--latency MS]. */
+/** A stand-in for an OpenBao or Vault node with Raft storage. Usage: `node main.ts --dir D --port P [--latency MS]`. */
 import { createServer, type IncomingMessage, type ServerResponse } from 'node:http'
 import { setTimeout as wait } from 'node:timers/promises'
 import { parseArgs } from 'node:util'
@@ -8,7 +8,7 @@ import { VaultError } from './errors.ts'
 import { allows, capabilitiesOf } from './policies.ts'
 import { type Asked, openRoutes, sealStatus, tokenRoutes } from './routes.ts'
 import { askSecrets } from './secrets.ts'
-import { sendSnapshot, takeSnapshot } from './snapshots.ts'
+import { sendSnapshot, restoreSnapshot } from './snapshots.ts'
 
 const { values } = parseArgs({ options: { dir: { type: 'string' }, port: { type: 'string' }, latency: { type: 'string', default: '0' } } })
 if (!values.dir || !values.port) throw new Error('node main.ts --dir D --port P')
@@ -53,7 +53,7 @@ async function answer(request: IncomingMessage, response: ServerResponse): Promi
   if (path === SNAPSHOT && method === 'GET') return sendSnapshot(barrier, address, response)
   if (path === SNAPSHOT || path === `${SNAPSHOT}-force`) {
     if (method !== 'POST' && method !== 'PUT') throw new VaultError(405, 'unsupported operation')
-    takeSnapshot(barrier, body, path !== SNAPSHOT)
+    restoreSnapshot(barrier, body, path !== SNAPSHOT)
     return reply(response, 204)
   }
   const found = routed(guarded, asked) ?? { body: askSecrets(barrier, asked) }

@@ -1,6 +1,6 @@
-/** Policies as far as a backup meets them: capabilities of paths, a star at the end, and sudo where Vault asks for it. */
+/** The subset of Vault's policies that backups need: capabilities per path, a trailing wildcard, and sudo. */
 
-/** By path: what is allowed there. */
+/** Capabilities by path. */
 export type Policy = Record<string, string[]>
 
 const SUDO = ['sys/seal']
@@ -11,14 +11,14 @@ const BY_METHOD: Record<string, string[]> = {
   PUT: ['create', 'update'],
   DELETE: ['delete'],
 }
-/** What every token may. */
+/** The policy that applies to every token. */
 const DEFAULT: Policy = {
   'auth/token/lookup-self': ['read'],
   'sys/capabilities-self': ['update'],
   'cubbyhole/*': ['create', 'read', 'update', 'delete'],
 }
 
-/** HCL as people write it: `path "sys/mounts" { capabilities = ["read"] }`. */
+/** Parses simple HCL, such as `path "sys/mounts" { capabilities = ["read"] }`. */
 export function parsePolicy(text: string): Policy {
   const blocks = text.matchAll(/path\s+"([^"]+)"\s*\{\s*capabilities\s*=\s*\[([^\]]*)\]\s*\}/g)
   return Object.fromEntries(

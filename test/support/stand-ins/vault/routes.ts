@@ -1,4 +1,4 @@
-/** The paths that a backup meets, with OpenBao's replies. A handler gives the body, or nothing for 204. */
+/** The routes that backups use, with OpenBao's responses. A handler returns the body, or undefined for 204. */
 import { capabilitiesOf, parsePolicy } from './policies.ts'
 import type { Barrier, Contents, Mount } from './barrier.ts'
 import { VaultError } from './errors.ts'
@@ -8,14 +8,14 @@ export const VERSION = '2.6.2'
 
 export interface Asked {
   method: string
-  /** Without /v1/. */
+  /** The path without the /v1/ prefix. */
   path: string
   token: string
   json<T>(): T
 }
 type Handler = (asked: Asked, match: string[]) => object | undefined
 
-/** Answered without a token, and some of them while sealed. */
+/** Routes that need no token. Some also work while the node is sealed. */
 export function openRoutes(barrier: Barrier, address: string): [RegExp, Handler][] {
   return [
     [/^GET sys\/init$/, () => ({ initialized: barrier.initialized })],
@@ -73,14 +73,14 @@ function leader({ raft, contents }: Barrier, address: string) {
   return { ha_enabled: true, is_self: true, ...at, raft_committed_index: index, raft_applied_index: index }
 }
 
-/** One port up, as Vault has it. */
+/** By Vault's convention, the cluster port is the API port plus one. */
 const clusterAddress = (address: string) => `https://${raftAddress(address)}`
 export function raftAddress(address: string): string {
   const [host = '', port] = address.split(':')
   return `${host}:${Number(port) + 1}`
 }
 
-/** With a token that may; `save` writes what was changed. */
+/** Routes that need an authorized token. Changes are saved immediately. */
 export function tokenRoutes(barrier: Barrier): [RegExp, Handler][] {
   const all = (): Contents => barrier.contents as Contents
   const changed = (): undefined => barrier.save() as undefined

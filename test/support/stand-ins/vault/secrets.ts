@@ -1,4 +1,4 @@
-/** KV version 2: data, and the listing of names under metadata. */
+/** The KV version 2 secrets engine: reading, writing, deleting and listing secrets. */
 import type { Barrier } from './barrier.ts'
 import { VaultError } from './errors.ts'
 import type { Asked } from './routes.ts'
@@ -25,7 +25,7 @@ export function askSecrets(barrier: Barrier, { method, path, json }: Asked): obj
   return method === 'DELETE' ? undefined : { data: { version: secrets[name]?.length } }
 }
 
-/** One level, folders with a slash, in order; 404 where there is none. */
+/** Lists one level, sorted, with a trailing slash on folders. Throws 404 if it is empty. */
 function listed(names: readonly string[], folder: string): string[] {
   const prefix = folder === '' || folder.endsWith('/') ? folder : `${folder}/`
   const below = names.filter((name) => name.startsWith(prefix)).map((name) => name.slice(prefix.length).replace(/\/.*$/, '/'))

@@ -1,4 +1,4 @@
-/** sys/storage/raft/snapshot and snapshot-force. */
+/** Implements sys/storage/raft/snapshot and snapshot-force. */
 import type { ServerResponse } from 'node:http'
 import { pack, sumsOf, unpack } from './archive.ts'
 import type { Barrier } from './barrier.ts'
@@ -7,7 +7,7 @@ import { raftAddress } from './routes.ts'
 
 const CHUNK = 16 * 1024
 
-/** Chunked and without a length, as OpenBao sends it. */
+/** Sends the snapshot chunked and without Content-Length, as OpenBao does. */
 export function sendSnapshot(barrier: Barrier, address: string, response: ServerResponse): void {
   const { raft, bytes: state } = barrier
   const servers = [{ Suffrage: 0, ID: raft.nodeId, Address: raftAddress(address) }]
@@ -27,7 +27,7 @@ export function sendSnapshot(barrier: Barrier, address: string, response: Server
   response.end()
 }
 
-export function takeSnapshot(barrier: Barrier, archive: Buffer, force: boolean): void {
+export function restoreSnapshot(barrier: Barrier, archive: Buffer, force: boolean): void {
   const files = read(archive)
   const own = barrier.opens(files['SHA256SUMS.sealed']?.toString('utf8') ?? '')
   if (!own && !force)
