@@ -7,10 +7,11 @@ import { createToken } from '../src/server/auth/tokens.ts'
 import { parseConfig } from '../src/config/load.ts'
 import type { Role } from '../src/contract/constants.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import { assessHealth } from '../src/status/health.ts'
-import type { Observations, Overview } from '../src/status/overview.ts'
+import { assessHealth, type Overview } from '../src/status/health.ts'
+import type { Observations } from '../src/status/overview.ts'
 import { createRefreshingCache, type RefreshingCache } from '../src/status/cache.ts'
-import { createWebServer, type WebContext } from '../src/server/server.ts'
+import type { WebContext } from '../src/server/api.ts'
+import { createWebServer } from '../src/server/server.ts'
 
 export interface SamplePage {
   state: RefreshingCache<Overview>

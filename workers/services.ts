@@ -29,7 +29,8 @@ import { createBandwidthLimiter } from '../src/repository/stream/upload.ts'
 import { openStore } from '../src/repository/stores/open.ts'
 import type { Store } from '../src/repository/stores/store.ts'
 import { createUnionReader } from '../src/repository/stores/union-store.ts'
-import { type FetchableWalArchive, hasWalObjects } from '../src/repository/wal/fetch.ts'
+import type { FetchableWalArchive } from '../src/repository/wal/layout.ts'
+import { hasWalObjects } from '../src/repository/wal/fetch.ts'
 
 export interface WiredServices extends Services {
   close(): Promise<void>

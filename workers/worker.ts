@@ -11,7 +11,7 @@ import { ErrorInterceptor } from '../activities/runtime/errors.ts'
 import { createAuditActivities } from '../activities/runtime/audit-log.ts'
 import { createKeyActivities } from '../activities/keys/check-and-rotate.ts'
 import { createLockActivities } from '../activities/runtime/lock.ts'
-import { ConcurrencyLimitInterceptor } from '../activities/runtime/concurrency-limit.ts'
+import { ConcurrencyLimitInterceptor, type LongActivityName } from '../activities/runtime/concurrency-limit.ts'
 import { createMigrateActivities } from '../activities/restore/migrate.ts'
 import { createNotifyActivities } from '../activities/runtime/notify.ts'
 import { createFailoverActivities } from '../activities/failover/dns-and-probes.ts'
@@ -104,7 +104,7 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
     ...createPitrActivities(services),
     ...createRestoreActivities(services),
     ...createSetActivities(services),
-  }
+  } satisfies Record<LongActivityName, unknown>
   const evidence = createAuditActivities(services)
   // The watchdog does not interrupt activities that change a live system: commits, copy-backs, migrations, application control and
   // failovers.

@@ -7,24 +7,7 @@
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
 import { NORMAL_PRIORITY, type SemaphoreTaskOptions, type Semaphore } from '../../src/repository/stream/semaphore.ts'
-import type { ImportActivities } from '../backup/import.ts'
-import type { BackupActivities } from '../backup/backup.ts'
-import type { ReplicationActivities } from '../replicas/replicate.ts'
 import { reportProgress } from './context.ts'
-import type { KeyActivities } from '../keys/check-and-rotate.ts'
-import type { VerifyActivities } from '../verify/verify.ts'
-import type { PitrActivities } from '../restore/point-in-time.ts'
-import type { RestoreActivities } from '../restore/restore.ts'
-import type { RetentionActivities } from '../retention/retention.ts'
-
-type DataActivities = ImportActivities &
-  BackupActivities &
-  ReplicationActivities &
-  KeyActivities &
-  VerifyActivities &
-  PitrActivities &
-  RestoreActivities &
-  RetentionActivities
 
 const LONG_ACTIVITIES = [
   'adoptBackup',
@@ -39,7 +22,10 @@ const LONG_ACTIVITIES = [
   'rotateKeys',
   'snapshot',
   'upload',
-] as const satisfies readonly (keyof DataActivities)[]
+] as const
+
+/** The name of an activity that is subject to the limit. workers/worker.ts checks at compile time that each name is registered. */
+export type LongActivityName = (typeof LONG_ACTIVITIES)[number]
 
 const isLongActivity = (step: string): boolean => (LONG_ACTIVITIES as readonly string[]).includes(step)
 

@@ -1,4 +1,4 @@
-/** Checks all sources for forbidden imports and import cycles. Exits with 1 if it finds any. */
+/** Checks all sources for forbidden imports and import cycles, including cycles through type imports. Exits with 1 if it finds any. */
 import { globSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { resolveImport, checkImport } from './arrows.ts'
@@ -19,7 +19,7 @@ export function lintImports(root: string): string[] {
     }
     graph.set(
       file,
-      imports.flatMap((found) => (found.typeOnly ? [] : (resolveImport(file, found.specifier) ?? []))),
+      imports.flatMap((found) => resolveImport(file, found.specifier) ?? []),
     )
   }
   return [...findings, ...findCycles(graph).map((cycle) => `${cycle[0]}: imports itself: ${cycle.join(' → ')}`)]

@@ -3,8 +3,23 @@ import type { LostWrites } from '../../src/contract/failover.ts'
 import { awaitStreaming, type PairSite } from '../toolbox/pair.ts'
 import { readWrittenIds, runWorkflow, type QuickstartSession } from '../quickstart/session.ts'
 import { findMissingIds, readWriterLog } from '../quickstart/writer-log.ts'
-import type { RoundReport } from './round.ts'
 import { awaitArchived } from './traffic.ts'
+
+export interface RoundReport {
+  round: number
+  /** How the primary was taken down. */
+  way: 'planned' | 'killed' | 'killed, its log out of reach'
+  rtoSeconds: number
+  acknowledged: number
+  /**
+   * Number of acknowledged writes that were missing on the new primary. `reportedLost` is the number of rows that the failback exported.
+   */
+  lost: number
+  reportedLost: number
+  failbackBy: string
+  failbackSeconds: number
+  backup: string
+}
 
 /** Returns the IDs of this round's acknowledged writes that are missing on the primary. */
 export async function findLostWrites({ writerLog, primary }: QuickstartSession): Promise<number[]> {

@@ -6,26 +6,10 @@ import { startLoad } from '../quickstart/load.ts'
 import { awaitUnattendedResult, type QuickstartSession, startWriter } from '../quickstart/session.ts'
 import { approveAs, lostWalPaths, crashWithWalLoss, killServer } from '../quickstart/steps-failover.ts'
 import { awaitWrites } from '../quickstart/writer-log.ts'
-import { findLostWrites, checkGuarantees } from './promises.ts'
+import { findLostWrites, checkGuarantees, type RoundReport } from './promises.ts'
 import type { Random } from './random.ts'
 import { startSlowBackups } from './slow-backups.ts'
 import { awaitArchived, generateWalTraffic } from './traffic.ts'
-
-export interface RoundReport {
-  round: number
-  /** How the primary was taken down. */
-  way: 'planned' | 'killed' | 'killed, its log out of reach'
-  rtoSeconds: number
-  acknowledged: number
-  /**
-   * Number of acknowledged writes that were missing on the new primary. `reportedLost` is the number of rows that the failback exported.
-   */
-  lost: number
-  reportedLost: number
-  failbackBy: string
-  failbackSeconds: number
-  backup: string
-}
 
 /** The write IDs of round N start at N times this value, so that rounds do not overlap. */
 const IDS_PER_ROUND = 1e9

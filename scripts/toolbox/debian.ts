@@ -2,10 +2,9 @@
 import { existsSync, readFileSync } from 'node:fs'
 import { mkdir, rm, writeFile } from 'node:fs/promises'
 import { run } from '../../src/process/run.ts'
-import type { InstallProgress } from './ensure.ts'
 import { lookUpProgram } from './find.ts'
 import type { ToolboxProgram } from './programs.ts'
-import { withProgressMessages } from './progress.ts'
+import { withProgressMessages, type InstallProgress } from './progress.ts'
 
 const FILE_MARKER = "# Put here by Holdfast's toolbox while it installs packages; removed afterwards.\n"
 /** Package scripts run this file before they start a service. Exit code 101 forbids the start. */

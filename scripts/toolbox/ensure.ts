@@ -7,8 +7,7 @@ import { lookUpProgram } from './find.ts'
 import { cacheDir, ENGINES, FAST_SUITE, OPTIONAL, PAIR, type ToolboxProgram } from './programs.ts'
 import { installPinned } from './ready.ts'
 import { installFromReleases, canUnpackDebian } from './releases.ts'
-
-export type InstallProgress = (line: string) => void
+import type { InstallProgress } from './progress.ts'
 
 export interface EnsureOptions {
   /** The programs to install. Defaults to `PAIR` and `ENGINES`. */

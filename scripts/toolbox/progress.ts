@@ -1,5 +1,6 @@
 /** Progress messages for slow installation steps. */
-import type { InstallProgress } from './ensure.ts'
+
+export type InstallProgress = (line: string) => void
 
 const EVERY_MS = 10_000
 

@@ -1,9 +1,8 @@
 /** Formats the state of sources, replicas and repositories for the terminal. */
 import { formatBytes, formatConfigSize, formatDuration } from '../core/format.ts'
 import type { RepositoryUsage } from '../core/quota.ts'
-import { formatHealthHeadline, formatReasonTitle } from '../status/health.ts'
+import { formatHealthHeadline, formatReasonTitle, type SourceOverview, type Overview } from '../status/health.ts'
 import { describeMissedObjective, type SourceStatus } from '../status/source-status.ts'
-import type { Overview, SourceOverview } from '../status/overview.ts'
 import type { SourceStats } from '../status/source-stats.ts'
 import { formatColumns } from './output.ts'
 

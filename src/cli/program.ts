@@ -17,7 +17,7 @@ import { WAL_COMMAND_GROUP } from './commands/wal.ts'
 import type { CliWiring } from './context.ts'
 import type { Streams } from './output.ts'
 
-export { type ActionWrapper, EXIT_MEANINGS } from './build-program.ts'
+export { EXIT_MEANINGS } from './build-program.ts'
 
 const COMMAND_GROUPS: Readonly<Record<string, CommandGroup>> = {
   'Setting up:': addSetupCommands,

@@ -2,7 +2,22 @@
 import { readFile } from 'node:fs/promises'
 import { createSigner, derivePublicKey, type Signer } from '../repository/catalog/signing.ts'
 import { HoldfastError } from '../core/errors.ts'
-import type { Config } from './schema.ts'
+
+// These types are not derived from `Config`, because the schema imports the drivers, which depend on this module.
+
+/** The public age keys in the `encryption` section of the configuration. */
+interface RecipientSettings {
+  recipients: readonly string[]
+  breakGlass?: string | undefined
+}
+
+/** The `signing` section of the configuration. */
+interface SigningSettings {
+  keyId: string
+  privateKeyFile?: string | undefined
+  /** Base64-encoded public keys by key ID. */
+  publicKeys: Record<string, string>
+}
 
 const KEY_FILE_HINTS = {
   identity: 'correct the path (encryption.identityFile, --identity); the file must have the age identity of one of the recipients',
@@ -25,7 +40,7 @@ export async function readKeyFile(what: keyof typeof KEY_FILE_HINTS, file: strin
 }
 
 /** Returns the age recipients that new data is encrypted for, including the break-glass key. */
-export function listRecipients({ recipients, breakGlass }: Pick<Config['encryption'], 'recipients' | 'breakGlass'>): string[] {
+export function listRecipients({ recipients, breakGlass }: RecipientSettings): string[] {
   return [...new Set(breakGlass === undefined ? recipients : [...recipients, breakGlass])]
 }
 
@@ -35,7 +50,7 @@ export function listRecipients({ recipients, breakGlass }: Pick<Config['encrypti
  * @throws KEY_MISSING if the private key cannot be read.
  * @throws CONFIG_INVALID if the private key does not match the public key of `keyId`, because its signatures could not be verified.
  */
-export async function openSigner({ keyId, privateKeyFile: file, publicKeys }: Config['signing']): Promise<Signer | undefined> {
+export async function openSigner({ keyId, privateKeyFile: file, publicKeys }: SigningSettings): Promise<Signer | undefined> {
   if (!file) return undefined
   const privateKeyPem = await readKeyFile('signing key', file)
   const own = Buffer.from(derivePublicKey(privateKeyPem, { keyId, file }), 'base64')

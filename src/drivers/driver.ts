@@ -11,7 +11,7 @@ import type { EntryGap } from '../core/log-segments.ts'
 import type { RecoveryWindows } from '../core/pitr-plan.ts'
 import type { Command } from '../process/command.ts'
 import type { ArchivedWalFile } from '../repository/wal/list.ts'
-import type { FetchableWalArchive } from '../repository/wal/fetch.ts'
+import type { FetchableWalArchive } from '../repository/wal/layout.ts'
 
 /** A progress report for the operator. */
 export interface Progress {

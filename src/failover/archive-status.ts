@@ -6,8 +6,22 @@ import { chown, mkdir, readdir, rename, stat, writeFile } from 'node:fs/promises
 import { join } from 'node:path'
 import { run } from '../process/run.ts'
 import { ifMissing } from '../repository/stores/missing-files.ts'
-import type { ArchivePush } from './promote/drain.ts'
 import { type Site, siteUser } from './site.ts'
+import type { Command } from '../process/command.ts'
+
+/** A file in pg_wal to be archived. */
+export interface WalFileToArchive {
+  name: string
+  path: string
+  /** A directory that contains `global/pg_control`, for programs that read it. In the data directory, fencing may have renamed the file. */
+  pgPath: string
+}
+
+/**
+ * Builds the command that archives one file, like `archive_command` but with an absolute path. The command runs as the site's operating
+ * system user unless it names another.
+ */
+export type ArchivePush = (file: WalFileToArchive) => Command
 
 /** Matches a segment, a partial segment from a promotion, or a timeline history file. */
 const ARCHIVABLE_FILE = /^([0-9A-F]{8})([0-9A-F]{16}(\.partial)?|\.history)$/

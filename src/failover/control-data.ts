@@ -5,7 +5,6 @@ import { join } from 'node:path'
 import { HoldfastError } from '../core/errors.ts'
 import { run } from '../process/run.ts'
 import { pathExists } from '../repository/stores/missing-files.ts'
-import type { Site } from './site.ts'
 
 export interface SiteControlData {
   /** Cluster state, such as `shut down`, `in production` or `in archive recovery`. */
@@ -67,7 +66,7 @@ export function parseControlData(text: string): SiteControlData {
  * Runs pg_controldata for the site.
  * @throws NOT_FOUND if the data directory has no control file under either name.
  */
-export async function readSiteControlData(site: Site): Promise<SiteControlData> {
+export async function readSiteControlData(site: { dataDir: string; binDir: string; signal?: AbortSignal }): Promise<SiteControlData> {
   return withControlFileDir(site, async (dir) => {
     const { stdout } = await run(
       { program: join(site.binDir, 'pg_controldata'), args: ['-D', dir], env: { LC_ALL: 'C' } },

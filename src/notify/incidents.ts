@@ -5,8 +5,9 @@ import { formatLocalTime, getLocalTimeZone, plural } from '../core/format.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { runName } from '../temporal/runs/format.ts'
 import { type GroupOverview, SWITCH_WORKFLOWS } from '../status/failover-groups.ts'
-import { REASONS, type HealthReason, formatReasonTitle } from '../status/health.ts'
-import { failedRuns, getRunSeriesKey, isManualRun, type Overview, type RunListing, type SourceOverview } from '../status/overview.ts'
+import { REASONS, type HealthReason, formatReasonTitle, type SourceOverview, type Overview } from '../status/health.ts'
+import type { RunListing } from '../temporal/runs/describe.ts'
+import { failedRuns, getRunSeriesKey, isManualRun } from '../status/overview.ts'
 
 /** A condition that operators or customers must be notified of. */
 export interface Incident {

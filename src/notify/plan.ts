@@ -1,7 +1,8 @@
 /** Decides which notifications and monitoring pings are due, based on the same overview that the web UI shows. Performs no I/O. */
 import type { Config } from '../config/schema.ts'
 import type { BackupPing, NotifyState, PendingNotifications } from '../contract/notify.ts'
-import { findLastBackupRun, type Overview } from '../status/overview.ts'
+import type { Overview } from '../status/health.ts'
+import { findLastBackupRun } from '../status/overview.ts'
 import { channelIncidents, groupIncidents, healthIncidents, runIncidents, type RunSummaries, waitingIncidents } from './incidents.ts'
 import { updateThreads, listDueMessages } from './threads.ts'
 

@@ -15,14 +15,25 @@ import { POINT_KINDS } from '../contract/constants.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { newestFirst } from '../core/select-point.ts'
 import { VERSION } from '../core/version.ts'
-import { describeRun } from '../temporal/runs/describe.ts'
+import { describeRun, type RunListing } from '../temporal/runs/describe.ts'
 import { cancelRun, startRun, updateRun } from '../temporal/runs/control.ts'
-import type { RunListing } from '../status/overview.ts'
 import { openPoint, listRecoveryPoints } from '../status/points.ts'
 import { listRuns, VISIBLE_RUNS_QUERY } from '../status/temporal.ts'
 import { runApiPath, toKebabCase } from './urls.ts'
 import { toHttpProblem } from './errors.ts'
-import type { WebContext } from './server.ts'
+import type { Config } from '../config/schema.ts'
+import type { CollectorOptions } from '../status/collect.ts'
+import type { Overview } from '../status/health.ts'
+import type { RefreshingCache } from '../status/cache.ts'
+
+/** The dependencies of the route handlers. */
+export interface WebContext {
+  state: RefreshingCache<Overview>
+  config: Config
+  services: CollectorOptions['services']
+  /** Returns the shared Temporal client. Throws TEMPORAL_UNREACHABLE if the connection fails. */
+  client(): Promise<Client>
+}
 
 /** Registers all API routes, the OpenAPI document and the interactive documentation at /api/docs. */
 export async function addApi(server: FastifyInstance, parts: WebContext): Promise<void> {

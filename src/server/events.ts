@@ -1,7 +1,7 @@
 /** Sends server-sent events that tell open pages to reload when the overview changes. */
 import { createHash } from 'node:crypto'
 import type { FastifyInstance } from 'fastify'
-import type { Overview } from '../status/overview.ts'
+import type { Overview } from '../status/health.ts'
 import type { RefreshingCache } from '../status/cache.ts'
 
 const KEEP_ALIVE_MS = 25_000

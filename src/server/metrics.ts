@@ -1,8 +1,7 @@
 /** Exports the overview as Prometheus metrics. Users' alert rules depend on the metric names. */
 import { Gauge, Registry } from 'prom-client'
 import { isGroupReady } from '../status/failover-groups.ts'
-import type { Health } from '../status/health.ts'
-import type { Overview } from '../status/overview.ts'
+import type { Health, Overview } from '../status/health.ts'
 
 /** Pairs of a label value and a sample. Undefined samples are omitted. */
 type LabeledValues = readonly (readonly [name: string, value: number | undefined])[]

@@ -5,27 +5,13 @@ import formbody from '@fastify/formbody'
 import rateLimit from '@fastify/rate-limit'
 import { toNodeHandler } from '@modelcontextprotocol/node'
 import { createMcpHandler } from '@modelcontextprotocol/server'
-import type { Client } from '@temporalio/client'
 import fastify, { type FastifyInstance, type FastifyReply, type FastifyRequest } from 'fastify'
-import type { Config } from '../config/schema.ts'
 import { createMcpServer } from './mcp/server.ts'
-import type { CollectorOptions } from '../status/collect.ts'
-import type { Overview } from '../status/overview.ts'
-import type { RefreshingCache } from '../status/cache.ts'
-import { addApi } from './api.ts'
+import { addApi, type WebContext } from './api.ts'
 import { renderMetrics } from './metrics.ts'
 import { addFormRoutes, addPageRoutes } from './pages/routes.ts'
 import { problemPage, toHttpProblem } from './errors.ts'
 import { addAuthentication } from './sign-in.ts'
-
-/** The dependencies of the route handlers. */
-export interface WebContext {
-  state: RefreshingCache<Overview>
-  config: Config
-  services: CollectorOptions['services']
-  /** Returns the shared Temporal client. Throws TEMPORAL_UNREACHABLE if the connection fails. */
-  client(): Promise<Client>
-}
 
 export interface TlsCredentials {
   cert: Buffer

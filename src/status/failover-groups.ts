@@ -2,7 +2,7 @@
 import type { FailoverPlan } from '../contract/failover.ts'
 import type { RunView } from '../contract/messages.ts'
 import { quoteShellArg } from '../core/shell.ts'
-import type { RunListing } from './overview.ts'
+import type { RunListing } from '../temporal/runs/describe.ts'
 
 /** A finished failover or failback. The report fields are set only if it succeeded. */
 export interface LastSwitch extends RunListing {

@@ -11,16 +11,7 @@ import { acceptShrinkCommand, describeShrink } from '../core/shrink.ts'
 import { runName } from '../temporal/runs/format.ts'
 import { SCHEDULE_PREFIX } from '../temporal/plan-schedules.ts'
 import { isGroupReady } from './failover-groups.ts'
-import {
-  failedRuns,
-  getRunSeriesKey,
-  isManualRun,
-  type Observations,
-  type Overview,
-  type Remedy,
-  type SourceFacts,
-  type SourceOverview,
-} from './overview.ts'
+import { failedRuns, getRunSeriesKey, isManualRun, type Observations, type Remedy, type SourceFacts } from './overview.ts'
 import { describeMissedObjective, missesRpo } from './source-status.ts'
 
 /**
@@ -101,6 +92,14 @@ export interface HealthVerdict {
   health: Health
   /** Worst first. Empty if and only if `health` is `recoverable`. */
   reasons: HealthReason[]
+}
+
+/** The observations about one source, with its verdict. */
+export type SourceOverview = SourceFacts & HealthVerdict
+
+/** The observations with the verdict on the installation and on each source. */
+export interface Overview extends Observations, HealthVerdict {
+  sources: SourceOverview[]
 }
 
 /**

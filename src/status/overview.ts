@@ -4,12 +4,12 @@ import type { PointSummary } from '../core/records.ts'
 import type { RepositoryUsage } from '../core/quota.ts'
 import type { CertificateExpiry } from './certificates.ts'
 import { type GroupOverview, SWITCH_WORKFLOWS, type WaitingRun } from './failover-groups.ts'
-import type { HealthVerdict } from './health.ts'
 import type { KeyCheckStatus } from './key-check.ts'
 import type { ReplicaStatus } from './points.ts'
 import type { QueueStatus } from './task-queues.ts'
 import type { ScheduleStatus } from './schedules.ts'
 import { computeObjectiveStatus, computeSourceStatus, countWalGaps, type ObservedWindows, type SourceStatus } from './source-status.ts'
+import type { RunListing } from '../temporal/runs/describe.ts'
 
 /** The backup activity of one day. If several states apply, the last one in this list wins. */
 export type DayState = 'none' | 'backup' | 'verified' | 'failed'
@@ -55,22 +55,6 @@ export interface SourceFacts extends SourceStatus {
   next?: string
 }
 
-/** The observations about one source, with its verdict. */
-export type SourceOverview = SourceFacts & HealthVerdict
-
-/** A run as Temporal lists it. */
-export interface RunListing {
-  workflowId: string
-  type: string
-  /** The current phase, or the last phase that the run reached. */
-  phase?: string
-  /** Source or failover group. */
-  about?: string
-  startedAt: string
-  endedAt?: string
-  outcome: 'running' | 'waiting' | 'success' | 'degraded' | 'failed' | 'cancelled' | 'skipped'
-}
-
 /** Everything that the verdict is based on. `at` is the time when the collection began. */
 export interface Observations {
   at: string
@@ -98,11 +82,6 @@ export interface Observations {
   temporal?: string
   /** True if Temporal was not asked, as with `holdfast status --repo-only`. */
   isRepositoryOnly?: true
-}
-
-/** The observations with the verdict on the installation and on each source. */
-export interface Overview extends Observations, HealthVerdict {
-  sources: SourceOverview[]
 }
 
 /** The number of days in the backup history of a source. */

@@ -17,7 +17,7 @@ import {
 } from './failover-groups.ts'
 import { type KeyCheckStatus, findLastKeyCheck } from './key-check.ts'
 import { createKeyedCache } from './cache.ts'
-import type { RunListing } from './overview.ts'
+import type { RunListing } from '../temporal/runs/describe.ts'
 import { inspectQueues, type QueueStatus } from './task-queues.ts'
 import { inspectSchedules, type ScheduleStatus } from './schedules.ts'
 

@@ -1,7 +1,7 @@
 /** The replay scenario for a `notify` run that has messages to send. */
 import type { NotifyState } from '../../src/contract/notify.ts'
 import { nonRetryableFailure } from '../support/workflows/source.ts'
-import type { Scenario } from './scenarios.ts'
+import type { Scenario } from '../support/workflows/stage.ts'
 
 /** One channel accepts its message, and the other refuses it. */
 export function notification(): Scenario {

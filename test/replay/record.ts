@@ -11,8 +11,8 @@ import { findProgram } from '../../scripts/toolbox/find.ts'
 import { messageOf } from '../../src/core/errors.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
-import { openStage, type Stage } from '../support/workflows/stage.ts'
-import { type Scenario, scenarios } from './scenarios.ts'
+import { openStage, type Stage, type Scenario } from '../support/workflows/stage.ts'
+import { scenarios } from './scenarios.ts'
 
 const ROOT = join(import.meta.dirname, '..', '..')
 export const HISTORIES = join(import.meta.dirname, 'histories')

@@ -1,5 +1,5 @@
 /** Scenarios that run each workflow type with fake activities. Their recorded histories are the input of the replay tests. */
-import type { Client, WorkflowHandle } from '@temporalio/client'
+import type { WorkflowHandle } from '@temporalio/client'
 import { createBackupActivities } from '../../activities/backup/backup.ts'
 import type { Services } from '../../activities/runtime/services.ts'
 import type { Config } from '../../src/config/schema.ts'
@@ -11,21 +11,7 @@ import { catalogOn, putArtifact } from '../support/catalog.ts'
 import { FACTS, failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
 import { notification } from './notification.ts'
 import { createGate, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
-import type { Fakes } from '../support/workflows/stage.ts'
-
-export interface Scenario {
-  /** Name of the history file: the workflow type, optionally followed by a dash and the variant. */
-  name: string
-  type: string
-  input: object
-  fakes: Fakes
-  /** Actions of an operator or another workflow during the run. The recorder waits for them to finish. */
-  meanwhile?(run: WorkflowHandle, client: Client): Promise<void>
-  /** Workflow ID to record instead of the started run, such as that of a lock. */
-  record?: string
-  /** Expected final status of the recorded run. Defaults to COMPLETED. */
-  ends?: 'FAILED' | 'CANCELLED'
-}
+import type { Fakes, Scenario } from '../support/workflows/stage.ts'
 
 export const TABLES = 200
 const source = { source: 'orders' }

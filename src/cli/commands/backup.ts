@@ -16,7 +16,7 @@ import { validateWorkflowInput } from '../../temporal/runs/control.ts'
 import { listRecoveryPoints } from '../../status/points.ts'
 import { collectRepeated, type CommandContext, DETACH_OPTION, RETRIEVE_OPTION, withServices } from '../context.ts'
 import { Detached, runWorkflow } from '../follow.ts'
-import type { ActionWrapper } from '../program.ts'
+import type { ActionWrapper } from '../build-program.ts'
 
 interface BackupCommandOptions {
   kind: string

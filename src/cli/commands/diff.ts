@@ -12,7 +12,7 @@ import type { RestoreDiff, DriverRestoreOptions } from '../../drivers/driver.ts'
 import { createArtifactSource } from '../../repository/stream/artifact-source.ts'
 import { diffRecoveryPoints, readWithReplicaFallback } from '../../status/points.ts'
 import { collectRepeated, type CommandContext, withServices } from '../context.ts'
-import type { ActionWrapper } from '../program.ts'
+import type { ActionWrapper } from '../build-program.ts'
 
 type DiffOptions = {
   part?: string[]

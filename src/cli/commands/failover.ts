@@ -3,7 +3,7 @@ import type { Command } from 'commander'
 import { EXIT } from '../../core/errors.ts'
 import { formatFailbackReport, formatFailoverReport, formatStandbyReport } from '../../temporal/runs/format.ts'
 import { byOption, type CommandContext, DETACH_OPTION } from '../context.ts'
-import type { ActionWrapper } from '../program.ts'
+import type { ActionWrapper } from '../build-program.ts'
 import { runWorkflow } from '../follow.ts'
 
 interface FailbackOptions {

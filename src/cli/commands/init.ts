@@ -12,7 +12,7 @@ import type { CommandContext } from '../context.ts'
 import { createInstallation, planInitPaths } from '../init/create-installation.ts'
 import { type DiscoveredServer, findServer, INIT_EXAMPLE } from '../init/find-server.ts'
 import { formatColumns } from '../output.ts'
-import type { ActionWrapper } from '../program.ts'
+import type { ActionWrapper } from '../build-program.ts'
 
 interface InitCommandOptions {
   keys?: string

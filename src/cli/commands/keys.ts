@@ -8,7 +8,7 @@ import { abbreviateRecipient } from '../../core/age-recipients.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { type CommandContext, DETACH_OPTION, RETRIEVE_OPTION } from '../context.ts'
 import { writeNewFile } from '../init/create-installation.ts'
-import type { ActionWrapper } from '../program.ts'
+import type { ActionWrapper } from '../build-program.ts'
 import { runWorkflow } from '../follow.ts'
 
 /** Registers the commands for encryption and signing keys. */

@@ -4,7 +4,7 @@ import { loadConfig } from '../../config/load.ts'
 import type { MigrationResult } from '../../contract/results.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { byOption, type CommandContext, DETACH_OPTION } from '../context.ts'
-import type { ActionWrapper } from '../program.ts'
+import type { ActionWrapper } from '../build-program.ts'
 import { runWorkflow } from '../follow.ts'
 
 interface MigrateOptions {

@@ -3,7 +3,7 @@ import type { Command } from 'commander'
 import { loadConfig } from '../../config/load.ts'
 import type { NotificationMessage } from '../../contract/notify.ts'
 import { EXIT, HoldfastError, messageOf } from '../../core/errors.ts'
-import type { ActionWrapper } from '../program.ts'
+import type { ActionWrapper } from '../build-program.ts'
 
 /** Registers `notify`. */
 export function addNotifyCommand(program: Command, action: ActionWrapper): void {

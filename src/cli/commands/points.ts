@@ -15,7 +15,7 @@ import { computeSourceStats } from '../../status/source-stats.ts'
 import { byOption, type CommandContext, DETACH_OPTION, oneOf, withServices } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
 import { formatColumns } from '../output.ts'
-import type { ActionWrapper } from '../program.ts'
+import type { ActionWrapper } from '../build-program.ts'
 import { formatReplicas, formatSourceStats } from '../format-status.ts'
 
 interface PointFilter {

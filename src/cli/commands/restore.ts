@@ -14,7 +14,7 @@ import {
 import { byOption, collectRepeated, type CommandContext, DETACH_OPTION } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
 import { restoreOffline } from '../offline/restore.ts'
-import type { ActionWrapper } from '../program.ts'
+import type { ActionWrapper } from '../build-program.ts'
 
 interface RestoreCommandOptions {
   inPlace: boolean

@@ -3,7 +3,7 @@ import type { Command } from 'commander'
 import { type RunView, UPDATES, viewQuery } from '../../contract/messages.ts'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
 import { byOption, type CommandContext, withTemporalClient } from '../context.ts'
-import type { ActionWrapper } from '../program.ts'
+import type { ActionWrapper } from '../build-program.ts'
 import { awaitRunResult } from '../follow.ts'
 import { cancelRun, updateRun } from '../../temporal/runs/control.ts'
 

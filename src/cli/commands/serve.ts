@@ -8,7 +8,7 @@ import { EXIT, HoldfastError } from '../../core/errors.ts'
 import { DEFAULT_WEB_PORT } from '../../server/urls.ts'
 import { byOption, type CommandContext, oneOf, parsePort, withServices } from '../context.ts'
 import { formatColumns } from '../output.ts'
-import type { ActionWrapper } from '../program.ts'
+import type { ActionWrapper } from '../build-program.ts'
 
 const DEFAULT_PORT = String(DEFAULT_WEB_PORT)
 

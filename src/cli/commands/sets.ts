@@ -5,7 +5,7 @@ import type { BackupSetResult } from '../../contract/results.ts'
 import type { SetRecord } from '../../core/sets.ts'
 import { byOption, type CommandContext, DETACH_OPTION, withServices } from '../context.ts'
 import { formatColumns } from '../output.ts'
-import type { ActionWrapper } from '../program.ts'
+import type { ActionWrapper } from '../build-program.ts'
 import { runWorkflow } from '../follow.ts'
 
 /** Registers the commands for recovery sets. */

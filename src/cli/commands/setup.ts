@@ -9,7 +9,7 @@ import { listDefaultRetentionRules } from '../../config/retention-rules.ts'
 import { collectRepeated, type CommandContext, withTemporalClient, parsePort } from '../context.ts'
 import { listRecoveryPrerequisites, formatRecoveryPrerequisites } from '../doctor/prerequisites.ts'
 import { DOCTOR_AREAS, runDoctor, formatDoctorReport } from '../doctor/doctor.ts'
-import type { ActionWrapper } from '../program.ts'
+import type { ActionWrapper } from '../build-program.ts'
 import { addInitCommand, addRepositoryCommands } from './init.ts'
 import { READ_ONLY_NOTICE } from './serve.ts'
 

@@ -4,12 +4,12 @@ import type { Command } from 'commander'
 import type { Config } from '../../config/schema.ts'
 import type { RunView } from '../../contract/messages.ts'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
-import { describeRun, formatProgress, readActivityProgress } from '../../temporal/runs/describe.ts'
+import { describeRun, formatProgress, readActivityProgress, type RunListing } from '../../temporal/runs/describe.ts'
 import { createOverviewCollector } from '../../status/collect.ts'
-import type { Overview, RunListing } from '../../status/overview.ts'
+import type { Overview } from '../../status/health.ts'
 import { type CommandContext, withServices, withTemporalClient } from '../context.ts'
 import { formatRunPhase, formatStep } from '../follow.ts'
-import type { ActionWrapper } from '../program.ts'
+import type { ActionWrapper } from '../build-program.ts'
 import {
   formatReplicas,
   formatRepositoryUsage,

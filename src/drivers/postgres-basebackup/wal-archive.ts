@@ -2,8 +2,8 @@
 import { HoldfastError } from '../../core/errors.ts'
 import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, formatLsn, parseSegmentName } from '../../core/wal.ts'
 import { listWalFiles, readPostgresArchive } from '../../repository/wal/list.ts'
-import { type FetchableWalArchive, fetchWal, readWalWithFallback } from '../../repository/wal/fetch.ts'
-import { findWalRecord, parseWalName } from '../../repository/wal/layout.ts'
+import { fetchWal, readWalWithFallback } from '../../repository/wal/fetch.ts'
+import { findWalRecord, parseWalName, type FetchableWalArchive } from '../../repository/wal/layout.ts'
 import type { WalArchive } from '../postgres-physical/engine.ts'
 
 export interface PushedWalArchive extends WalArchive {

@@ -10,8 +10,14 @@ import { HoldfastError } from '../../core/errors.ts'
 import { type Client, withClient } from '../../postgres/client.ts'
 import { changeOwner, startInstance, stopInstance } from '../../postgres/instance.ts'
 import { readSiteControlData } from '../control-data.ts'
-import type { DivergencePoint } from '../rebuild/divergence.ts'
-import { ensureOldDataCopy, exists, hasOldDataCopy, isDivergenceKnown, writeOldDataRecord } from '../rebuild/old-data-dir.ts'
+import {
+  ensureOldDataCopy,
+  exists,
+  hasOldDataCopy,
+  isDivergenceKnown,
+  writeOldDataRecord,
+  type DivergencePoint,
+} from '../rebuild/old-data-dir.ts'
 import {
   exportDatabase,
   formatNameList,

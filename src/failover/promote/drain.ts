@@ -3,29 +3,14 @@ import { mkdtemp, readdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import type { Command } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
-import { listUnarchivedWal, markArchived } from '../archive-status.ts'
+import { listUnarchivedWal, markArchived, type ArchivePush } from '../archive-status.ts'
 import { type SiteControlData, readSiteControlData, withControlFileDir } from '../control-data.ts'
 import { readTimelineBranchPoint } from './promote.ts'
 import { listSitePids, readPosition, type Site, siteUser, withSite } from '../site.ts'
 import { type ArchiveGet, collectSegments, holdsSegment, parseLsn, readSegmentBytes, segmentName, segmentStart } from '../wal-files.ts'
-
-/** A file in pg_wal to be archived. */
-export interface WalFileToArchive {
-  name: string
-  path: string
-  /** A directory that contains `global/pg_control`, for programs that read it. In the data directory, fencing may have renamed the file. */
-  pgPath: string
-}
-
-/**
- * Builds the command that archives one file, like `archive_command` but with an absolute path. The command runs as the site's operating
- * system user unless it names another.
- */
-export type ArchivePush = (file: WalFileToArchive) => Command
 
 export interface DrainResult {
   /** False if the pg_wal of the old primary cannot be read, with the reason in `why`. Only archived and streamed WAL is available then. */

@@ -3,18 +3,12 @@ import { readdir, readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { readSiteControlData } from '../control-data.ts'
-import { exists, isDataDirReplaced, readOldDataRecord, standbySignalPath } from './old-data-dir.ts'
+import { exists, isDataDirReplaced, readOldDataRecord, standbySignalPath, type DivergencePoint } from './old-data-dir.ts'
 import { getRebuildPaths } from './state.ts'
 import type { Client } from '../../postgres/client.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
 import { readPosition, type Site, withSite } from '../site.ts'
 import { findBranchLsn, historyFileName, findParentTimeline, parseLsn } from '../wal-files.ts'
-
-/** The position on the old primary's timeline at which the sites diverged. WAL after it exists only on the old primary. */
-export interface DivergencePoint {
-  timeline: number
-  lsn: string
-}
 
 /**
  * Finds where a fenced site diverged from the current primary, using the primary's timeline history.

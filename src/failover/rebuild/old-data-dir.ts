@@ -7,10 +7,15 @@ import { run } from '../../process/run.ts'
 import { readJson, renameDurably, writeDurably } from '../../repository/stores/durable-files.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
 import { readSiteControlData } from '../control-data.ts'
-import type { DivergencePoint } from './divergence.ts'
 import { clearRebuildProgress, getRebuildPaths, readRebuildProgress, type RebuildPaths } from './state.ts'
 import { type Site, siteUser } from '../site.ts'
 import { readPidFile, removeSharedMemory } from '../fence/stop.ts'
+
+/** The position on the old primary's timeline at which the sites diverged. WAL after it exists only on the old primary. */
+export interface DivergencePoint {
+  timeline: number
+  lsn: string
+}
 
 /**
  * Copies the data directory unless a copy for this divergence point exists. Returns the path of the copy.

@@ -5,16 +5,7 @@ import { basename, dirname, join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { HoldfastError, isIntegrityError, messageOf } from '../../core/errors.ts'
 import { createArtifactSource } from '../stream/artifact-source.ts'
-import { archivePrefix, findWalRecord, parseWalName, type ReadableWalArchive, type WalRecord } from './layout.ts'
-
-/** A WAL archive with the identity needed to decrypt its files. */
-export interface FetchableWalArchive extends ReadableWalArchive {
-  identityFile: string | undefined
-  /** The name of the replica repository, if a replica is read instead of the archive's own repository. */
-  copyIn?: string
-  /** Returns one archive for each reachable repository that has this WAL. Absent if only one repository is configured. */
-  places?(): Promise<FetchableWalArchive[]>
-}
+import { archivePrefix, findWalRecord, parseWalName, type ReadableWalArchive, type WalRecord, type FetchableWalArchive } from './layout.ts'
 
 /**
  * Writes an archived file to `destination` atomically, after checking its digests.

@@ -94,6 +94,15 @@ export interface ReadableWalArchive {
   verifier: Verifier
 }
 
+/** A WAL archive with the identity needed to decrypt its files. */
+export interface FetchableWalArchive extends ReadableWalArchive {
+  identityFile: string | undefined
+  /** The name of the replica repository, if a replica is read instead of the archive's own repository. */
+  copyIn?: string
+  /** Returns one archive for each reachable repository that has this WAL. Absent if only one repository is configured. */
+  places?(): Promise<FetchableWalArchive[]>
+}
+
 /**
  * Returns the record of a file, or undefined if the file is not archived.
  *

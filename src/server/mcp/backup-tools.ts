@@ -8,8 +8,7 @@ import { newestFirst } from '../../core/select-point.ts'
 import { omissionSchema } from '../../core/records.ts'
 import { listRecoveryPoints, readOmissions } from '../../status/points.ts'
 import { computeSourceStats } from '../../status/source-stats.ts'
-import { resolveSourceName, startAndWait, toToolResult, unwrapRunResult } from './tool-helpers.ts'
-import type { McpContext } from './server.ts'
+import { resolveSourceName, startAndWait, toToolResult, unwrapRunResult, type McpContext } from './tool-helpers.ts'
 
 const sourceParameter = z.string().optional().describe('which source; needed where there are several')
 const runFields = { run: z.string(), running: z.boolean().optional().describe('still under way: ask recovery.status for the run') }

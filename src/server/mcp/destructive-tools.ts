@@ -6,8 +6,7 @@ import { z } from 'zod'
 import { requireRole } from '../auth/roles.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { runPagePath } from '../urls.ts'
-import { toToolResult, type ToolRun, unwrapRunResult, startAndWait, resolveSourceName } from './tool-helpers.ts'
-import type { McpContext } from './server.ts'
+import { toToolResult, type ToolRun, unwrapRunResult, startAndWait, resolveSourceName, type McpContext } from './tool-helpers.ts'
 
 const requestFields = {
   success: z.boolean(),

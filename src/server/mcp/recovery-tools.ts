@@ -7,8 +7,7 @@ import { HoldfastError } from '../../core/errors.ts'
 import { describeRun } from '../../temporal/runs/describe.ts'
 import { diffRecoveryPoints, listRecoveryPoints } from '../../status/points.ts'
 import { planRecoveryToTime } from '../../status/recovery-plan.ts'
-import { toToolResult, unwrapRunResult, startAndWait, resolveSourceName } from './tool-helpers.ts'
-import type { McpContext } from './server.ts'
+import { toToolResult, unwrapRunResult, startAndWait, resolveSourceName, type McpContext } from './tool-helpers.ts'
 
 const anyObjectSchema = z.looseObject({})
 const sourceParameter = z.string().optional().describe('which source; needed where there are several')

@@ -4,7 +4,8 @@ import { serveStdio } from '@modelcontextprotocol/server/stdio'
 import type { Config } from '../../config/schema.ts'
 import { createOverviewCollector } from '../../status/collect.ts'
 import { createConnection } from '../../temporal/connection.ts'
-import { type McpContext, createMcpServer } from './server.ts'
+import type { McpContext } from './tool-helpers.ts'
+import { createMcpServer } from './server.ts'
 
 export interface StdioServerOptions extends Pick<McpContext, 'services' | 'pageUrl'> {
   config: Config

@@ -1,13 +1,26 @@
 /** Helpers that the MCP tools share: structured results, actionable errors, and runs that outlast a request. */
 import type { CallToolResult } from '@modelcontextprotocol/server'
-import type { WorkflowHandle } from '@temporalio/client'
+import type { WorkflowHandle, Client } from '@temporalio/client'
 import type { Config } from '../../config/schema.ts'
 import type { WorkflowInput, WorkflowType } from '../../contract/inputs.ts'
 import type { WorkflowResult } from '../../contract/results.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { type Failure, failureOf } from '../../temporal/runs/failure.ts'
 import { startRun } from '../../temporal/runs/control.ts'
-import type { McpContext } from './server.ts'
+import type { Principal } from '../auth/tokens.ts'
+import type { CollectorOptions } from '../../status/collect.ts'
+import type { Overview } from '../../status/health.ts'
+
+export interface McpContext {
+  config: Config
+  services: CollectorOptions['services']
+  client(): Promise<Client>
+  overview(): Promise<Overview>
+  /** The user on whose behalf the agent acts. */
+  person: Principal
+  /** The base URL of the web UI, if known. Used for confirmation links. */
+  pageUrl?: string | undefined
+}
 
 type ToolResult<T> = { structuredContent: T } | (CallToolResult & { isError: true })
 

@@ -3,8 +3,9 @@ import { html } from 'ghtml'
 import type { Principal } from '../auth/tokens.ts'
 import { formatBytes, formatDuration, formatLocalTime, getLocalTimeZone, plural } from '../../core/format.ts'
 import { runName } from '../../temporal/runs/format.ts'
-import type { Health } from '../../status/health.ts'
-import { HISTORY_DAYS, type DayState, type RunListing, type SourceOverview } from '../../status/overview.ts'
+import type { Health, SourceOverview } from '../../status/health.ts'
+import type { RunListing } from '../../temporal/runs/describe.ts'
+import { HISTORY_DAYS, type DayState } from '../../status/overview.ts'
 import { runPagePath } from '../urls.ts'
 
 export const HEALTH_LABELS: Record<Health, string> = {

@@ -8,6 +8,19 @@ import type { Progress } from '../../drivers/driver.ts'
 import { type Failure, failureOf } from './failure.ts'
 import { requireHoldfastRun } from './control.ts'
 
+/** A run as Temporal lists it. */
+export interface RunListing {
+  workflowId: string
+  type: string
+  /** The current phase, or the last phase that the run reached. */
+  phase?: string
+  /** Source or failover group. */
+  about?: string
+  startedAt: string
+  endedAt?: string
+  outcome: 'running' | 'waiting' | 'success' | 'degraded' | 'failed' | 'cancelled' | 'skipped'
+}
+
 /** The state of one run. Times are in ISO 8601 format. */
 export interface RunDescription {
   workflowId: string

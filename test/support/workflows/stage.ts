@@ -3,7 +3,7 @@
  * queue.
  */
 import { randomUUID } from 'node:crypto'
-import { Client, Connection } from '@temporalio/client'
+import { Client, Connection, type WorkflowHandle } from '@temporalio/client'
 import { msToTs } from '@temporalio/common/lib/time.js'
 import { DefaultLogger, NativeConnection, Runtime } from '@temporalio/worker'
 import { createLockActivities } from '../../../activities/runtime/lock.ts'
@@ -25,6 +25,20 @@ export interface Stage {
   /** Runs `act` while workers serve these activities on every task queue, including those of two hosts. */
   play<T>(fakes: Fakes, act: () => Promise<T>): Promise<T>
   close(): Promise<void>
+}
+
+export interface Scenario {
+  /** Name of the history file: the workflow type, optionally followed by a dash and the variant. */
+  name: string
+  type: string
+  input: object
+  fakes: Fakes
+  /** Actions of an operator or another workflow during the run. The recorder waits for them to finish. */
+  meanwhile?(run: WorkflowHandle, client: Client): Promise<void>
+  /** Workflow ID to record instead of the started run, such as that of a lock. */
+  record?: string
+  /** Expected final status of the recorded run. Defaults to COMPLETED. */
+  ends?: 'FAILED' | 'CANCELLED'
 }
 
 /** Registers a new namespace with Holdfast's search attributes, and returns a client for it. */

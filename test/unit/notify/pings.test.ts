@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest'
 import { planPings } from '../../../src/notify/plan.ts'
-import type { RunListing } from '../../../src/status/overview.ts'
+import type { RunListing } from '../../../src/temporal/runs/describe.ts'
 import { configOf, minutesLater, overviewOf, runOf, well } from './support.ts'
 
 const config = configOf('{}', '{ orders: { driver: files, root: /etc, repository: hot, ping: "https://hc.example/uuid" } }')

@@ -122,9 +122,9 @@ describe('lintImports', () => {
     ])
   })
 
-  it('allows cycles of type-only imports', () => {
+  it('reports a cycle that consists only of type imports', () => {
     write('src/drivers/b.ts', "import type { C } from './c.ts'\nexport type B = C\n")
     write('src/drivers/c.ts', "import type { B } from './b.ts'\nexport type C = B\n")
-    expect(lintImports(root)).toEqual([])
+    expect(lintImports(root)).toEqual(['src/drivers/b.ts: imports itself: src/drivers/b.ts → src/drivers/c.ts → src/drivers/b.ts'])
   })
 })

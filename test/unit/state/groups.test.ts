@@ -2,7 +2,7 @@ import { describe, expect, it } from 'vitest'
 import type { FailoverPlan } from '../../../src/contract/failover.ts'
 import type { RunView } from '../../../src/contract/messages.ts'
 import { buildGroupOverview, isGroupReady, getCurrentSites, describeWaitingRun } from '../../../src/status/failover-groups.ts'
-import type { RunListing } from '../../../src/status/overview.ts'
+import type { RunListing } from '../../../src/temporal/runs/describe.ts'
 
 const run = (type: string, outcome: RunListing['outcome'] = 'success'): RunListing => ({
   ...{ workflowId: `${type}/shop`, type, about: 'shop', startedAt: '2026-03-10T09:00:00Z', endedAt: '2026-03-10T09:01:00Z', outcome },

@@ -11,8 +11,9 @@ import {
   REASONS,
   type HealthReason,
   formatReasonTitle,
+  type Overview,
 } from '../../../src/status/health.ts'
-import type { Observations, Overview, SourceFacts } from '../../../src/status/overview.ts'
+import type { Observations, SourceFacts } from '../../../src/status/overview.ts'
 import { HEALTH_VALUES } from '../../../src/server/metrics.ts'
 import { HEALTH_LABELS } from '../../../src/server/pages/components.ts'
 import { createOverviewCache } from '../../../src/server/serve.ts'

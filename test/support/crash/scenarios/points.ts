@@ -4,6 +4,7 @@ import { formatErrorChain } from '../../../../scripts/causes.ts'
 import { freshId, type Scenario } from '../scenario.ts'
 import type { Crashed, Lane, Start } from '../stage.ts'
 import { evidenceProblems, pointsOf, repositoryProblems } from '../world/repository.ts'
+import type { SampleSource } from '../../../../scripts/sources/sample.ts'
 
 export interface Subject {
   lane: Lane
@@ -12,6 +13,10 @@ export interface Subject {
   kind?: string
   /** Checks the systems behind this source, such as its server, failover group or the engine's own repository. */
   problems(): Promise<string[]>
+}
+
+export interface Member extends Subject {
+  sample: SampleSource
 }
 
 export const nameOf = (workflow: string, { kind }: Pick<Subject, 'kind'>): string => (kind ? `${workflow} ${kind}` : workflow)

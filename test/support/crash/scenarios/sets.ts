@@ -6,9 +6,8 @@ import type { SetRecord } from '../../../../src/core/sets.ts'
 import { formatErrorChain } from '../../../../scripts/causes.ts'
 import type { Scenario } from '../scenario.ts'
 import type { Crashed, Lane } from '../stage.ts'
-import { commonProblems, idsOf, starting } from './points.ts'
+import { commonProblems, idsOf, starting, type Member } from './points.ts'
 import { fingerprintOf, reportOf } from './restores.ts'
-import type { Member } from './site.ts'
 
 const setsOf = async ({ services }: Lane, set: string): Promise<SetRecord[]> => (await services.catalog('hot')).listSets(set)
 const laneOf = ([first]: readonly Member[]): Lane => {

@@ -7,16 +7,12 @@ import type { SampleSource } from '../../../../scripts/sources/sample.ts'
 import type { Scenario } from '../scenario.ts'
 import type { CrashStage } from '../stage.ts'
 import { migration, migrationOf } from './migration.ts'
-import type { Subject } from './points.ts'
 import { openApplication, rebuild } from './rebuild.ts'
 import { setBackup, siteRecovery } from './sets.ts'
+import type { Member } from './points.ts'
 
 export const SET = 'site'
 const MEMBERS = { papers: openFiles, ledger: openRocksdb }
-
-export interface Member extends Subject {
-  sample: SampleSource
-}
 
 export async function openSite(stage: CrashStage): Promise<Scenario[]> {
   const samples: Record<string, SampleSource> = {}

@@ -1,9 +1,24 @@
 /** The leader's side of replication for one term: tracks each follower's position and sends the missing entries. */
 import { readFileSync } from 'node:fs'
 import type { Member } from './config.ts'
-import type { Raft } from './raft.ts'
+import type { Folder } from './folder.ts'
 import type { Append, Appended } from './rpc.ts'
 import { snapshotFiles } from './snapshot.ts'
+
+/** The members of `Raft` that replication uses. */
+interface RaftNode {
+  readonly folder: Folder
+  readonly id: number
+  readonly commit: number
+  readonly archived: number
+  readonly isLeader: boolean
+  readonly peers: Member[]
+  readonly majority: number
+  readonly silenceMs: number
+  ask<T>(peer: Member, path: string, body?: unknown, timeoutMs?: number): Promise<T | undefined>
+  follow(leader: number | undefined, term?: number): void
+  commitThrough(index: number): void
+}
 
 interface Follower {
   member: Member
@@ -15,11 +30,11 @@ interface Follower {
 }
 
 export class Replication {
-  private readonly raft: Raft
+  private readonly raft: RaftNode
   private readonly term: number
   private readonly followers: Follower[]
 
-  constructor(raft: Raft) {
+  constructor(raft: RaftNode) {
     this.raft = raft
     this.term = raft.folder.state.term
     const next = raft.folder.log.last.index + 1

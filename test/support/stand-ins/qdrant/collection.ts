@@ -4,14 +4,8 @@ import { join } from 'node:path'
 import { replaceFile, wholeLines } from '../files.ts'
 import { valueAt } from './filter.ts'
 import { parseJson, printJson } from './json.ts'
-import type { Vectors, VectorsConfig } from './vectors.ts'
+import type { VectorsConfig, PointId, Point } from './vectors.ts'
 
-export type PointId = number | bigint | string
-export interface Point {
-  id: PointId
-  vector: Vectors
-  payload: Record<string, unknown>
-}
 export interface Params extends VectorsConfig {
   shard_number: number
   [name: string]: unknown

@@ -1,6 +1,6 @@
 /** The subset of Qdrant's filters that verification checks need: ids and exact values. */
 import { unknownHere } from './errors.ts'
-import type { Point } from './collection.ts'
+import type { Point } from './vectors.ts'
 
 interface Condition {
   has_id?: unknown[]

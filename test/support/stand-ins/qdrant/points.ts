@@ -1,11 +1,11 @@
 /** Routes for points: upsert, delete, scroll, count and retrieve. */
-import { type Collection, type Point, type PointId, compareIds } from './collection.ts'
+import { type Collection, compareIds } from './collection.ts'
 import { updated } from './collections.ts'
 import { badFormat, notFound } from './errors.ts'
 import { type Filter, matches } from './filter.ts'
 import type { Routes } from './routing.ts'
 import type { Storage } from './storage.ts'
-import { type Vectors, printedVectors, storedVectors } from './vectors.ts'
+import { type Vectors, printedVectors, storedVectors, type PointId, type Point } from './vectors.ts'
 
 type Payload = Record<string, unknown>
 interface Given {

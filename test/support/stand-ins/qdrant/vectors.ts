@@ -15,6 +15,14 @@ type Sparse = { indices: number[]; values: number[] }
 export type Vector = number[] | number[][] | Sparse
 export type Vectors = Vector | Record<string, Vector>
 
+export type PointId = number | bigint | string
+
+export interface Point {
+  id: PointId
+  vector: Vectors
+  payload: Record<string, unknown>
+}
+
 const isUnnamed = (vectors: VectorsConfig['vectors']): vectors is VectorParams => typeof vectors?.size === 'number'
 
 /** Converts a point's vectors to their stored form. Throws Qdrant's error if they do not match the collection. */
