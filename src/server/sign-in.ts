@@ -70,8 +70,8 @@ export function addAuthentication(server: FastifyInstance, { access }: Pick<Conf
   server.post('/sign-out', { config: { open: true } }, async (_, reply) => reply.clearCookie(COOKIE, { path: '/' }).redirect('/', 303))
 }
 
-/** Accepts only paths on this server, to prevent open redirects. */
-const toLocalPath = (path: string | undefined): string => (path && /^\/(?![/\\])/.test(path) ? path : '/')
+/** Accepts only URL-encoded paths on this server, to prevent open redirects. */
+const toLocalPath = (path: string | undefined): string => (path && /^\/(?![/\\])[!-~]*$/.test(path) ? path : '/')
 
 async function authenticateRequest(request: FastifyRequest, { tokensFile, proxy }: Config['access']): Promise<Principal | undefined> {
   const { headers, cookies } = request

@@ -67,7 +67,7 @@ describe('when a token exists', () => {
     expect((await sendRequest('/', { headers: { cookie: String(headers['set-cookie']).split(';')[0] ?? '' } })).body).toContain(
       'ana, viewer',
     )
-    for (const next of ['//attacker.example', 'https://attacker.example', '/\\attacker.example'])
+    for (const next of ['//attacker.example', 'https://attacker.example', '/\\attacker.example', '/sources/a\tb'])
       expect((await signIn(next)).headers.location).toBe('/')
     expect((await sendRequest('/sign-in', { method: 'POST', headers: form, payload: 'token=hft_wrong' })).body).toContain(
       'This token is not valid',
