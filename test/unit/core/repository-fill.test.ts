@@ -88,6 +88,6 @@ describe('a backup', () => {
     expect(next([sized(1, 60), sized(2, 60, { source: 'users', ...failed })])).toMatch(
       /Nothing of users is deleted until a newer recovery point passes verification/,
     )
-    expect(next([sized(1, 60), sized(2, 60)])).not.toMatch(/proof/)
+    expect(next([sized(1, 60), sized(2, 60)])).not.toMatch(/verification/)
   })
 })

@@ -55,7 +55,7 @@ describe('a daemon', () => {
 
   it('outlives the short-lived thread that started it', async () => {
     const sleep = uniqueSleep()
-    const script = `import(${source('daemon.ts')}).then(({ startDaemon }) => startDaemon(${JSON.stringify(command('sleep', sleep))}, { logFile: ${JSON.stringify(join(dir, 'log'))} })).then(() => process.exit())`
+    const script = `import(${source('run.ts')}).then(({ startDaemon }) => startDaemon(${JSON.stringify(command('sleep', sleep))}, { logFile: ${JSON.stringify(join(dir, 'log'))} })).then(() => process.exit())`
     const thread = new Worker(script, { eval: true, execArgv: ['--disable-warning=ExperimentalWarning'] })
     await new Promise((done) => thread.once('exit', done))
     await sleeps(sleep)
@@ -70,9 +70,8 @@ describe('a worker that is killed with SIGKILL', () => {
     const sleep = uniqueSleep()
     const as = JSON.stringify({ ...command('sleep', sleep), user: user === 'nobody' ? user : undefined })
     const script = `
-      import { run } from ${source('run.ts')}
+      import { run, startDaemon } from ${source('run.ts')}
       import { startChain } from ${source('chain.ts')}
-      import { startDaemon } from ${source('daemon.ts')}
       startChain([${as}, ${as}])
       await startDaemon(${as}, { logFile: ${JSON.stringify(join(dir, 'log'))} })
       await run(${as})`

@@ -85,7 +85,7 @@ serverPromises<NatsServer>({
   read: async (server) => (await stream(server, 'INFO')).state?.messages,
 })
 
-withRedis('a server that is slow to fail is not taken for the one that answers on its port', async () => {
+withRedis('reports a slow startup failure even if another server responds on the same port', async () => {
   const { port, stop } = await startRedis()
   try {
     const slow = { name: 'Slow', program: findProgram('sh'), before: ['-c', 'sleep 0.5; echo no; exit 1'], settings: [] }
@@ -102,7 +102,7 @@ describe('a test server password', () => {
   let server: Server | undefined
   afterEach(() => server?.stop())
 
-  withRedis('is asked of the clients of Redis, and no list of processes shows it', async () => {
+  withRedis('is required by Redis, and does not appear in the process list', async () => {
     const password = 'a "secret" word'
     // By default, Redis overwrites its arguments in the process list soon after startup.
     const started = await startRedis({ password, args: ['--set-proc-title', 'no'] })
@@ -124,7 +124,7 @@ describe('a test server password', () => {
 })
 
 describe('test server settings', () => {
-  withRedis('of Redis can be given as on its command line', async () => {
+  withRedis('can be passed to Redis as command-line arguments', async () => {
     const server = await startRedis({ appendonly: true, args: ['--enable-debug-command', 'local'] })
     try {
       expect(await redis(server, ['config', 'get', 'appendonly'])).toContain('yes')
