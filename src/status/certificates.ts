@@ -9,7 +9,7 @@ export interface CertificateExpiry {
 
 const PEM = /-----BEGIN CERTIFICATE-----[\s\S]+?-----END CERTIFICATE-----/g
 
-/** Returns the expiry date of each certificate file. Skips unreadable files, because the component that uses them reports the error. */
+/** Returns the expiry date of each certificate file. Skips unreadable and malformed files; their users report the error. */
 export async function readCertificateExpiries(config: object, env: NodeJS.ProcessEnv = process.env): Promise<CertificateExpiry[]> {
   const clientCertificates = findConfigValues(config, /^certFile$/)
   const authorities = findConfigValues(config, /^caFile$/)
@@ -25,8 +25,10 @@ export async function readCertificateExpiries(config: object, env: NodeJS.Proces
 }
 
 async function readExpiry(file: string, choose: (ends: readonly number[]) => number): Promise<CertificateExpiry | undefined> {
-  const text = await readFile(file, 'utf8').catch(() => '')
-  const ends = (text.match(PEM) ?? []).map((pem) => Date.parse(new X509Certificate(pem).validTo))
+  const parse = (text: string) => (text.match(PEM) ?? []).map((pem) => Date.parse(new X509Certificate(pem).validTo))
+  const ends = await readFile(file, 'utf8')
+    .then(parse)
+    .catch(() => [])
   return ends.length === 0 ? undefined : { file, endsAt: new Date(choose(ends)).toISOString() }
 }
 

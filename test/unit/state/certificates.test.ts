@@ -35,3 +35,10 @@ it('reads the expiry dates of certificate files anywhere in the configuration', 
     [authorities, 400],
   ])
 })
+
+it('a malformed certificate does not hide the expiry of the other files', async () => {
+  const [malformed, valid] = [join(dir, 'malformed.pem'), join(dir, 'valid.pem')]
+  await writeFile(malformed, '-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n')
+  await writeFile(valid, pem[10] ?? '')
+  expect(await readCertificateExpiries({ tls: { certFile: valid, caFile: malformed } }, {})).toMatchObject([{ file: valid }])
+})
