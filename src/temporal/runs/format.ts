@@ -53,9 +53,11 @@ function formatBackupResult({
   ]
 }
 
-function formatVerificationResult({ id, passed, assertions, seconds, failures, notes = [], warnings = [] }: VerificationResult): string[] {
+function formatVerificationResult(result: VerificationResult): string[] {
+  const { id, depth, passed, assertions, seconds, failures, notes = [], warnings = [] } = result
+  const action = depth === 'list' || depth === 'read' ? 'was checked without a restore' : 'was restored and compared'
   return [
-    `${id} was restored and compared: ${passed} of ${assertions} checks passed, in ${formatDuration(seconds)}`,
+    `${id} ${action}: ${passed} of ${assertions} checks passed, in ${formatDuration(seconds)}`,
     ...failures.map((failure) => `FAILED ${failure}`),
     ...notes.map((note) => `Note: ${note}`),
     ...warnings.map((warning) => `Warning: ${warning}`),
