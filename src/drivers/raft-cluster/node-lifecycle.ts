@@ -20,6 +20,7 @@ import {
   readClusterInfo,
   readMetrics,
   runAdminCommand,
+  runLongOnNode,
   runOnNode,
   shellLine,
   siblingPath,
@@ -112,7 +113,7 @@ async function requireHealthy(config: RaftClusterConfig, first: RaftNode, waitin
   })
   for (const node of listNodes(config)) {
     const { program, args } = buildCommand(config, 'verifyChecksums', { dataDir: node.dataDir })
-    await runOnNode(node, shellLine(program, ...args), { signal })
+    await runLongOnNode(node, shellLine(program, ...args), { signal })
   }
 }
 
