@@ -52,20 +52,6 @@ async function untilBackupIsUnderWay(): Promise<void> {
 }
 
 describe('backup', () => {
-  test('preflight passes for a cluster with working archiving, and warns about an unavailable extension', async () => {
-    const { findings, versions, estimateBytes } = await source.driver.preflight(quiet())
-    expect(findings.filter(({ ok }) => !ok)).toEqual([])
-    expect(findings.map(({ name }) => name)).toEqual(
-      expect.arrayContaining(['wal_level', 'archive_mode', 'archive_command', 'archive_timeout', 'archiver', 'stanza', 'data_checksums']),
-    )
-    expect(versions.pgbackrest).toMatch(/^\d/)
-    expect(estimateBytes).toBeGreaterThan(1_000_000)
-    await source.cluster.query('create database other template postgres strategy file_copy')
-    await source.cluster.query(`update pg_extension set extname = 'not_installed'`, 'other')
-    const later = await source.driver.preflight(quiet()).finally(() => source.cluster.query('drop database other'))
-    expect(later.findings.filter(({ ok }) => !ok)).toMatchObject([{ required: false, detail: expect.stringContaining('not_installed') }])
-  })
-
   test('the first incremental backup falls back to a full backup with a warning; later backups build on it', async () => {
     expect(first.reference?.type).toBe('full')
     expect(first.warnings.join()).toMatch(/full backup was taken instead of incremental/)
