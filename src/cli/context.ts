@@ -1,4 +1,4 @@
-/** Defines the context that every command receives, and helpers for shared options. `Wiring` injects the code that src/ may not import. */
+/** Defines the context that every command receives, and helpers for shared options. `CliWiring` injects code that src/ may not import. */
 import { userInfo } from 'node:os'
 import type { Client } from '@temporalio/client'
 import { InvalidArgumentError, Option } from 'commander'

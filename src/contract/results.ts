@@ -266,7 +266,7 @@ export interface RetentionReport {
   locked: string[]
   /** Recovery points that were not deleted because they were put on hold after planning. */
   held: string[]
-  /** Recovery points whose last verification failed. While there is one, nothing of the source is deleted. */
+  /** Recovery points with a failed verification that no later, equally deep one has cleared. They block all deletions of the source. */
   failed?: string[]
   /** Recovery points that were not deleted because engine backups without a recovery point depend on them. `by` has their labels. */
   needed?: { id: string; by: string[] }[]

@@ -70,7 +70,7 @@ const isCopiedKind = (kind: PointKind, kinds: ReplicationRules['kinds']) => (kin
 
 /**
  * The time (ISO 8601) since which a replica has lacked a recovery point that is newer than its own newest one.
- * Undefined if the replica is up to date or empty. Recovery points that a copy run would skip do not count.
+ * Undefined if the replica is up to date or empty. Recovery points of unreplicated kinds and those that failed verification do not count.
  */
 export function findReplicaLagStart(
   primary: readonly PointSummary[],

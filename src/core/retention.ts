@@ -47,7 +47,10 @@ interface RetentionOutcome {
   moved?: { unlike?: unknown }
 }
 
-/** True if a retention run was blocked, could not delete expired data, or found an object that does not match its manifest. */
+/**
+ * True if a retention run was blocked, found all expired recovery points locked or one still needed, could not prune a log, or found an
+ * object that does not match its manifest.
+ */
 export const isRetentionDegraded = ({ failed, needed, locked, archive, logs = [], moved, delete: listed }: RetentionOutcome): boolean =>
   failed !== undefined ||
   archive?.unhealthy === true ||
@@ -68,6 +71,7 @@ interface CountRule {
  *
  * It keeps what the rules select, the newest recovery point, the newest verified one, those on hold, and all their dependencies. Each count
  * rule is applied to all recovery points, and again to the verified ones alone. If `healthy` is false, it keeps everything.
+ * Only the depths `restore` and `full` count as verified.
  */
 export function planRetention(
   points: readonly PointSummary[],

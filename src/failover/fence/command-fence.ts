@@ -24,7 +24,7 @@ const ALL_EXIT_CODES = Array.from({ length: 256 }, (_, code) => code)
 /**
  * Runs `isolate` unless `readBack` shows that the host is already isolated, and then polls `readBack`.
  *
- * @throws FENCE_UNPROVEN if `readBack` does not exit with 0 within `timeoutMs` (default: 60 s).
+ * @throws FENCE_UNPROVEN if `readBack` does not exit with 0 within `timeoutMs` (default: 60 s) after `isolate` has ended.
  */
 export async function fenceByCommand(options: CommandFence): Promise<CommandFenceReport> {
   const begun = performance.now()

@@ -192,6 +192,6 @@ async function isStillReceiving(standby: Site, patienceMs: number): Promise<bool
 const DEFAULT_RECEIVER_TIMEOUT_MS = 60_000
 const REPLY_MARGIN_MS = 5_000
 
-/** Longest expected silence of a healthy, idle primary, in milliseconds. */
+/** Milliseconds of silence after which the primary counts as unreachable: half of `wal_receiver_timeout` plus a margin, at most 35 s. */
 const maxSilenceMs = ({ timeoutMs }: WalReceiverRow): number =>
   Math.min(timeoutMs || DEFAULT_RECEIVER_TIMEOUT_MS, DEFAULT_RECEIVER_TIMEOUT_MS) / 2 + REPLY_MARGIN_MS

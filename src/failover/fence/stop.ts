@@ -1,6 +1,6 @@
 /**
- * Stops the server of a site and tracks its processes and shared memory. Uses force only in an unplanned failover, which already accepts
- * data loss.
+ * Stops the server of a site and tracks its processes and shared memory. `stopSite` uses force only in an unplanned failover, which
+ * already accepts data loss.
  */
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
