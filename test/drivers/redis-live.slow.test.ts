@@ -106,7 +106,8 @@ describe('restoring Redis in place', () => {
     const idle = `until [ "$(cli INFO persistence | grep -cE '^aof_rewrite_(in_progress|scheduled):0')" = 2 ]; do sleep 0.1; done`
     const { context, output } = atCompare(`${idle}; cli CONFIG SET rdb-key-save-delay 5000; cli BGREWRITEAOF`)
     await swap(await live().fingerprint(), await aside(), context)
-    expect(output[0]).toContain('rewriting started')
+    // Redis only schedules the rewrite while another child process, such as a background save, is running.
+    expect(output[0]).toMatch(/rewriting (started|scheduled)/)
     const info = String(await ask(server.url, 'INFO', 'persistence'))
     expect(info).toContain('aof_rewrite_in_progress:0')
     expect(Number(/aof_last_rewrite_time_sec:(\d+)/.exec(info)?.[1])).toBeGreaterThan(0)
