@@ -5,6 +5,7 @@ const SLOW = 'test/**/*.slow.test.ts'
 const UNIT = 'test/unit/**/*.test.ts'
 const WORKFLOWS = 'test/workflows/**/*.test.ts'
 const UNDER_LOAD = 'test/e2e/{quickstart,rounds}.slow.test.ts'
+const PROPERTY_SEED = 'scripts/testing/property-seed.ts'
 const globalSetup = ['scripts/testing/shared-temporal.ts']
 
 export default defineConfig({
@@ -26,7 +27,7 @@ export default defineConfig({
       { extends: true, test: { name: 'servers', include: ['test/**/*.test.ts'], exclude: [UNIT, WORKFLOWS, SLOW] } },
       // These two leave no state in their process, so several files share one process and its loaded modules.
       { extends: true, test: { name: 'workflows', include: [WORKFLOWS], exclude: [SLOW], isolate: false, globalSetup } },
-      { extends: true, test: { name: 'unit', include: [UNIT], exclude: [SLOW], isolate: false } },
+      { extends: true, test: { name: 'unit', include: [UNIT], exclude: [SLOW], isolate: false, setupFiles: [PROPERTY_SEED] } },
       { extends: true, test: { name: 'slow', include: [SLOW], exclude: [UNDER_LOAD], globalSetup } },
       // Their clients write for as long as the test runs. Beside other files they take three times as long, and slow those down.
       { extends: true, test: { name: 'slow-load', include: [UNDER_LOAD], sequence: { groupOrder: 1 } } },

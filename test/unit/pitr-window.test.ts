@@ -99,7 +99,8 @@ class Cluster {
     const oldest = this.taken[0]?.backup.walStart ?? ''
     if (gone.length > 0) this.keepWal((name) => name >= oldest)
     const plan = healthy ? planWalExpiry(this.archive, this.backups(), begins) : { left: 'unhealthy' }
-    if ('segments' in plan) this.keepWal((name) => !plan.segments.includes(name))
+    // Pruning WAL between backups creates gaps, which a plan without the archive cannot see.
+    if (asksArchive && 'segments' in plan) this.keepWal((name) => !plan.segments.includes(name))
     return gone.length
   }
 
@@ -127,9 +128,15 @@ class Cluster {
 const EVENTFUL = ['write', 'write', 'full', 'full', 'incremental', 'passed', 'passed', 'failed', 'recover', 'lose'] as const
 const QUIET = EVENTFUL.filter((act) => act !== 'recover' && act !== 'lose')
 
+/** The window's base backup fails verification after older WAL was pruned, so an older backup no longer reaches the window. */
+const BASE_FAILS_AFTER_PRUNING =
+  `full write full ${'write '.repeat(7)}full passed:1 passed incremental write failed:5 full passed full write`
+    .split(' ')
+    .map((step) => ({ act: step.split(':')[0] as (typeof EVENTFUL)[number], pick: Number(step.split(':')[1] ?? 0) }))
+
 it.each([
-  ['also with holes in the log and recoveries that leave a timeline', EVENTFUL, true],
-  ['by the points alone, where the log is whole', QUIET, false],
+  ['also with gaps in the WAL and timeline switches', EVENTFUL, true],
+  ['without consulting the archive if the WAL has no gaps', QUIET, false],
 ] as const)('pruning keeps every recoverable time within pitrWindow recoverable, %s', (_, acts, asksArchive) => {
   const history = fc.array(fc.record({ act: fc.constantFrom(...acts), pick: fc.nat(9) }), { minLength: 10, maxLength: 40 })
   let deleted = 0
@@ -148,7 +155,7 @@ it.each([
         for (const { backup } of cluster.taken) expect(labels).toEqual(expect.arrayContaining(backup.needs))
       }
     }),
-    { numRuns: 70 },
+    { numRuns: 70, examples: [[BASE_FAILS_AFTER_PRUNING, 2]] },
   )
   expect(deleted).toBeGreaterThan(50)
 })
