@@ -31,8 +31,8 @@ function samplePoints(source: string, count: number, newest: number, bytes: numb
     const id = `${at.slice(0, 19).replace(/[-:]/g, '').replace('T', '_')}_scheduled`
     return {
       ...{ source, id, kind: 'scheduled', driver: '', createdAt: at, completedAt: at, fileCount: 1, tags: [], parents: [], held: false },
-      ...{ sizeBytes: Math.round(bytes * (1 - day / 300)), storedBytes: 0, good: ok === true },
-      ...(ok !== undefined && { proof: { depth: 'full', at, ok } }),
+      ...{ sizeBytes: Math.round(bytes * (1 - day / 300)), storedBytes: 0, verified: ok === true },
+      ...(ok !== undefined && { verification: { depth: 'full', at, ok } }),
     }
   })
 }

@@ -133,7 +133,7 @@ export function createLimits(repositories: Readonly<Record<string, RepositoryCon
     const { bandwidth, concurrentBackups } = repositories[name] ?? {}
     const limits: RepositoryLimits = {
       ...(bandwidth && { bandwidth: createBandwidthLimiter(createBandwidthSchedule(bandwidth)) }),
-      ...(concurrentBackups !== undefined && { turns: createSemaphore(concurrentBackups, SAFETY_BACKUP_SLOTS) }),
+      ...(concurrentBackups !== undefined && { slots: createSemaphore(concurrentBackups, SAFETY_BACKUP_SLOTS) }),
     }
     cache.set(name, limits)
     return limits
@@ -158,7 +158,7 @@ export function createBandwidthSchedule({ limit, at, timezone }: BandwidthConfig
  * @throws NOT_FOUND if the archive is not configured.
  */
 export async function openWalArchive(config: Config, archive: string, { together = false } = {}): Promise<FetchableWalArchive> {
-  const [own, ...copies] = listArchiveRepositories(config, archive)
+  const [own, ...replicas] = listArchiveRepositories(config, archive)
   if (own === undefined)
     throw new HoldfastError(
       'NOT_FOUND',
@@ -167,10 +167,10 @@ export async function openWalArchive(config: Config, archive: string, { together
         object: archive,
       },
     )
-  if (copies.length === 0) return openArchiveIn(config, archive, own)
+  if (replicas.length === 0) return openArchiveIn(config, archive, own)
   const openReadable = async (limit = Number.POSITIVE_INFINITY) => {
     const found: FetchableWalArchive[] = []
-    for (const repository of [own, ...copies]) {
+    for (const repository of [own, ...replicas]) {
       if (found.length >= limit) break
       const one = await tryOpenArchive(config, archive, repository)
       if (one) found.push(repository === own ? one : { ...one, copyIn: repository })
@@ -181,7 +181,7 @@ export async function openWalArchive(config: Config, archive: string, { together
   const [first, ...others] = found
   if (!first) return openArchiveIn(config, archive, own)
   const store = others.length === 0 ? first.store : createUnionReader(found.map(({ store }) => store))
-  return { ...first, store, places: () => openReadable() }
+  return { ...first, store, replicas: () => openReadable() }
 }
 
 /** Returns undefined if the repository is empty, fails or times out. */

@@ -105,11 +105,11 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
     ...createRestoreActivities(services),
     ...createSetActivities(services),
   } satisfies Record<LongActivityName, unknown>
-  const evidence = createAuditActivities(services)
+  const audit = createAuditActivities(services)
   // The watchdog does not interrupt activities that change a live system: commits, copy-backs, migrations, application control and
   // failovers.
-  const watched = new Set(Object.keys({ ...interruptible, ...evidence }))
-  watched.delete('swapIn' satisfies keyof typeof interruptible)
+  const watched = new Set(Object.keys({ ...interruptible, ...audit }))
+  watched.delete('commitRestore' satisfies keyof typeof interruptible)
   const watchdog = new WatchdogInterceptor(config.sources, watched)
   // Few pollers, because each open poll of a suspended worker can receive a task that then has to time out.
   const withConcurrencyLimit = (limit: number) => ({
@@ -125,7 +125,7 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
   const control = {
     ...data,
     ...createLockActivities(services),
-    ...evidence,
+    ...audit,
     ...createFailoverActivities(services),
     ...createNotifyActivities(services),
   }

@@ -36,7 +36,7 @@ export async function backup(given: BackupInput): Promise<BackupResult & RunComp
     { workflow: 'backup', source },
     async () => {
       const lock = { work: 'backup', wait: false, what: `backup of ${source}` } as const
-      const { result, autoVerify, copies } = await withinBackupWindow(source, view, () =>
+      const { result, autoVerify, replicas } = await withinBackupWindow(source, view, () =>
         withLocks([`source/${source}`], lock, () => createRecoveryPoint(input, view)),
       )
       // A safety backup is not verified automatically, because a restore is waiting for it.
@@ -46,7 +46,7 @@ export async function backup(given: BackupInput): Promise<BackupResult & RunComp
         source,
         kind: input.kind,
         verify,
-        copies: input.kind === 'pre_restore' || input.kind === 'pre_migration' ? [] : copies,
+        replicas: input.kind === 'pre_restore' || input.kind === 'pre_migration' ? [] : replicas,
       }
       await runFollowUpSteps(followUp, view, result)
       result.seconds = (Date.now() - started) / 1000
@@ -72,12 +72,12 @@ const getBackupOutcome = ({ warnings, omissions }: BackupResult) =>
 async function createRecoveryPoint(
   input: ReturnType<typeof parseInput<'backup'>>,
   view: ProgressReporter,
-): Promise<{ result: BackupResult; autoVerify: boolean; copies: string[] }> {
+): Promise<{ result: BackupResult; autoVerify: boolean; replicas: string[] }> {
   const saga = createSaga((name) => view.step(name, 'undone'))
   const { source, kind } = input
   view.phase('capture')
   try {
-    const { host, driver, staged, autoVerify = false, copies = [] } = await controlActivities.resolveSource({ source })
+    const { host, driver, staged, autoVerify = false, replicas = [] } = await controlActivities.resolveSource({ source })
     const work = PRIORITY_BY_KIND[kind] ?? 'backup'
     const dataActivities = proxyActivities<BackupActivities>(dataOptions(host, work))
     const { id } = await controlActivities.reserveId.executeWithOptions({ summary: `${source} ${kind}` }, [
@@ -85,8 +85,8 @@ async function createRecoveryPoint(
     ])
     // Rollback runs in reverse order: `discard` first prevents publishing, and then the engine's backup is removed.
     if (host !== undefined)
-      saga.undoBy('discardCapture', () =>
-        proxyActivities<BackupActivities>(withCleanupDeadline(rollbackOptions(host))).discardCapture.executeWithOptions({ summary: id }, [
+      saga.undoBy('discardBackup', () =>
+        proxyActivities<BackupActivities>(withCleanupDeadline(rollbackOptions(host))).discardBackup.executeWithOptions({ summary: id }, [
           { source, id },
         ]),
       )
@@ -142,7 +142,7 @@ async function createRecoveryPoint(
       }
     }
     const { sizeBytes, storedBytes, omissions } = captured
-    return { result: { source, id, driver, kind, sizeBytes, storedBytes, seconds: 0, warnings, omissions, notes }, autoVerify, copies }
+    return { result: { source, id, driver, kind, sizeBytes, storedBytes, seconds: 0, warnings, omissions, notes }, autoVerify, replicas }
   } catch (error) {
     const failed = await saga.compensate()
     view.step('backup', 'failed', [rootFailure(error).message, ...failed.map((f) => `${f.name} failed: ${f.error}`)].join('; '))
@@ -152,23 +152,27 @@ async function createRecoveryPoint(
 
 /** Verifies, replicates and prunes after publishing. Failures become warnings and never remove the recovery point. */
 async function runFollowUpSteps(
-  input: Pick<BackupInput, 'source' | 'kind' | 'verify'> & { copies: string[] },
+  input: Pick<BackupInput, 'source' | 'kind' | 'verify'> & { replicas: string[] },
   view: ProgressReporter,
   result: BackupResult,
 ): Promise<void> {
   if (input.verify) {
     view.phase('verification')
     try {
-      const proof = await runChild('verifyRestore', 'proof', { source: input.source, recoveryPoint: result.id, depth: input.verify })
-      result.proof = { ok: proof.ok, depth: proof.depth }
-      result.warnings.push(...warnIfNotRecorded(proof))
+      const verification = await runChild('verifyRestore', 'verification', {
+        source: input.source,
+        recoveryPoint: result.id,
+        depth: input.verify,
+      })
+      result.verification = { ok: verification.ok, depth: verification.depth }
+      result.warnings.push(...warnIfNotRecorded(verification))
     } catch (error) {
       if (isCancellation(error)) throw error
-      result.proof = { ok: false, depth: input.verify }
+      result.verification = { ok: false, depth: input.verify }
       result.warnings.push(`the verification failed: ${rootFailure(error).message}`)
     }
   }
-  for (const to of input.copies) await replicateTo({ source: input.source, to }, view, result)
+  for (const to of input.replicas) await replicateTo({ source: input.source, to }, view, result)
   // The restore that takes this backup holds the lock that retention needs.
   if (input.kind === 'pre_restore') return
   view.phase('retention')
@@ -189,19 +193,19 @@ function addPruned(result: BackupResult, pruned: PruneSummary[]): void {
 
 /** Replicates to one repository. After a failure, the next replication run catches up. */
 async function replicateTo({ source, to }: { source: string; to: string }, view: ProgressReporter, result: BackupResult): Promise<void> {
-  view.phase('copies')
+  view.phase('replicas')
   try {
-    const { copies, warnings } = await runChild('copyPoints', `copies/${to}`, { source, to })
-    if (copies.some(({ copied }) => copied.includes(result.id))) result.copies = [...(result.copies ?? []), to]
+    const { replicas, warnings } = await runChild('replicate', `replicas/${to}`, { source, to })
+    if (replicas.some(({ copied }) => copied.includes(result.id))) result.replicas = [...(result.replicas ?? []), to]
     addPruned(
       result,
-      copies.flatMap(({ pruned = [] }) => pruned),
+      replicas.flatMap(({ pruned = [] }) => pruned),
     )
     result.warnings.push(...warnings.map((warning) => `copy to ${warning}`))
   } catch (error) {
     if (isCancellation(error)) throw error
     const { code, message } = rootFailure(error)
-    if (code === 'BUSY') view.step('copies', 'skipped', `another run is already copying: ${message}`)
+    if (code === 'BUSY') view.step('replicas', 'skipped', `another run is already copying: ${message}`)
     else result.warnings.push(`copy to ${to}: ${message}`)
   }
 }

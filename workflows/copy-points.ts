@@ -2,9 +2,9 @@
 import { isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { BackupActivities } from '../activities/backup/backup.ts'
 import type { ReplicationActivities } from '../activities/replicas/replicate.ts'
-import type { CopyPointsInput } from '../src/contract/inputs.ts'
+import type { ReplicateInput } from '../src/contract/inputs.ts'
 import type { RunCompletion } from '../src/contract/messages.ts'
-import type { ReplicationSummary, CopyReport } from '../src/contract/results.ts'
+import type { ReplicationSummary, ReplicationReport } from '../src/contract/results.ts'
 import { runChild } from './lib/child.ts'
 import { parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
@@ -14,30 +14,30 @@ import { withAuditRecord, warnIfNotRecorded } from './lib/audit.ts'
 import { type ArchivedPoint, retrievePoints } from './lib/retrieve.ts'
 import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
 
-type ReplicationInput = ReturnType<typeof parseInput<'copyPoints'>>
-type ReplicaTargetInfo = Awaited<ReturnType<ReplicationActivities['copyTargets']>>['targets'][number]
-type PointToRetrieve = NonNullable<Awaited<ReturnType<ReplicationActivities['planCopies']>>['frozen']>[number]
+type ReplicationInput = ReturnType<typeof parseInput<'replicate'>>
+type ReplicaTargetInfo = Awaited<ReturnType<ReplicationActivities['listReplicaTargets']>>['targets'][number]
+type PointToRetrieve = NonNullable<Awaited<ReturnType<ReplicationActivities['planReplication']>>['frozen']>[number]
 
 const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
-const { copyTargets } = proxyActivities<ReplicationActivities>(CONTROL_OPTIONS)
+const { listReplicaTargets } = proxyActivities<ReplicationActivities>(CONTROL_OPTIONS)
 
 /**
  * Replicates the selected recovery points that each repository lacks, verifies the replicas, and applies that repository's retention rules.
  * The outcome is degraded if only some repositories or recovery points fail.
  */
-export async function copyPoints(given: CopyPointsInput): Promise<CopyReport & RunCompletion> {
-  const input = parseInput('copyPoints', given)
+export async function replicate(given: ReplicateInput): Promise<ReplicationReport & RunCompletion> {
+  const input = parseInput('replicate', given)
   const { source } = input
   const view = createProgressReporter({ source, kind: 'copy' })
-  return withAuditRecord(view, { workflow: 'copyPoints', source }, () => replicateToAll(input, view), getReplicationOutcome)
+  return withAuditRecord(view, { workflow: 'replicate', source }, () => replicateToAll(input, view), getReplicationOutcome)
 }
 
-const getReplicationOutcome = ({ warnings }: CopyReport) => (warnings.length > 0 ? 'degraded' : 'success')
+const getReplicationOutcome = ({ warnings }: ReplicationReport) => (warnings.length > 0 ? 'degraded' : 'success')
 
-async function replicateToAll({ source, to, thaw }: ReplicationInput, view: ProgressReporter): Promise<CopyReport> {
-  const { targets } = await copyTargets({ source, ...(to !== undefined && { to }) })
+async function replicateToAll({ source, to, retrieve }: ReplicationInput, view: ProgressReporter): Promise<ReplicationReport> {
+  const { targets } = await listReplicaTargets({ source, ...(to !== undefined && { to }) })
   const { host } = await resolveSource({ source, repositoryOnly: true })
-  const report: CopyReport = { source, copies: [], warnings: [] }
+  const report: ReplicationReport = { source, replicas: [], warnings: [] }
   const failures: unknown[] = []
   const recordFailure = ({ to }: ReplicaTargetInfo, error: unknown) => {
     if (isCancellation(error)) throw error
@@ -47,9 +47,11 @@ async function replicateToAll({ source, to, thaw }: ReplicationInput, view: Prog
     failures.push(error)
   }
   const replicateWithLock = async (target: ReplicaTargetInfo, wait: boolean): Promise<PointToRetrieve[]> => {
-    const lock = { work: 'copy', wait, what: `copies of ${source} to ${target.to}` } as const
+    const lock = { work: 'copy', wait, what: `replicas of ${source} to ${target.to}` } as const
     try {
-      return await withLocks([`copies/${source}/${target.to}`], lock, () => replicateToTarget({ source, target, host, thaw }, view, report))
+      return await withLocks([`replicas/${source}/${target.to}`], lock, () =>
+        replicateToTarget({ source, target, host, retrieve }, view, report),
+      )
     } catch (error) {
       recordFailure(target, error)
       return []
@@ -87,12 +89,12 @@ interface ReplicationJob {
   source: string
   target: ReplicaTargetInfo
   host: string | undefined
-  thaw: boolean
+  retrieve: boolean
 }
 
-/** Replicates the readable recovery points to one repository. With `thaw`, returns the recovery points that must be retrieved first. */
-async function replicateToTarget(job: ReplicationJob, view: ProgressReporter, report: CopyReport): Promise<PointToRetrieve[]> {
-  const { source, target, host, thaw } = job
+/** Replicates the readable recovery points to one repository. With `retrieve`, returns the recovery points that must be retrieved first. */
+async function replicateToTarget(job: ReplicationJob, view: ProgressReporter, report: ReplicationReport): Promise<PointToRetrieve[]> {
+  const { source, target, host, retrieve } = job
   const { to } = target
   const route = { source, to }
   const dataActivities = proxyActivities<ReplicationActivities>(dataOptions(host, 'copy'))
@@ -102,15 +104,15 @@ async function replicateToTarget(job: ReplicationJob, view: ProgressReporter, re
   }
   view.phase(`copy to ${to}`)
   view.step(to, 'running')
-  const planned = await dataActivities.planCopies.executeWithOptions({ summary: to }, [{ ...route, ...(thaw && { thaw }) }])
-  const { points, unproved, passedOver, unnamed = 0, left, frozen = [] } = planned
+  const planned = await dataActivities.planReplication.executeWithOptions({ summary: to }, [{ ...route, ...(retrieve && { retrieve }) }])
+  const { points, unverified, skipped, unnamed = 0, left, frozen = [] } = planned
   const made = getOrAddReportEntry(report, to)
-  made.passedOver = passedOver
+  made.skipped = skipped
   made.unnamed = unnamed
   const copied: string[] = []
   for (const point of points) {
     try {
-      const sent = await dataActivities.copyPoint.executeWithOptions({ summary: `${point.id} to ${to}` }, [{ ...route, ...point }])
+      const sent = await dataActivities.replicatePoint.executeWithOptions({ summary: `${point.id} to ${to}` }, [{ ...route, ...point }])
       copied.push(point.id)
       made.copied.push(point.id)
       made.bytes += sent.bytes
@@ -123,22 +125,22 @@ async function replicateToTarget(job: ReplicationJob, view: ProgressReporter, re
   }
   if (target.log) await replicateWal(job, made, warn)
   // Holds must reach the replica before retention runs on it.
-  const { problems } = await dataActivities.bringNotes.executeWithOptions({ summary: to }, [route])
+  const { problems } = await dataActivities.replicateAnnotations.executeWithOptions({ summary: to }, [route])
   for (const problem of problems) warn(problem)
-  for (const id of [...copied, ...unproved]) if (await verifyReplica(job, id, warn)) made.proved += 1
+  for (const id of [...copied, ...unverified]) if (await verifyReplica(job, id, warn)) made.verified += 1
   if (left > 0) warn(`${left} more follow in the next run. To copy them now: holdfast copy ${source} --to ${to}`)
   await pruneReplica(job, made, warn)
-  await dataActivities.sweepCopies.executeWithOptions({ summary: to }, [route])
-  view.step(to, 'done', `${made.copied.length} copied, ${made.proved} checked there`)
+  await dataActivities.removeIncompleteReplicas.executeWithOptions({ summary: to }, [route])
+  view.step(to, 'done', `${made.copied.length} copied, ${made.verified} checked there`)
   return frozen
 }
 
 /** Returns the report entry of a repository. The second pass, after a retrieval, reuses the entry of the first. */
-function getOrAddReportEntry({ copies }: CopyReport, to: string): ReplicationSummary {
-  const before = copies.find((made) => made.to === to)
+function getOrAddReportEntry({ replicas }: ReplicationReport, to: string): ReplicationSummary {
+  const before = replicas.find((made) => made.to === to)
   if (before) return before
-  const made = { to, copied: [], bytes: 0, proved: 0, passedOver: [], unnamed: 0 }
-  copies.push(made)
+  const made = { to, copied: [], bytes: 0, verified: 0, skipped: [], unnamed: 0 }
+  replicas.push(made)
   return made
 }
 
@@ -148,9 +150,9 @@ async function replicateWal(
   made: ReplicationSummary,
   warn: (what: string) => void,
 ): Promise<void> {
-  const { copyLogs } = proxyActivities<ReplicationActivities>(dataOptions(host, 'copy'))
+  const { replicateLogs } = proxyActivities<ReplicationActivities>(dataOptions(host, 'copy'))
   try {
-    const logs = await copyLogs.executeWithOptions({ summary: `log of ${source} to ${to}` }, [{ source, to }])
+    const logs = await replicateLogs.executeWithOptions({ summary: `log of ${source} to ${to}` }, [{ source, to }])
     const brought = logs.map(({ problems: _, ...log }) => log).filter(({ segments }) => segments > 0)
     made.logs = [...(made.logs ?? []), ...brought]
     for (const problem of logs.flatMap(({ problems = [] }) => problems)) warn(problem)

@@ -16,7 +16,7 @@ export async function evaluateReadiness(given: { group: string }): Promise<Workf
   return withFailureOutcome(view, async () => {
     const { sites } = await describeGroup({ group })
     const plan = await probeAndPlan(group, sites, 'planned')
-    const ready = plan.findings.every((finding) => finding.ok)
+    const ready = plan.checks.every((check) => check.ok)
     view.outcome(ready ? 'success' : 'degraded')
     return { ...plan, ready }
   })

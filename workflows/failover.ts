@@ -76,7 +76,7 @@ export async function failover(given: FailoverInput): Promise<FailoverReport & R
  * @throws LAG_TOO_LARGE if an unplanned failover exceeds the lag limit and `acceptLoss` is not set.
  */
 export function requireReadyPlan(plan: FailoverPlan, { mode, acceptLoss }: Pick<FailoverInput, 'mode' | 'acceptLoss'>): void {
-  const blocking = plan.findings.filter((finding) => finding.blocks && !finding.ok)
+  const blocking = plan.checks.filter((check) => check.blocks && !check.ok)
   if (blocking.length > 0)
     throw workflowFailure('NOT_READY', `Cannot fail over ${plan.group}: ${blocking.map((f) => `${f.name}: ${f.detail}`).join('; ')}`, {
       object: plan.group,

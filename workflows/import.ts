@@ -21,21 +21,21 @@ const cleanupActivities = proxyActivities<BackupActivities>(withCleanupDeadline(
  *
  * @throws BUSY if another run holds the source.
  */
-export async function adopt(given: ImportInput): Promise<ImportResult & RunCompletion> {
-  const input = parseInput('adopt', given)
+export async function importBackups(given: ImportInput): Promise<ImportResult & RunCompletion> {
+  const input = parseInput('importBackups', given)
   const { source, requestedBy } = input
-  const view = createProgressReporter({ source, kind: 'adopt' })
+  const view = createProgressReporter({ source, kind: 'import' })
   const lock = { work: 'backup', wait: false, what: `import into ${source}` } as const
   return withAuditRecord(
     view,
-    { workflow: 'adopt', source, requestedBy },
-    () => withLocks([`source/${source}`], lock, () => importBackups(input, view)),
+    { workflow: 'importBackups', source, requestedBy },
+    () => withLocks([`source/${source}`], lock, () => scanAndImport(input, view)),
     ({ more, brokenCount }) => (more + brokenCount > 0 ? 'degraded' : 'success'),
   )
 }
 
-async function importBackups(
-  { source, from, dryRun }: ReturnType<typeof parseInput<'adopt'>>,
+async function scanAndImport(
+  { source, from, dryRun }: ReturnType<typeof parseInput<'importBackups'>>,
   view: ProgressReporter,
 ): Promise<ImportResult> {
   view.phase('look')
@@ -45,19 +45,19 @@ async function importBackups(
   const { backups, ...found } = await heavy.findBackups.executeWithOptions({ summary: from.join(', ') || source }, [{ source, from }])
   view.step('look', 'done', `${backups.length} to import, ${found.already} imported before, ${found.leftCount} skipped`)
   const imported: ImportedBackup[] = []
-  if (!dryRun) view.phase('adopt')
+  if (!dryRun) view.phase('import')
   for (const backup of backups) {
     const { from: place, kind, createdAt, sizeBytes, warnings } = backup
     const id = dryRun ? undefined : await importBackup({ source, backup, heavy }, view)
     imported.push({ ...(id !== undefined && { id }), from: place, kind, createdAt, sizeBytes, warnings })
   }
-  return { source, dryRun, adopted: imported, ...found }
+  return { source, dryRun, imported, ...found }
 }
 
 interface ImportJob {
   source: string
   backup: ImportScan['backups'][number]
-  heavy: Pick<ImportActivities, 'adoptBackup'>
+  heavy: Pick<ImportActivities, 'importBackup'>
 }
 
 async function importBackup({ source, backup, heavy }: ImportJob, view: ProgressReporter): Promise<string> {
@@ -67,7 +67,7 @@ async function importBackup({ source, backup, heavy }: ImportJob, view: Progress
     const { id } = await controlActivities.reserveId({ source, kind, at: createdAt })
     view.step(id, 'running', backup.from)
     saga.undoBy('discard', () => cleanupActivities.discard({ source, id }))
-    const { attempt, digest } = await heavy.adoptBackup({ source, id, backup })
+    const { attempt, digest } = await heavy.importBackup({ source, id, backup })
     await controlActivities.checksum({ source, id, attempt, digest })
     const { workflowId, runId } = workflowInfo()
     const metadata = { tags, description, ...(schemaVersion !== undefined && { schemaVersion }) }

@@ -1,10 +1,10 @@
 /** Exports all workflows. The export names are the public workflow types that operators use. */
-export { adopt } from './import.ts'
+export { importBackups } from './import.ts'
 export { backup } from './backup.ts'
 export { backupSet } from './backup-set.ts'
 export { backupWhenDue } from './backup-when-due.ts'
 export { copyBack } from './copy-back.ts'
-export { copyPoints } from './copy-points.ts'
+export { replicate } from './copy-points.ts'
 export { discardInstance } from './discard-instance.ts'
 export { evaluateReadiness } from './evaluate-readiness.ts'
 export { failback } from './failback.ts'

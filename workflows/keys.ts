@@ -19,22 +19,22 @@ const { listSources } = proxyActivities<RetentionActivities>(CONTROL_OPTIONS)
 const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 
 /**
- * Makes the recovery points of one or all sources readable for the current recipients. With `thaw`, first retrieves archived recovery
+ * Makes the recovery points of one or all sources readable for the current recipients. With `retrieve`, first retrieves archived recovery
  * points if necessary.
  */
 export async function rotateKeys(given: RotateKeysInput): Promise<{ sources: RotationReport[] } & RunCompletion> {
-  const { source, dryRun, thaw } = parseInput('rotateKeys', given)
+  const { source, dryRun, retrieve } = parseInput('rotateKeys', given)
   const view = createProgressReporter({ ...(source && { source }), kind: 'keys' })
   const toRetrieve: ArchivedPoint[] = []
   const rotate = async (name: string, shouldRetrieve: boolean) => {
-    const report = await rotateSource(name, { dryRun, ...(shouldRetrieve && { thaw: shouldRetrieve }) }, view)
+    const report = await rotateSource(name, { dryRun, ...(shouldRetrieve && { retrieve: shouldRetrieve }) }, view)
     toRetrieve.push(...(report.frozen ?? []).map((point) => ({ source: name, ...point })))
     const { rotated, points } = report
     view.step(name, 'done', `${rotated} of ${points} ${dryRun ? 'would be rotated' : 'rotated'}`)
     return report
   }
   return withAuditRecord(view, { workflow: 'rotateKeys', ...(source && { source }) }, async () => {
-    const first = await forEachSource(view, await resolveSourceNames(source), (name) => rotate(name, thaw))
+    const first = await forEachSource(view, await resolveSourceNames(source), (name) => rotate(name, retrieve))
     if (toRetrieve.length === 0) return { sources: first }
     await retrievePoints(view, toRetrieve)
     const later = await forEachSource(view, [...new Set(toRetrieve.map((point) => point.source))], (name) => rotate(name, false))
@@ -42,7 +42,11 @@ export async function rotateKeys(given: RotateKeysInput): Promise<{ sources: Rot
   })
 }
 
-async function rotateSource(name: string, options: { dryRun: boolean; thaw?: boolean }, view: ProgressReporter): Promise<RotationReport> {
+async function rotateSource(
+  name: string,
+  options: { dryRun: boolean; retrieve?: boolean },
+  view: ProgressReporter,
+): Promise<RotationReport> {
   const report = await withLocks([`points/${name}`], { work: 'verify', wait: true, what: `keys of ${name}`, view }, async () => {
     const { rotateKeys: rotate } = proxyActivities<KeyActivities>(await resolveKeyActivityOptions(name))
     return rotate.executeWithOptions({ summary: `keys of ${name}` }, [{ source: name, ...options }])
@@ -78,8 +82,8 @@ export async function checkKeys(given: CheckKeysInput): Promise<{ sources: KeyCh
           return check.executeWithOptions({ summary: `oldest recovery point of ${name}` }, [{ source: name }])
         },
       )
-      const copies = (found.copies ?? []).map((one) => `${one.repository}: ${describeKeyCheck(one)}`)
-      view.step(name, 'done', [describeKeyCheck(found), ...copies].join('; '))
+      const replicas = (found.replicas ?? []).map((one) => `${one.repository}: ${describeKeyCheck(one)}`)
+      view.step(name, 'done', [describeKeyCheck(found), ...replicas].join('; '))
       return found
     }),
   }))

@@ -55,7 +55,7 @@ async function migrateWithRollback(
   const { checked } = await heavy.planMigration.executeWithOptions({ summary: run }, [migration])
   view.phase('backup')
   const point = await takePreMigrationBackup(input)
-  if (point.proof?.ok === false)
+  if (point.verification?.ok === false)
     throw workflowFailure(
       'VERIFY_FAILED',
       `Cannot migrate ${source}: the verification of ${point.id} failed, so a failed migration could not be undone`,
@@ -73,9 +73,9 @@ async function migrateWithRollback(
       await withOneRetry.checkMigration.executeWithOptions({ summary: run }, [migration])
       view.step('checkMigration', 'done')
     }
-    const { id: recoveryPoint, proof } = point
+    const { id: recoveryPoint, verification } = point
     const warnings = [...point.warnings, ...omissionWarnings(point.omissions)]
-    return { ...migration, recoveryPoint, ...(proof && { proof }), said, seconds: (Date.now() - started) / 1000, warnings }
+    return { ...migration, recoveryPoint, ...(verification && { verification }), said, seconds: (Date.now() - started) / 1000, warnings }
   } catch (error) {
     view.step('migration', 'failed', rootFailure(error).message)
     // Only the lock's scope was cancelled, so a failover has preempted this run. The failover cannot wait for a restore.
@@ -112,7 +112,7 @@ async function rollBackMigration(
     await heavy.endMigration()
     const { fingerprint } = await heavy.liveFingerprint({ source })
     // No safety backup: a half-migrated database may not even open, and some drivers keep the replaced data anyway.
-    const input = { source, recoveryPoint: id, target: 'live', confirm: fingerprint, requestedBy, safetyBackup: false } as const
+    const input = { source, recoveryPoint: id, target: 'in-place', confirm: fingerprint, requestedBy, safetyBackup: false } as const
     await runChild('restore', 'restore', input)
     view.step('restore', 'done', id)
   } catch (restoreError) {

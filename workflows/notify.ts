@@ -8,7 +8,7 @@ import { parseInput, unwrapFailure } from './lib/failure.ts'
 import { CONTROL_OPTIONS } from './lib/activity-options.ts'
 import { createProgressReporter, withFailureOutcome } from './lib/progress.ts'
 
-const { lookForIncidents } = proxyActivities<NotifyActivities>(CONTROL_OPTIONS)
+const { detectIncidents } = proxyActivities<NotifyActivities>(CONTROL_OPTIONS)
 /** The timeouts keep a run under a minute. The next run retries undelivered messages. */
 const { sendMessage, ping } = proxyActivities<NotifyActivities>({
   ...CONTROL_OPTIONS,
@@ -25,7 +25,7 @@ export async function notify(given: NotifyInput): Promise<WorkflowResult<'notify
   const view = createProgressReporter({ kind: 'notify' })
   return withFailureOutcome(view, async () => {
     const before = (workflowInfo().lastResult as NotifyState | undefined) ?? null
-    const { watch, messages, pings, heartbeat } = await lookForIncidents(before)
+    const { watch, messages, pings, heartbeat } = await detectIncidents(before)
     const byChannel = [...Map.groupBy(messages, ({ channel }) => channel)]
     const unsent = (
       await Promise.all([...byChannel.map(([, own]) => sendToChannel(watch, own)), ...pings.map((one) => sendSourcePing(watch, one))])

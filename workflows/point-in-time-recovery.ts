@@ -77,13 +77,13 @@ async function recoverWithFallback(
   const first: RepositorySelection = repository === undefined ? {} : { repository }
   if (archived !== undefined) await requireReadable({ source, id: base.id, ...first, archived }, true)
   let attempts = 0
-  const { result, place, warnings } = await withReplicaFallback(
-    { source, id: base.id, place: first, fixed: named !== undefined },
+  const { result, location, warnings } = await withReplicaFallback(
+    { source, id: base.id, location: first, fixed: named !== undefined },
     // Uses a new instance name per repository, so that a stale attempt cannot delete the new instance.
     (at) => run(`${instance}${attempts++ || ''}`, { base, ...at }),
   )
   const allWarnings = [...(instead === undefined ? [] : [instead]), ...warnings, ...(result.warnings ?? [])]
-  return { ...result, ...place, warnings: allWarnings }
+  return { ...result, ...location, warnings: allWarnings }
 }
 
 const describeStopPosition = ({ time, lsn, sequence }: RecoveryReport['stoppedAt']) =>

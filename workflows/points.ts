@@ -35,7 +35,7 @@ export async function deleteRecoveryPoint(given: DeleteInput): Promise<Retention
           details: { fingerprint: recoveryPoint },
         })
       return withLocks([`points/${source}`], { work: 'retention', wait: false, what: `delete ${recoveryPoint}` }, async () => {
-        const { label } = await controlActivities.mayDelete({ source, id: recoveryPoint, ...place })
+        const { label } = await controlActivities.checkDeletable({ source, id: recoveryPoint, ...place })
         const { host } = await resolveSource({ source, repositoryOnly: true })
         return proxyActivities<RetentionActivities>(dataOptions(host, 'retention')).deletePoints.executeWithOptions(
           { summary: recoveryPoint },

@@ -9,7 +9,7 @@ import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
 import { withAuditRecord } from './lib/audit.ts'
 import { createProgressReporter } from './lib/progress.ts'
 
-const { placeProjection } = proxyActivities<ApplicationActivities>(CONTROL_OPTIONS)
+const { locateProjection } = proxyActivities<ApplicationActivities>(CONTROL_OPTIONS)
 
 /**
  * Has the application that owns a projection rebuild it.
@@ -22,7 +22,7 @@ export async function rebuildProjection(given: RebuildInput): Promise<WorkflowRe
   return withAuditRecord(view, { workflow: 'rebuildProjection', requestedBy }, () =>
     withLocks([`projection/${projection}`], { work: 'restore', wait: false, what: `rebuild of ${projection}` }, async () => {
       view.phase('rebuild')
-      const { host } = await placeProjection({ projection })
+      const { host } = await locateProjection({ projection })
       const { rebuildProjection: rebuild } = proxyActivities<ApplicationActivities>(dataOptions(host, 'restore'))
       return rebuild.executeWithOptions({ summary: projection }, [{ projection, parameters }])
     }),

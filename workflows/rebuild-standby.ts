@@ -66,8 +66,8 @@ interface RebuildStandbyOptions {
 }
 
 async function rebuildIfNeeded(plan: FailoverPlan, { view, run, streamed }: RebuildStandbyOptions): Promise<RebuildOutcome> {
-  const { group, to: site, toHost, findings } = plan
-  const broken = findings.filter(({ ok }) => !ok)
+  const { group, to: site, toHost, checks } = plan
+  const broken = checks.filter(({ ok }) => !ok)
   if (broken.length === 0) return finishWithoutRebuild(plan, run)
   const unreachable = broken.find(({ name }) => name === 'host answers')
   if (unreachable)

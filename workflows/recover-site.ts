@@ -46,7 +46,7 @@ async function recoverMembers(input: ReturnType<typeof parseInput<'recoverSite'>
   const { unread = [], ...record } = await controlActivities.findSet({ set, ...(recoverySet !== undefined && { recoverySet }) })
   const plan = await controlActivities.planSet({ set, restored: true })
   const targets = await readTargetFingerprints(record, new Map(plan.members.map(({ name, host }) => [name, host])))
-  const { digest } = await controlActivities.confirmationOf({ recoverySet: record.id, targets })
+  const { digest } = await controlActivities.computeConfirmationDigest({ recoverySet: record.id, targets })
   if (confirm !== digest) {
     const targetList = targets.map(({ source, fingerprint }) => `${source}: ${fingerprint}`).join('; ')
     throw workflowFailure(
@@ -124,7 +124,7 @@ async function restoreMember(
   }
   view.step(source, 'running', id)
   // No safety backup is needed: the target systems are new, and the operator has confirmed their fingerprints.
-  const inPlaceOptions = confirm === NEW_INSTANCE_FINGERPRINT ? {} : { target: 'live', safetyBackup: false, confirm, ...how }
+  const inPlaceOptions = confirm === NEW_INSTANCE_FINGERPRINT ? {} : { target: 'in-place', safetyBackup: false, confirm, ...how }
   try {
     const restored = await runChild('restore', source, { source, recoveryPoint: id, ...inPlaceOptions, requestedBy })
     view.step(source, 'done', id)

@@ -36,7 +36,7 @@ export async function restore(given: RestoreInput): Promise<RestoreReport & RunC
   const { source, target, requestedBy } = input
   const view = createProgressReporter({ source, kind: `restore ${target}` })
   // A restore in place also locks the source, which blocks concurrent backups.
-  const resources = [`points/${source}`, ...(target === 'live' ? [`source/${source}`] : [])]
+  const resources = [`points/${source}`, ...(target === 'in-place' ? [`source/${source}`] : [])]
   const locking = { work: 'restore', wait: true, what: `restore of ${source}`, view } as const
   const saga = createSaga((name) => view.step(name, 'undone'))
   return withAuditRecord(
@@ -45,7 +45,11 @@ export async function restore(given: RestoreInput): Promise<RestoreReport & RunC
     () =>
       withRetrieval(view, (pinned) =>
         withLocks(resources, locking, async () => {
-          const resolved = await resolveSource({ source, repositoryOnly: target === 'beside', ...(target === 'live' && { live: true }) })
+          const resolved = await resolveSource({
+            source,
+            repositoryOnly: target === 'new-instance',
+            ...(target === 'in-place' && { inPlace: true }),
+          })
           const act = () =>
             withRollback(saga, () => runRestore(pinned ? { ...input, recoveryPoint: pinned.id } : input, resolved, view, saga)).catch(
               (error) => {
@@ -69,33 +73,40 @@ async function runRestore(
   const choice = collectRestoreOptions(input)
   const heavy = proxyActivities<RestoreActivities & VerifyActivities>(dataOptions(host, 'restore'))
   const undo = proxyActivities<RestoreActivities & PitrActivities>(withCleanupDeadline(rollbackOptions(host)))
-  const { id, place: first, ready, warnings } = await selectAndCheckPoint(input, heavy, view)
+  const { id, location: first, ready, warnings } = await selectAndCheckPoint(input, heavy, view)
   const standbySite = pair === undefined ? undefined : await prepareStandbyForRestore({ group: pair, host, view, saga })
-  const dependents = ready.around ?? { applications: [], projections: [] }
+  const dependents = ready.dependents ?? { applications: [], projections: [] }
   // Applications stop before the safety backup, so that it contains their last writes.
   const applications = await stopApplications(dependents, saga, view)
-  const safety = target === 'live' && input.safetyBackup ? await takeSafetyBackup(input, id, view) : undefined
+  const safety = target === 'in-place' && input.safetyBackup ? await takeSafetyBackup(input, id, view) : undefined
   view.phase('restore')
   const wanted = { source, id, target, ...choice }
-  const {
-    result,
-    place,
-    instance,
-    elsewhere: fallbackWarnings,
-  } = await stageRestore(wanted, first, input.repository !== undefined, { heavy, undo, saga })
+  const { result, location, instance, fallbackWarnings } = await stageRestore(wanted, first, input.repository !== undefined, {
+    heavy,
+    undo,
+    saga,
+  })
   warnings.push(...fallbackWarnings, ...(result.warnings ?? []))
-  const restored = { ...result, ...place, ...(warnings.length > 0 && { warnings }) }
-  if (target === 'beside') return restored
+  const restored = { ...result, ...location, ...(warnings.length > 0 && { warnings }) }
+  if (target === 'new-instance') return restored
   await standbySite?.fence()
   view.phase('swap')
-  const swapped = await heavy.swapIn.executeWithOptions({ summary: ready.fingerprint }, [
-    { source, id, instance, confirm: confirm ?? '', ...(restored.oid !== undefined && { oid: restored.oid }), ...place, ...choice },
+  const swapped = await heavy.commitRestore.executeWithOptions({ summary: ready.fingerprint }, [
+    {
+      source,
+      id,
+      instance,
+      confirm: confirm ?? '',
+      ...(restored.stagedId !== undefined && { stagedId: restored.stagedId }),
+      ...location,
+      ...choice,
+    },
   ])
   standbySite?.swapped()
-  if (ready.around) view.phase('applications')
+  if (ready.dependents) view.phase('applications')
   const restartWarnings = [...(await applications.start()), ...(await rebuildProjections(dependents, view))]
-  const checkWarnings = await runPostRestoreChecks(ready.afterwards ?? [], view, (name) =>
-    heavy.askAfterwards.executeWithOptions({ summary: name }, [{ source, name }]),
+  const checkWarnings = await runPostRestoreChecks(ready.postChecks ?? [], view, (name) =>
+    heavy.runPostCheck.executeWithOptions({ summary: name }, [{ source, name }]),
   )
   const standby = (await standbySite?.follow(input.requestedBy)) ?? { notes: [], warnings: [] }
   const allWarnings = [...warnings, ...(swapped.warnings ?? []), ...restartWarnings, ...checkWarnings, ...standby.warnings]
@@ -117,8 +128,8 @@ interface StageRequest {
 }
 
 interface StageContext {
-  heavy: ActivityInterfaceFor<Pick<RestoreActivities, 'restoreAside'>>
-  undo: ActivityInterfaceFor<Pick<RestoreActivities, 'removeAside'> & Pick<PitrActivities, 'discardInstance'>>
+  heavy: ActivityInterfaceFor<Pick<RestoreActivities, 'stageRestore'>>
+  undo: ActivityInterfaceFor<Pick<RestoreActivities, 'rollBackRestore'> & Pick<PitrActivities, 'discardInstance'>>
   saga: Saga
 }
 
@@ -131,12 +142,12 @@ async function stageRestore(request: StageRequest, first: RepositorySelection, f
   const name = `restore-${workflowInfo().runId.slice(-12)}`
   let staged: RepositorySelection & { instance: string } = { ...first, instance: name }
   const remove = () =>
-    target === 'live'
-      ? undo.removeAside({ source, id, ...staged, ...(choice && { choice }) })
+    target === 'in-place'
+      ? undo.rollBackRestore({ source, id, ...staged, ...(choice && { choice }) })
       : undo.discardInstance({ source, instance: staged.instance })
-  saga.undoBy(target === 'live' ? 'removeAside' : 'discardInstance', remove)
+  saga.undoBy(target === 'in-place' ? 'rollBackRestore' : 'discardInstance', remove)
   let attempts = 0
-  const { result, place, warnings } = await withReplicaFallback({ source, id, place: first, fixed }, async (at) => {
+  const { result, location, warnings } = await withReplicaFallback({ source, id, location: first, fixed }, async (at) => {
     if (attempts > 0) {
       // Cleans up through the new repository, because the failed one may be unable to provide the manifest.
       staged = { ...at, instance: staged.instance }
@@ -144,16 +155,16 @@ async function stageRestore(request: StageRequest, first: RepositorySelection, f
     }
     // Uses a new instance name per repository, so that a stale attempt cannot delete the new instance.
     staged = { ...at, instance: `${name}${attempts++ || ''}` }
-    return heavy.restoreAside.executeWithOptions({ summary: `${id} ${target}` }, [{ ...request, ...staged }])
+    return heavy.stageRestore.executeWithOptions({ summary: `${id} ${target}` }, [{ ...request, ...staged }])
   })
-  return { result, place, instance: staged.instance, elsewhere: warnings }
+  return { result, location, instance: staged.instance, fallbackWarnings: warnings }
 }
 
-type PreRestoreActivities = Pick<RestoreActivities, 'checkRestore'> & Pick<VerifyActivities, 'proveRestore'>
+type PreRestoreActivities = Pick<RestoreActivities, 'checkRestore'> & Pick<VerifyActivities, 'verifyPoint'>
 
 interface CheckedPoint {
   id: string
-  place: RepositorySelection
+  location: RepositorySelection
   ready: Awaited<ReturnType<PreRestoreActivities['checkRestore']>>
   warnings: string[]
 }
@@ -172,22 +183,22 @@ async function selectAndCheckPoint(
     repository,
     instead,
     archived,
-  } = await resolvePoint({ source, recoveryPoint: input.recoveryPoint, sound: true, ...named })
+  } = await resolvePoint({ source, recoveryPoint: input.recoveryPoint, usable: true, ...named })
   if (archived !== undefined) await requireReadable({ source, id, ...(repository !== undefined && { repository }), archived }, true)
   const { workflowId, runId } = workflowInfo()
   const at = { source, id, fixed: input.repository !== undefined }
   view.phase('check')
-  const checked = await withReplicaFallback({ ...at, place: repository === undefined ? {} : { repository } }, (place) =>
+  const checked = await withReplicaFallback({ ...at, location: repository === undefined ? {} : { repository } }, (location) =>
     dataActivities.checkRestore.executeWithOptions({ summary: id }, [
-      { source, id, target, ...(confirm !== undefined && { confirm }), ...place, ...collectRestoreOptions(input) },
+      { source, id, target, ...(confirm !== undefined && { confirm }), ...location, ...collectRestoreOptions(input) },
     ]),
   )
   view.phase('verify')
   const listed = await withReplicaFallback(
-    { ...at, place: checked.place },
-    (place) =>
-      dataActivities.proveRestore.executeWithOptions({ summary: `${id} list` }, [
-        { source, id, depth: 'list', keep: false, workflowId, runId, ...place },
+    { ...at, location: checked.location },
+    (location) =>
+      dataActivities.verifyPoint.executeWithOptions({ summary: `${id} list` }, [
+        { source, id, depth: 'list', keep: false, workflowId, runId, ...location },
       ]),
     ({ ok, failures }) => (ok ? undefined : failures.join('; ')),
   )
@@ -201,9 +212,9 @@ async function selectAndCheckPoint(
   ]
   const { notRecorded } = listed.result
   // The safety backup goes to the same repository as that record. Refusing here keeps the dependent applications running.
-  if (notRecorded && listed.place.repository === undefined && target === 'live' && input.safetyBackup)
+  if (notRecorded && listed.location.repository === undefined && target === 'in-place' && input.safetyBackup)
     throw safetyBackupError(input, id, notRecorded)
-  return { id, place: listed.place, ready: checked.result, warnings: allWarnings }
+  return { id, location: listed.location, ready: checked.result, warnings: allWarnings }
 }
 
 /** Collects the restore options from the input. Omits `choice` if none is set. */

@@ -43,12 +43,12 @@ export async function verifyRestore(given: VerifyRestoreInput): Promise<Verifica
 }
 
 /** Lists the notes first, because they name the objects that were not restored. A failed check only shows that a digest differs. */
-function verificationError(source: string, proof: VerificationResult) {
-  const { id, failures, notes = [], kept, instance } = proof
-  const problems = [...notes.slice(0, 20), ...failures, ...warnIfNotRecorded(proof)]
+function verificationError(source: string, verification: VerificationResult) {
+  const { id, failures, notes = [], kept, instance } = verification
+  const problems = [...notes.slice(0, 20), ...failures, ...warnIfNotRecorded(verification)]
   return workflowFailure('VERIFY_FAILED', `The verification of ${source} ${id} failed: ${problems.join('; ')}`, {
     object: id,
-    details: { proof },
+    details: { verification },
     ...(kept && {
       next: `look at the restored instance, which still runs at ${doubleQuote(kept)}; then: holdfast discard ${source} ${instance}`,
     }),
@@ -58,39 +58,43 @@ function verificationError(source: string, proof: VerificationResult) {
 type ParsedVerifyInput = ReturnType<typeof parseInput<'verifyRestore'>>
 
 async function verifyPoint(input: ParsedVerifyInput, view: ProgressReporter, pinned?: ArchivedPoint): Promise<VerificationResult> {
-  const { source, depth, keep, thaw } = input
+  const { source, depth, keep, retrieve } = input
   const recoveryPoint = pinned?.id ?? input.recoveryPoint
   const named: RepositorySelection = input.repository === undefined ? {} : { repository: input.repository }
-  // Depth `list` reads no data and also works on archived objects. Other depths prefer a readable recovery point, unless `thaw` is set.
+  // Depth `list` reads no data and also works on archived objects. Other depths prefer a readable recovery point, unless `retrieve` is set.
   const isReadingData = depth !== 'list'
   const { id, repository, instead, archived } = await resolvePoint({
     source,
     recoveryPoint,
     ...named,
-    ...(isReadingData && !thaw && { readable: true }),
+    ...(isReadingData && !retrieve && { readable: true }),
   })
   if (archived !== undefined && isReadingData)
-    await requireReadable({ source, id, ...(repository !== undefined && { repository }), archived }, thaw)
+    await requireReadable({ source, id, ...(repository !== undefined && { repository }), archived }, retrieve)
   const { host } = await resolveSource({ source, repositoryOnly: true })
-  view.step('proveRestore', 'running', id)
-  const { proveRestore } = proxyActivities<VerifyActivities>(dataOptions(host, 'verify'))
+  view.step('verifyPoint', 'running', id)
+  const { verifyPoint } = proxyActivities<VerifyActivities>(dataOptions(host, 'verify'))
   const { workflowId, runId } = workflowInfo()
-  const verifyIn = (place: RepositorySelection, to: VerificationDepth) =>
-    proveRestore.executeWithOptions({ summary: `${id} ${to}` }, [{ source, id, depth: to, keep, workflowId, runId, ...place }])
+  const verifyIn = (location: RepositorySelection, to: VerificationDepth) =>
+    verifyPoint.executeWithOptions({ summary: `${id} ${to}` }, [{ source, id, depth: to, keep, workflowId, runId, ...location }])
   const location: PointLocation = {
     source,
     id,
-    place: repository === undefined ? {} : { repository },
+    location: repository === undefined ? {} : { repository },
     fixed: input.repository !== undefined,
   }
-  const { result, place, warnings } = await withReplicaFallback(
+  const {
+    result,
+    location: readLocation,
+    warnings,
+  } = await withReplicaFallback(
     location,
     (selection) => verifyAndRecordDamage((to) => verifyIn(selection, to), depth),
     findRepositoryDamage,
   )
-  view.step('proveRestore', result.ok ? 'done' : 'failed', `${result.passed} of ${result.assertions} assertions`)
+  view.step('verifyPoint', result.ok ? 'done' : 'failed', `${result.passed} of ${result.checks} checks`)
   const allWarnings = [...(instead === undefined ? [] : [instead]), ...warnings, ...warnIfNotRecorded(result)]
-  return { ...result, ...place, ...(allWarnings.length > 0 && { warnings: allWarnings }) }
+  return { ...result, ...readLocation, ...(allWarnings.length > 0 && { warnings: allWarnings }) }
 }
 
 /**

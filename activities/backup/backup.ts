@@ -34,7 +34,7 @@ export interface ResolveSourceInput {
   source: string
   repositoryOnly?: boolean
   /** Resolves the host for a restore in place, which must also work while a failover group has no primary. */
-  live?: boolean
+  inPlace?: boolean
 }
 
 /** Where and how the activities of a source run. Without `host`, any data worker runs them. */
@@ -47,7 +47,7 @@ export interface ResolvedSource {
   staged?: boolean
   autoVerify?: boolean
   /** The repositories to replicate to after each backup. */
-  copies?: string[]
+  replicas?: string[]
 }
 
 /** Creates the activities of the backup workflow. */
@@ -60,7 +60,7 @@ export function createBackupActivities(services: Services) {
      * Returns the host that currently runs the activities of a source. In a failover group, this is the host of the primary. With
      * `repositoryOnly`, a host is also returned if no site or both sites accept writes.
      */
-    async resolveSource({ source, repositoryOnly, live }: ResolveSourceInput): Promise<ResolvedSource> {
+    async resolveSource({ source, repositoryOnly, inPlace: live }: ResolveSourceInput): Promise<ResolvedSource> {
       const configured = getSourceConfig(config, source)
       const { driver, autoVerify } = configured
       const host = await (live ? resolveRestoreHost : repositoryOnly ? resolveRepositoryHost : resolveLiveHost)(config, source)
@@ -112,7 +112,7 @@ export function createBackupActivities(services: Services) {
     async preflight({ source, kind = 'manual' }: { source: string; kind?: PointKind }) {
       return withProgress(async (context) => {
         const found = await (await services.driver(source)).preflight(context)
-        const broken = found.findings.filter((finding) => finding.required && !finding.ok)
+        const broken = found.checks.filter((check) => check.required && !check.ok)
         if (broken.length > 0) {
           throw new HoldfastError('SOURCE_UNFIT', `Cannot back up ${source}: ${broken.map((f) => `${f.name}: ${f.detail}`).join('; ')}`, {
             object: source,
@@ -154,11 +154,11 @@ export function createBackupActivities(services: Services) {
     },
 
     /** Removes an unpublished backup from the engine's own repository. */
-    async discardCapture({ source, id }: BackupRef): Promise<void> {
+    async discardBackup({ source, id }: BackupRef): Promise<void> {
       await withProgress(async (context) => {
         const driver = await services.repositoryDriver(source, context.host)
         if (!(await (await open(source)).catalog.hasManifest(source, id)))
-          await driver.discardCapture?.(context, id, await labelsOfStanza(source))
+          await driver.discardBackup?.(context, id, await labelsOfStanza(source))
       })
     },
 
@@ -190,15 +190,15 @@ export function createBackupActivities(services: Services) {
 }
 
 /** Returns one line for each failed check that is reported as `report`, by default as a warning. */
-const describeFailedChecks = ({ findings }: PreflightResult, report?: 'note'): string[] =>
-  findings
-    .filter((finding) => !finding.ok && finding.report === report)
+const describeFailedChecks = ({ checks }: PreflightResult, report?: 'note'): string[] =>
+  checks
+    .filter((check) => !check.ok && check.report === report)
     .map(({ name, detail, next }) => `${name}: ${detail}${next ? `. Next: ${next}` : ''}`)
 
 /** Lists the replica repositories to update after each backup, which are those without their own schedule. */
-function listReplicasAfterBackup(source: SourceConfig): { copies?: string[] } {
-  const copies = listReplicaTargets(source).flatMap(({ to, schedule }) => (schedule ? [] : [to]))
-  return copies.length > 0 ? { copies } : {}
+function listReplicasAfterBackup(source: SourceConfig): { replicas?: string[] } {
+  const replicas = listReplicaTargets(source).flatMap(({ to, schedule }) => (schedule ? [] : [to]))
+  return replicas.length > 0 ? { replicas } : {}
 }
 
 /**
@@ -262,7 +262,7 @@ export function createCapture(services: Services) {
   const discardIfAbandoned = async (context: AttemptContext, source: string, id: string): Promise<void> => {
     const { store, catalog } = await open(source)
     if ((await store.head(reservationKey(source, id))) || (await catalog.hasManifest(source, id))) return
-    await (await services.repositoryDriver(source, context.host)).discardCapture?.(context, id, await labelsOfStanza(source))
+    await (await services.repositoryDriver(source, context.host)).discardBackup?.(context, id, await labelsOfStanza(source))
     if (isStaged(getSourceConfig(config, source).driver)) await (await services.driver(source)).removeSnapshot?.(context, id)
   }
 
@@ -271,7 +271,7 @@ export function createCapture(services: Services) {
     const { store, catalog } = await open(source)
     const { attempt } = context
     const configured = getSourceConfig(config, source)
-    const { bandwidth, turns } = services.limits(configured.repository)
+    const { bandwidth, slots } = services.limits(configured.repository)
     const sink = createArtifactSink({
       store,
       prefix: `holdfast/v1/${source}/${id}/data/`,
@@ -287,10 +287,10 @@ export function createCapture(services: Services) {
       return { captured, digest: await writeStagedBackup(store, { source, id, attempt }, captured) }
     }
     const runWithinLimit = async () => {
-      if (!turns) return captureAndStage()
+      if (!slots) return captureAndStage()
       const onWait = (behind: string[]) =>
         context.onProgress({ phase: `waiting for other backups to the repository ${configured.repository}`, behind })
-      return turns.run(captureAndStage, { ...getSlotRequest(Context.current()), onWait })
+      return slots.run(captureAndStage, { ...getSlotRequest(Context.current()), onWait })
     }
     // A stale attempt may get here long after its workflow has ended. It must then delete its own data.
     const { captured, digest } = await runWithinLimit().catch(async (error: unknown) => {
@@ -330,7 +330,7 @@ export function createCapture(services: Services) {
           ...(base && { base, baseSource }),
           ...(snapshot && { snapshot }),
         }
-        const captured = await driver.capture(context, request, sink)
+        const captured = await driver.backup(context, request, sink)
         return { ...captured, ...(warning && { warnings: [warning, ...captured.warnings] }), versions, startedAt }
       })
     })

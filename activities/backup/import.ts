@@ -24,8 +24,8 @@ export function createImportActivities(services: Services) {
   const { stageWith, labelsOfStanza } = createCapture(services)
 
   const getImporter = async (source: string, host: string | undefined): Promise<BackupImporter> => {
-    const { kind, adoption } = await services.repositoryDriver(source, host)
-    if (adoption) return adoption
+    const { kind, importer } = await services.repositoryDriver(source, host)
+    if (importer) return importer
     throw new HoldfastError('INPUT_INVALID', `Cannot import backups into ${source}: its driver ${kind} has no import`, {
       object: source,
       next: 'choose a source with the driver postgres-logical, postgres-events, postgres-physical or rocksdb',
@@ -39,10 +39,10 @@ export function createImportActivities(services: Services) {
   const listKnownBackups = async (source: string): Promise<{ known: Set<string>; own: Set<string> }> => {
     const { catalog } = await openSourceRepository(services, source)
     const points = await catalog.listPoints(source)
-    const adopted = points.filter(({ tags }) => tags.includes('adopted'))
-    const manifests = await mapConcurrently(adopted, ({ id }) => catalog.findManifest(source, id))
+    const imported = points.filter(({ tags }) => tags.includes('imported'))
+    const manifests = await mapConcurrently(imported, ({ id }) => catalog.findManifest(source, id))
     return {
-      known: new Set([...manifests.flatMap((manifest) => manifest?.adopted?.origin ?? []), ...(await labelsOfStanza(source))]),
+      known: new Set([...manifests.flatMap((manifest) => manifest?.imported?.origin ?? []), ...(await labelsOfStanza(source))]),
       own: new Set(points.flatMap(({ label }) => label ?? [])),
     }
   }
@@ -56,9 +56,9 @@ export function createImportActivities(services: Services) {
     /** Scans the given locations for backups to import. Read-only. */
     async findBackups({ source, from }: { source: string; from: string[] }): Promise<ImportScan> {
       return withProgress(async (context) => {
-        const adoption = await getImporter(source, context.host)
+        const importer = await getImporter(source, context.host)
         const { known, own } = await listKnownBackups(source)
-        const { backups, already, left } = await adoption.find(context, from, known, own)
+        const { backups, already, left } = await importer.scan(context, from, known, own)
         // Broken backups come first, so that they survive the truncation.
         const listedSkips = left.toSorted((a, b) => Number(b.broken) - Number(a.broken)).slice(0, MAX_SKIPPED_LISTED)
         return {
@@ -77,16 +77,16 @@ export function createImportActivities(services: Services) {
      *
      * @throws REPOSITORY_FULL if it would exceed the quota.
      */
-    async adoptBackup({ source, id, backup }: BackupRef & { backup: ImportableBackup }) {
+    async importBackup({ source, id, backup }: BackupRef & { backup: ImportableBackup }) {
       return withProgress(async (context) => {
-        const adoption = await getImporter(source, context.host)
+        const importer = await getImporter(source, context.host)
         await requireQuota(source, backup)
         const { createdAt: startedAt, completedAt, from, origin } = backup
         return stageWith(context, { source, id }, async (sink) => ({
-          ...(await adoption.take(context, backup, id, sink)),
+          ...(await importer.import(context, backup, id, sink)),
           startedAt,
           completedAt,
-          adopted: { from, origin },
+          imported: { from, origin },
         }))
       })
     },

@@ -85,7 +85,7 @@ export function createPublishActivities(services: Services) {
       const points = await catalog.listPoints(source)
       const counts = countItems(staged)
       // An imported backup says nothing about the current size of the source.
-      const threshold = staged.adopted ? undefined : parseShrinkThreshold(shrinkThreshold)
+      const threshold = staged.imported ? undefined : parseShrinkThreshold(shrinkThreshold)
       const guard = checkShrink({ id, kind, driver, createdAt: staged.startedAt, sizeBytes: staged.sizeBytes, counts }, points, threshold)
       const parents = [...resolveParentIds(source, staged.reference?.needs ?? [], points), ...listObjectOwners(id, staged.artifacts)]
       const manifest: Manifest = {
@@ -115,12 +115,12 @@ export function createPublishActivities(services: Services) {
         encryption: { recipients: listRecipients(config.encryption) },
         parents,
         warnings: [...(input.preflightWarnings ?? []), ...staged.warnings],
-        ...(!staged.adopted && { omissions: staged.omissions ?? [] }),
-        ...(staged.adopted && { adopted: staged.adopted }),
+        ...(!staged.imported && { omissions: staged.omissions ?? [] }),
+        ...(staged.imported && { imported: staged.imported }),
         workflowId: input.workflowId,
         runId: input.runId,
       }
-      await catalog.publishManifest(manifest, { stillWanted: () => requireCurrentAttempt(), givenUp: () => isActivityAbandoned() })
+      await catalog.publishManifest(manifest, { requireCurrent: () => requireCurrentAttempt(), givenUp: () => isActivityAbandoned() })
       await catalog.settle(source, id)
       await catalog.sweepOrphans(source, { olderThan: new Date(Date.now() - ORPHAN_AGE_MS), inUse: [id] })
       return { id, ...(guard.shrink && { shrink: guard.shrink }) }

@@ -99,11 +99,11 @@ export function createSetActivities(services: Services) {
 
     /** Returns the fingerprint of the live system that a restore would replace, or a fixed marker if the driver cannot restore in place. */
     async fingerprintOf({ source }: { source: string }): Promise<string> {
-      return withProgress(async ({ host }) => (await services.driver(source, host)).live?.fingerprint() ?? NEW_INSTANCE_FINGERPRINT)
+      return withProgress(async ({ host }) => (await services.driver(source, host)).inPlace?.fingerprint() ?? NEW_INSTANCE_FINGERPRINT)
     },
 
     /** Returns the digest with which an operator confirms all targets at once. */
-    async confirmationOf({ recoverySet, targets }: { recoverySet: string; targets: { source: string; fingerprint: string }[] }) {
+    async computeConfirmationDigest({ recoverySet, targets }: { recoverySet: string; targets: { source: string; fingerprint: string }[] }) {
       const serialized = JSON.stringify([recoverySet, targets.map(({ source, fingerprint }) => [source, fingerprint])])
       return { digest: createHash('sha256').update(serialized).digest('hex').slice(0, 16) }
     },

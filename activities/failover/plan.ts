@@ -33,19 +33,19 @@ export function createPlanActivities({ config }: Pick<Services, 'config'>) {
         const old = await resolveSite(found, from, signal)
         const lag = await measureLag(facts[from]?.role === 'primary' ? old : undefined, await resolveSite(found, to, signal))
         const shown = summarizeLag(lag, facts, judged, createWalCommands(config, found, old) !== undefined)
-        const findings = [...judged.findings]
-        if (mode === 'planned' || mode === 'unplanned') findings.push(...checkMissingSlots({ from, to, facts, own: found.database.slot }))
+        const checks = [...judged.checks]
+        if (mode === 'planned' || mode === 'unplanned') checks.push(...checkMissingSlots({ from, to, facts, own: found.database.slot }))
         // Skipped in an unplanned failover, where these checks would prolong the outage without changing the decision.
-        if (mode === 'planned') findings.push(...(await checkRunningServers([old, await resolveSite(found, to, signal)], facts)))
+        if (mode === 'planned') checks.push(...(await checkRunningServers([old, await resolveSite(found, to, signal)], facts)))
         if ((mode === 'planned' || mode === 'rebuild') && !lag.streaming)
-          findings.push({ name: 'standby streams', ok: false, blocks: true, detail: `${to} does not stream from ${from}` })
+          checks.push({ name: 'standby streams', ok: false, blocks: true, detail: `${to} does not stream from ${from}` })
         if ((mode === 'planned' || mode === 'unplanned') && lag.held)
           // Blocks a planned switchover: clients would have no service while the standby fails to catch up with the fenced primary.
-          findings.push({ name: 'standby replays', ok: false, blocks: mode === 'planned', detail: `${to}: ${lag.held}` })
+          checks.push({ name: 'standby replays', ok: false, blocks: mode === 'planned', detail: `${to}: ${lag.held}` })
         // A rebuild does not change DNS. A failed DNS check must not cause a healthy standby to be rebuilt.
         const moved = mode === 'rebuild' ? [] : found.traffic
         const traffic = await Promise.all(moved.map((one) => inspectTraffic(one, signal)))
-        findings.push(...traffic.flatMap((one) => one.findings))
+        checks.push(...traffic.flatMap((one) => one.checks))
         const plan: Omit<FailoverPlan, 'hash'> = {
           group,
           from,
@@ -61,14 +61,14 @@ export function createPlanActivities({ config }: Pick<Services, 'config'>) {
           ...(/[smhd]$/.test(found.maxLag)
             ? { maxLagSeconds: parseDurationSeconds(found.maxLag) }
             : { maxLagBytes: parseSizeBytes(found.maxLag) }),
-          findings,
+          checks,
           text: [
             `fence ${from}`,
             `archive what ${from} wrote last`,
             `promote ${to}`,
             ...found.traffic.map((t) => `${t.record} to ${to}`),
             shown.text,
-            ...findings.filter((f) => !f.ok).map((f) => `${f.name}: ${f.detail}`),
+            ...checks.filter((f) => !f.ok).map((f) => `${f.name}: ${f.detail}`),
           ],
           ...(found.objectives && { rtoObjectiveSeconds: parseDurationSeconds(found.objectives.rto) }),
           approvals: { count: found.approvals.count, withinMs: parseDurationSeconds(found.approvals.within) * 1000 },
@@ -84,7 +84,7 @@ export function createPlanActivities({ config }: Pick<Services, 'config'>) {
   }
 }
 
-async function checkRunningServers(sites: Site[], facts: FactsBySite): Promise<FailoverPlan['findings']> {
+async function checkRunningServers(sites: Site[], facts: FactsBySite): Promise<FailoverPlan['checks']> {
   const running = sites.filter(({ name }) => ['primary', 'standby'].includes(facts[name]?.role ?? 'down'))
   const found = (await Promise.all(running.map(checkServerHealth))).flat()
   return found.map(({ name, ok, detail, next }) => ({ name, ok, blocks: false, detail: next ? `${detail}; ${next}` : detail }))
@@ -128,13 +128,13 @@ function summarizeLag(lag: ReplicationLag, facts: FactsBySite, { from, to }: Fai
 async function inspectTraffic(
   config: TrafficConfig,
   signal: AbortSignal,
-): Promise<{ state: DnsRecordState | null; findings: FailoverPlan['findings'] }> {
-  const finding = (name: string, detail: string) => ({ name: `traffic: ${name}`, ok: false, blocks: false, detail })
+): Promise<{ state: DnsRecordState | null; checks: FailoverPlan['checks'] }> {
+  const check = (name: string, detail: string) => ({ name: `traffic: ${name}`, ok: false, blocks: false, detail })
   try {
     const traffic = await createDnsProvider(config)
     const broken = (await traffic.precheck({ signal })).filter(({ ok }) => !ok)
-    return { state: await traffic.current({ signal }), findings: broken.map(({ name, detail }) => finding(name, detail)) }
+    return { state: await traffic.current({ signal }), checks: broken.map(({ name, detail }) => check(name, detail)) }
   } catch (error) {
-    return { state: null, findings: [finding(config.record, messageOf(error))] }
+    return { state: null, checks: [check(config.record, messageOf(error))] }
   }
 }

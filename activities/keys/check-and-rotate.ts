@@ -38,10 +38,10 @@ export function createKeyActivities(services: Services) {
     async checkKeys({ source }: { source: string }): Promise<KeyCheck> {
       return withProgress(async (context) => {
         const own = await openOldest(context, source, undefined)
-        const copies: NonNullable<KeyCheck['copies']> = []
+        const replicas: NonNullable<KeyCheck['replicas']> = []
         for (const repository of listOwnAndReplicaRepositories(config, source))
-          if (repository !== undefined) copies.push({ repository, ...(await openOldest(context, source, repository)) })
-        return { source, ...own, ...(copies.length > 0 && { copies }) }
+          if (repository !== undefined) replicas.push({ repository, ...(await openOldest(context, source, repository)) })
+        return { source, ...own, ...(replicas.length > 0 && { replicas }) }
       })
     },
   }
@@ -97,11 +97,19 @@ function createKeyRotationActivities(services: Services) {
 
   return {
     /** Re-wraps the keys of every recovery point that at least one current recipient cannot decrypt. */
-    async rotateKeys({ source, dryRun, thaw = false }: { source: string; dryRun: boolean; thaw?: boolean }): Promise<RotationReport> {
+    async rotateKeys({
+      source,
+      dryRun,
+      retrieve = false,
+    }: {
+      source: string
+      dryRun: boolean
+      retrieve?: boolean
+    }): Promise<RotationReport> {
       return withProgress(async (context) => {
         const recipients = listRecipients(config.encryption)
         for (const recipient of recipients) decodeRecipient(recipient)
-        const done: RotationProgress = { points: [], rotated: [], problems: [], frozen: [], thaw }
+        const done: RotationProgress = { points: [], rotated: [], problems: [], frozen: [], retrieve }
         const seen = new Set<string>()
         // The next replication run copies key notes to the replicas. Only recovery points that exist solely in a replica are rotated in
         // that repository.
@@ -147,7 +155,7 @@ function createKeyRotationActivities(services: Services) {
       context.onProgress({ phase: `keys of ${id}`, parts: done.rotated.length })
       const problem = await wrap(id).catch((error: unknown) => toRotationProblem(at, id, error))
       if (!problem) done.rotated.push(id)
-      else if (done.thaw && problem.code === 'POINT_ARCHIVED') done.frozen.push(toPointToRetrieve(problem, archives.get(id) ?? ''))
+      else if (done.retrieve && problem.code === 'POINT_ARCHIVED') done.frozen.push(toPointToRetrieve(problem, archives.get(id) ?? ''))
       else done.problems.push(problem)
     }
   }
@@ -202,7 +210,7 @@ interface RotationProgress {
   problems: RotationProblem[]
   frozen: PointToRetrieve[]
   /** True if the workflow will retrieve recovery points from archive storage classes. */
-  thaw: boolean
+  retrieve: boolean
 }
 
 const toPointToRetrieve = ({ id, repository }: RotationProblem, archived: string): PointToRetrieve => ({
@@ -280,6 +288,6 @@ function toRotationProblem({ source, repository }: RotationLocation, id: string,
 
 /** Lists the repositories of a source: `undefined` for its own repository, then the names of its replica repositories. */
 function listOwnAndReplicaRepositories(config: Config, source: string): (string | undefined)[] {
-  const [, ...copies] = listSourceRepositories(getSourceConfig(config, source))
-  return [undefined, ...copies]
+  const [, ...replicas] = listSourceRepositories(getSourceConfig(config, source))
+  return [undefined, ...replicas]
 }

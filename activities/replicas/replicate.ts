@@ -23,9 +23,9 @@ interface ReplicationRoute {
   to: string
 }
 
-type PlanCopiesResult = ReplicationSelection & {
+type PlanReplicationResult = ReplicationSelection & {
   /** Ids of existing replicas that have not been verified. */
-  unproved: string[]
+  unverified: string[]
   /** Recovery points that must first be retrieved from an archive storage class. */
   frozen?: PendingRetrieval[]
 }
@@ -48,10 +48,10 @@ export function createReplicationActivities(services: Services) {
     const names = targets.map((target) => target.to).join(', ')
     throw new HoldfastError(
       'INPUT_INVALID',
-      `Cannot copy ${source} to "${to}": its configuration ${names ? `names the repositories ${names}` : 'names no repository for copies'}`,
+      `Cannot copy ${source} to "${to}": its configuration ${names ? `names the repositories ${names}` : 'names no repository for replicas'}`,
       {
         object: to,
-        next: names ? `choose one of ${names}` : `add copies to sources.${source} in holdfast.yaml`,
+        next: names ? `choose one of ${names}` : `add replicas to sources.${source} in holdfast.yaml`,
       },
     )
   }
@@ -64,15 +64,15 @@ export function createReplicationActivities(services: Services) {
      *
      * @throws INPUT_INVALID if the source has no such repository.
      */
-    async copyTargets({ source, to }: { source: string; to?: string }): Promise<{ targets: ReplicaTargetInfo[] }> {
+    async listReplicaTargets({ source, to }: { source: string; to?: string }): Promise<{ targets: ReplicaTargetInfo[] }> {
       const targets = to === undefined ? listReplicaTargets(getSourceConfig(config, source)) : [getReplicaTarget({ source, to })]
       if (targets.length === 0) getReplicaTarget({ source, to: '' })
       const hasLog = (to: string) => listReplicatedArchives(config, getSourceConfig(config, source), to).length > 0
       return { targets: targets.map((target) => ({ to: target.to, verify: target.verify, ...(hasLog(target.to) && { log: true }) })) }
     },
 
-    /** Lists the recovery points to replicate and the replicas to verify. With `thaw`, also lists the recovery points to retrieve first. */
-    async planCopies({ source, to, thaw = false }: ReplicationRoute & { thaw?: boolean }): Promise<PlanCopiesResult> {
+    /** Lists the recovery points to replicate and the replicas to verify. With `retrieve`, also lists the recovery points to retrieve first. */
+    async planReplication({ source, to, retrieve = false }: ReplicationRoute & { retrieve?: boolean }): Promise<PlanReplicationResult> {
       return withProgress(async ({ signal }) => {
         const { kinds, newest } = getReplicaTarget({ source, to })
         const rules = resolveRetentionRules(getSourceConfig(config, source), to)
@@ -80,40 +80,42 @@ export function createReplicationActivities(services: Services) {
         await (await services.catalog(to)).checkRepositoryId()
         const [here, replicas] = [await catalog.listPoints(source), await (await services.catalog(to)).listPoints(source)]
         const now = new Date()
-        const choose = (thawed?: ReadonlySet<string>) =>
-          selectPointsToReplicate(here, replicas, { kinds, newest, rules, most: MAX_POINTS_PER_RUN, thawed }, now)
-        const { choice, frozen } = thaw
+        const choose = (retrieved?: ReadonlySet<string>) =>
+          selectPointsToReplicate(here, replicas, { kinds, newest, rules, most: MAX_POINTS_PER_RUN, retrieved }, now)
+        const { choice, frozen } = retrieve
           ? await partitionByReadability({ source, store, catalog, here, signal }, choose)
           : { choice: choose(), frozen: [] }
         const states = await catalog.compareCopies(await services.store(to), source)
-        const unproved = states.flatMap(({ id, looked }) => (looked || choice.points.some((point) => point.id === id) ? [] : [id]))
-        return { ...choice, unproved: unproved.slice(0, MAX_POINTS_PER_RUN), ...(frozen.length > 0 && { frozen }) }
+        const unverified = states.flatMap(({ id, looked }) => (looked || choice.points.some((point) => point.id === id) ? [] : [id]))
+        return { ...choice, unverified: unverified.slice(0, MAX_POINTS_PER_RUN), ...(frozen.length > 0 && { frozen }) }
       })
     },
 
     /** Replicates the annotations that were added after a recovery point was replicated, and the recovery sets that include it. */
-    async bringNotes({ source, to }: ReplicationRoute): Promise<{ problems: string[] }> {
-      return withProgress(async () => ({ problems: await (await openSourceCatalog(source)).bringNotes(await services.store(to), source) }))
+    async replicateAnnotations({ source, to }: ReplicationRoute): Promise<{ problems: string[] }> {
+      return withProgress(async () => ({
+        problems: await (await openSourceCatalog(source)).replicateAnnotations(await services.store(to), source),
+      }))
     },
 
-    async copyPoint({ source, to, id, again = false }: ReplicationRoute & { id: string; again?: boolean }): Promise<ReplicatedPoint> {
+    async replicatePoint({ source, to, id, again = false }: ReplicationRoute & { id: string; again?: boolean }): Promise<ReplicatedPoint> {
       return withProgress(async (context) => {
         const { signal } = context
         const onProgress = context.onProgress.bind(context)
         const { bandwidth } = services.limits(to)
-        const stillWanted = () => context.requireCurrent()
-        return (await openSourceCatalog(source)).copyPoint(await services.store(to), source, id, {
+        const requireCurrent = () => context.requireCurrent()
+        return (await openSourceCatalog(source)).replicatePoint(await services.store(to), source, id, {
           signal,
           onProgress,
           bandwidth,
           again,
-          stillWanted,
+          requireCurrent,
         })
       })
     },
 
     /** Deletes the objects of interrupted replications that never wrote a manifest. */
-    async sweepCopies({ source, to }: ReplicationRoute): Promise<{ removed: number }> {
+    async removeIncompleteReplicas({ source, to }: ReplicationRoute): Promise<{ removed: number }> {
       return withProgress(async () => {
         const catalog = await services.catalog(to)
         const { deleted } = await catalog.sweepOrphans(source, { olderThan: new Date(Date.now() - ORPHAN_AGE_MS), inUse: [] })
@@ -143,7 +145,7 @@ function createWalReplicationActivities(services: Services) {
   const { config } = services
   return {
     /** Replicates the missing WAL segments that the recovery points in the repository `to` need. */
-    async copyLogs({ source, to }: WalRoute): Promise<WalArchiveReplicationReport[]> {
+    async replicateLogs({ source, to }: WalRoute): Promise<WalArchiveReplicationReport[]> {
       return withProgress(async (context) => {
         const done: WalArchiveReplicationReport[] = []
         const own = await readPointInventory(services, source, to)
@@ -184,7 +186,7 @@ async function replicateWalArchive(
     )
     done.segments += sent.segments
     done.bytes += sent.bytes
-    for (const { name, message } of sent.unsound) damaged.set(name, damaged.get(name) ?? message)
+    for (const { name, message } of sent.unusable) damaged.set(name, damaged.get(name) ?? message)
     if (sent.segments > 0) destination = await analyze(to)
     for (const { name } of destination.held) damaged.delete(name)
     if (damaged.size === 0 && !destination.missing) break
@@ -206,8 +208,8 @@ function ignoreReplicaError(error: unknown): undefined {
 /** Limit for each kind of problem, which bounds the workflow history and the audit record. */
 const MAX_PROBLEMS_LISTED = 20
 
-function describeWalProblems(archive: string, { missing }: WalArchiveAnalysis, unsound: ReadonlyMap<string, string>): string[] {
-  const lost = [...unsound].map(([name, message]) => `Cannot copy ${name} of ${archive}: ${message}`)
+function describeWalProblems(archive: string, { missing }: WalArchiveAnalysis, unusable: ReadonlyMap<string, string>): string[] {
+  const lost = [...unusable].map(([name, message]) => `Cannot copy ${name} of ${archive}: ${message}`)
   const gaps = missing?.gaps.map(
     ({ from, to }) => `entries ${from} to ${to} of ${archive} are missing: later moments cannot be recovered from ${missing.after}`,
   )

@@ -38,7 +38,7 @@ export function createApplicationActivities(services: Services) {
       await withProgress(({ signal }) => openNamedApplication(config, application).start(state, signal))
     },
 
-    async placeProjection({ projection }: { projection: string }): Promise<DependentLocation> {
+    async locateProjection({ projection }: { projection: string }): Promise<DependentLocation> {
       return locateDependent(projection, getProjectionConfig(config, projection))
     },
 

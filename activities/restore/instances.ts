@@ -14,7 +14,7 @@ type InstanceDestroyer = Pick<SourceDriver, 'destroy'>
  * @throws INPUT_INVALID if the name is not an instance name. This also prevents path traversal.
  */
 export function instanceDir(services: Services, source: string, instance: string): string {
-  if (!/^(pitr|restore|proof)-[0-9a-zA-Z-]+$/.test(instance)) {
+  if (!/^(pitr|restore|verify)-[0-9a-zA-Z-]+$/.test(instance)) {
     throw new HoldfastError('INPUT_INVALID', `"${instance}" is not the name of a restored instance`, {
       object: instance,
       next: 'use the name that the recovery printed, like pitr-20260115T120000000Z',

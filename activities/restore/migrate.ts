@@ -28,7 +28,7 @@ export function createMigrateActivities(services: Services) {
   }
   const requireInPlaceSupport = async (source: string) => {
     const driver = await services.driver(source)
-    if (driver.live) return driver.live
+    if (driver.inPlace) return driver.inPlace
     throw new HoldfastError(
       'INPUT_INVALID',
       `Cannot migrate ${source}: its driver ${driver.kind} cannot restore in place, so a failed migration could not be undone`,

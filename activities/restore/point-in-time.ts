@@ -58,7 +58,7 @@ export function createPitrActivities(services: Services) {
             .restore(context, manifest, artifacts, {
               dir: own.dir,
               to: { timeline: base.timeline, ...target },
-              promote: input.into === 'beside',
+              promote: input.into === 'new-instance',
             })
             .catch(async (error: unknown) => {
               throw await markPointIfDamaged(services, context, error, { manifest, repository: input.repository, kind: 'point-in-time' })
@@ -100,7 +100,7 @@ export function createPitrActivities(services: Services) {
      * Lists the hosts that may have instances of a source. In a failover group these are both sites, because instances do not move with the
      * primary.
      */
-    async hostsOf({ source }: { source: string }): Promise<{ hosts: string[] }> {
+    async listInstanceHosts({ source }: { source: string }): Promise<{ hosts: string[] }> {
       return { hosts: listSourceHosts(config, source) }
     },
 

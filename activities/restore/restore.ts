@@ -25,11 +25,13 @@ interface RestoreStepInput extends RestorePointRef {
   choice?: DriverRestoreOptions
 }
 
+type RestoreTarget = RestoreReport['target']
+
 interface RestorePreconditions {
   fingerprint: string
-  around?: SourceDependents
+  dependents?: SourceDependents
   /** Names of the checks to run after the commit. */
-  afterwards?: string[]
+  postChecks?: string[]
 }
 
 /** Creates the activities of the restore workflow. */
@@ -45,13 +47,13 @@ export function createRestoreActivities(services: Services) {
   const requireInPlaceSupport = async (source: string, host: string | undefined) => {
     refuseSelfRestore(config, source)
     const driver = await services.driver(source, host)
-    if (!driver.live) {
+    if (!driver.inPlace) {
       throw new HoldfastError('INPUT_INVALID', `Cannot restore ${source} in place: the driver ${driver.kind} does not support it`, {
         object: source,
-        next: driver.notLive ?? `restore to a new instance, and copy back what you need: holdfast restore ${source}`,
+        next: driver.inPlaceHint ?? `restore to a new instance, and copy back what you need: holdfast restore ${source}`,
       })
     }
-    return driver.live
+    return driver.inPlace
   }
   return {
     /**
@@ -63,12 +65,12 @@ export function createRestoreActivities(services: Services) {
       confirm,
       choice = {},
       ...place
-    }: RestorePointRef & { target: 'beside' | 'live'; confirm?: string; choice?: DriverRestoreOptions }): Promise<RestorePreconditions> {
+    }: RestorePointRef & { target: RestoreTarget; confirm?: string; choice?: DriverRestoreOptions }): Promise<RestorePreconditions> {
       const { source } = place
       const { tables, ...driverOptions } = choice
       if (tables) requireTableRestoreSupport(getSourceConfig(config, source), source, target)
       // Runs before the manifest is read, so that an unsupported restore is refused even if the repository is unreachable.
-      const inPlace = target === 'live' ? await requireInPlaceSupport(source, getActivityHost()) : undefined
+      const inPlace = target === 'in-place' ? await requireInPlaceSupport(source, getActivityHost()) : undefined
       const { manifest, artifacts } = await openPoint(place)
       if (Object.keys(driverOptions).length > 0) refuseUnsupportedOptions(await services.repositoryDriver(source), source, driverOptions)
       if (!inPlace) return { fingerprint: '' }
@@ -79,71 +81,72 @@ export function createRestoreActivities(services: Services) {
           throw withOmissions(error, manifest)
         },
       )
-      const around = inPlace.restoresProjections?.(choice)
+      const dependents = inPlace.restoresProjections?.(choice)
         ? withoutProjections(listSourceDependents(config, source))
         : listSourceDependents(config, source)
-      const afterwards = inPlace.afterwards?.map(({ name }) => name)
-      return { fingerprint: await inPlace.fingerprint(choice), ...(around && { around }), ...(afterwards && { afterwards }) }
+      const postChecks = inPlace.postChecks?.map(({ name }) => name)
+      return { fingerprint: await inPlace.fingerprint(choice), ...(dependents && { dependents }), ...(postChecks && { postChecks }) }
     },
 
     /** Runs one of the driver's checks after a restore in place. Throws if the check fails. */
-    async askAfterwards({ source, name }: { source: string; name: string }): Promise<void> {
+    async runPostCheck({ source, name }: { source: string; name: string }): Promise<void> {
       await withProgress(async (context) =>
-        (await requireInPlaceSupport(source, context.host)).afterwards?.find((one) => one.name === name)?.run(context),
+        (await requireInPlaceSupport(source, context.host)).postChecks?.find((one) => one.name === name)?.run(context),
       )
     },
 
     /** Restores to a new instance, or stages the data for a restore in place. */
-    async restoreAside({
+    async stageRestore({
       source,
       id,
       repository,
       instance,
       target,
       choice = {},
-    }: RestoreStepInput & { target: 'beside' | 'live' }): Promise<RestoreReport> {
+    }: RestoreStepInput & { target: RestoreTarget }): Promise<RestoreReport> {
       return withProgress(async (context) => {
         const { manifest, artifacts } = await openPoint({ source, id, repository })
         const stored = artifacts(context.signal)
         try {
-          if (target === 'beside') return await restoreToNewInstance(services, context, { source, id, instance, manifest, stored, choice })
-          const made = await (await requireInPlaceSupport(source, context.host)).restoreAside(context, manifest, stored, {
+          if (target === 'new-instance')
+            return await restoreToNewInstance(services, context, { source, id, instance, manifest, stored, choice })
+          const made = await (await requireInPlaceSupport(source, context.host)).stage(context, manifest, stored, {
             dir: instanceDir(services, source, instance),
             choice,
           })
           await context.requireCurrent()
           return { source, id, target, instance, ...made }
         } catch (error) {
-          const kind = target === 'beside' && Object.keys(choice).length === 0 ? 'plain' : 'other'
+          const kind = target === 'new-instance' && Object.keys(choice).length === 0 ? 'plain' : 'other'
           throw await markPointIfDamaged(services, context, error, { manifest, repository, kind })
         }
       })
     },
 
     /** Commits a restore in place: replaces the live data with the staged data. */
-    async swapIn({
+    async commitRestore({
       source,
       id,
       repository,
       instance,
       confirm,
-      oid,
+      stagedId,
       choice = {},
-    }: RestoreStepInput & { confirm: string; oid?: string }): Promise<InPlaceCommitResult> {
+    }: RestoreStepInput & { confirm: string; stagedId?: string }): Promise<InPlaceCommitResult> {
       return withProgress(async (context) => {
         const { manifest, artifacts } = await openPoint({ source, id, repository })
         const stored = artifacts(context.signal)
         const dir = instanceDir(services, source, instance)
-        const commitOptions = { context, source: stored, dir, choice, stillWanted: () => context.requireCurrent() }
-        return (await requireInPlaceSupport(source, context.host)).swap(manifest, confirm, oid, commitOptions)
+        const commitOptions = { context, source: stored, dir, choice, requireCurrent: () => context.requireCurrent() }
+        return (await requireInPlaceSupport(source, context.host)).commit(manifest, confirm, stagedId, commitOptions)
       })
     },
 
     /** Rolls back a restore in place by removing the staged data. */
-    async removeAside({ source, id, repository, instance, choice = {} }: RestoreStepInput): Promise<void> {
+    async rollBackRestore({ source, id, repository, instance, choice = {} }: RestoreStepInput): Promise<void> {
       await withProgress(async ({ host }) => {
         const { manifest } = await openPoint({ source, id, repository })
-        await (await requireInPlaceSupport(source, host)).removeAside(manifest, { dir: instanceDir(services, source, instance), choice })
+        await (await requireInPlaceSupport(source, host)).rollback(manifest, { dir: instanceDir(services, source, instance), choice })
       })
     },
   }
@@ -172,7 +175,7 @@ async function restoreToNewInstance(services: Services, context: AttemptContext,
     const preview = await prepareCopyBack(services, { source, instance, connection, tables: choice.tables, signal: context.signal })
     const warnings = [...driverWarnings, ...preview.warnings]
     return {
-      ...{ source, id, target: 'beside', instance, ...(host !== undefined && { host }), connection },
+      ...{ source, id, target: 'new-instance', instance, ...(host !== undefined && { host }), connection },
       ...{ ...(connect !== undefined && { connect }), database, bytes, ...(choice.tables && { tables: preview.tables }) },
       ...{ ...(notes && { notes }), ...(warnings.length > 0 && { warnings }) },
     }
@@ -182,13 +185,13 @@ async function restoreToNewInstance(services: Services, context: AttemptContext,
 const withoutProjections = (dependents: SourceDependents | undefined): SourceDependents | undefined =>
   dependents && { ...dependents, projections: [] }
 
-function requireTableRestoreSupport(config: SourceConfig, source: string, target: 'beside' | 'live'): void {
+function requireTableRestoreSupport(config: SourceConfig, source: string, target: RestoreTarget): void {
   if (!isPostgres(config))
     throw new HoldfastError('INPUT_INVALID', `Cannot restore a table of ${source}: it is not a PostgreSQL source`, {
       object: source,
       next: 'choose what to restore with --part',
     })
-  if (target === 'live')
+  if (target === 'in-place')
     throw new HoldfastError('INPUT_INVALID', `Cannot restore a table of ${source} in place: that replaces the whole database`, {
       object: source,
       next: 'restore it to a new instance (leave out --in-place), then copy it back',
@@ -201,7 +204,7 @@ function refuseUnsupportedOptions(
   source: string,
   choice: DriverRestoreOptions,
 ): void {
-  const known: readonly string[] = capabilities.choices ?? []
+  const known: readonly string[] = capabilities.restoreOptions ?? []
   const unknown = Object.keys(choice).find((key) => !known.includes(key))
   if (unknown === undefined) return
   throw new HoldfastError('INPUT_INVALID', `Cannot restore ${source} with "${unknown}": its driver ${kind} does not have this option`, {

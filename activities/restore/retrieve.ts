@@ -41,7 +41,7 @@ export function createRetrievalActivities(services: Services) {
      *
      * @throws INTEGRITY if an object is missing.
      */
-    async thawPoint({ source, id, repository, ask }: RetrievalTarget & { ask: boolean }): Promise<RetrievalStatus> {
+    async retrievePoint({ source, id, repository, ask }: RetrievalTarget & { ask: boolean }): Promise<RetrievalStatus> {
       return withProgress(async (context) => {
         const { tier, days, look: pollInterval } = getRetrievalSettings(resolveRepositoryName(config, source, repository))
         const { store, catalog } = await openSourceRepository(services, source, repository)
@@ -50,8 +50,8 @@ export function createRetrievalActivities(services: Services) {
           context.signal.throwIfAborted()
           const info = await store.head(key)
           if (!info) throw new HoldfastError('INTEGRITY', `${key} is missing from the repository`, { object: key })
-          if (ask && info.thaw === 'none') await store.classes?.thaw(key, { tier, days })
-          return info.thaw
+          if (ask && info.retrieve === 'none') await store.classes?.retrieve(key, { tier, days })
+          return info.retrieve
         })
         const archived = states.filter((state) => state !== undefined)
         const left = archived.filter((state) => state !== 'readable').length
@@ -84,7 +84,7 @@ interface ReplicationOrigin {
  */
 export async function partitionByReadability(
   origin: ReplicationOrigin,
-  choose: (thawed: ReadonlySet<string>) => ReplicationSelection,
+  choose: (retrieved: ReadonlySet<string>) => ReplicationSelection,
 ): Promise<{ choice: ReplicationSelection; frozen: PendingRetrieval[] }> {
   const { here } = origin
   const archives = new Map<string, string>()
@@ -108,8 +108,8 @@ async function isReadable({ source, store, catalog, signal }: ReplicationOrigin,
   const { manifest } = await catalog.readManifest(source, id)
   for (const { key } of manifest.artifacts) {
     signal.throwIfAborted()
-    const { thaw = 'readable' } = (await store.head(key)) ?? {}
-    if (thaw !== 'readable') return false
+    const { retrieve = 'readable' } = (await store.head(key)) ?? {}
+    if (retrieve !== 'readable') return false
   }
   return true
 }

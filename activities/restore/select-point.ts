@@ -18,7 +18,7 @@ interface PointQuery {
   /** `latest`, `random` or an id. */
   recoveryPoint: string
   /** If true, `latest` skips recovery points whose verification failed, unless no other exists. */
-  sound?: boolean
+  usable?: boolean
   /** Uses only this repository, without a fallback. */
   repository?: string
   /** If true, `latest` and `random` skip recovery points in an archive storage class, unless no other exists. */
@@ -29,14 +29,14 @@ interface PointQuery {
 export function createPointSelectionActivities(services: Services) {
   const { config } = services
   return {
-    async resolvePoint({ source, recoveryPoint, sound = false, repository, readable = false }: PointQuery): Promise<ResolvedPoint> {
+    async resolvePoint({ source, recoveryPoint, usable = false, repository, readable = false }: PointQuery): Promise<ResolvedPoint> {
       return searchRepositories(services, {
         source,
         repository,
         look({ points, problems, wanted = recoveryPoint }) {
           if (!points.some(({ id }) => id === wanted)) refuseUntrusted(problems, wanted)
           const candidates = readable && isPointAlias(wanted) ? preferReadable(points) : points
-          return (sound && wanted === 'latest' && chooseForRestore(candidates, Date.now())) || choosePoint(candidates, source, wanted)
+          return (usable && wanted === 'latest' && chooseForRestore(candidates, Date.now())) || choosePoint(candidates, source, wanted)
         },
         goesOn: ({ code }) => code !== 'CANCELLED',
         instead: (own, place, failure) => describeFallback(own, place, failure, recoveryPoint),
@@ -47,7 +47,7 @@ export function createPointSelectionActivities(services: Services) {
      * Returns the next repository that has the recovery point and is not in `tried`. In `tried`, `''` stands for the source's own
      * repository.
      */
-    async otherPlace({ source, id, tried }: { source: string; id: string; tried: string[] }): Promise<{ repository?: string }> {
+    async findNextReplica({ source, id, tried }: { source: string; id: string; tried: string[] }): Promise<{ repository?: string }> {
       const own = getSourceConfig(config, source).repository
       const untried = listSourceRepositories(getSourceConfig(config, source)).filter(
         (name) => !tried.includes(name) && !(name === own && tried.includes('')),

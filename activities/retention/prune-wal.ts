@@ -61,10 +61,10 @@ export function createArchivePruneActivities(services: Services) {
   }
 }
 
-/** A recovery point and its health. `sound`: nothing speaks against restoring it. `failed`: it has an unresolved verification failure. */
+/** A recovery point and its health. `usable`: nothing speaks against restoring it. `failed`: it has an unresolved verification failure. */
 export interface AssessedPoint {
   manifest: Manifest
-  sound: boolean
+  usable: boolean
   failed: boolean
 }
 
@@ -97,7 +97,7 @@ export async function readPointInventory(services: Services, source: string, rep
   const found: AssessedPoint[] = []
   for (const point of points) {
     const { manifest } = await catalog.readManifest(source, point.id)
-    found.push({ manifest, sound: describeVerificationFailure(point, points) === undefined, failed: failed.includes(point.id) })
+    found.push({ manifest, usable: describeVerificationFailure(point, points) === undefined, failed: failed.includes(point.id) })
   }
   return { points: found, untrusted: problems.map(({ key }) => key).filter((key) => parsePointKey(key)?.kind === 'manifest') }
 }
@@ -113,8 +113,8 @@ async function findPruneBlocker(
   const failed = points.filter((point) => point.failed).map(({ manifest }) => manifest.id)
   if (failed.length > 0) return `the verification of ${failed.join(', ')} failed`
   try {
-    const { findings } = await (await services.driver(source)).preflight(context)
-    return findings.find(({ required, ok }) => required && !ok)?.detail
+    const { checks } = await (await services.driver(source)).preflight(context)
+    return checks.find(({ required, ok }) => required && !ok)?.detail
   } catch (error) {
     return `Holdfast cannot tell whether WAL is archived: ${messageOf(error)}`
   }
@@ -214,8 +214,8 @@ async function excludeUnreplicated<T extends WalArchiveAnalysis>(
 ): Promise<T> {
   let remaining = examined
   if (place.repository !== undefined) return remaining
-  const [, ...copies] = listArchiveRepositories(services.config, place.archive)
-  for (const to of copies) if (remaining.go.length > 0) remaining = await excludeUnreplicatedTo(to, services, place, remaining, host)
+  const [, ...replicas] = listArchiveRepositories(services.config, place.archive)
+  for (const to of replicas) if (remaining.go.length > 0) remaining = await excludeUnreplicatedTo(to, services, place, remaining, host)
   return remaining
 }
 
@@ -296,7 +296,7 @@ export async function readFormerSourcePoints(
     (point) => catalog.findManifest(point.source, point.id),
   )
   return {
-    points: manifests.flatMap((manifest) => (manifest ? [{ manifest, sound: true, failed: false }] : [])),
+    points: manifests.flatMap((manifest) => (manifest ? [{ manifest, usable: true, failed: false }] : [])),
     untrusted: problems.flatMap(({ key }) => {
       const place = parsePointKey(key)
       return place?.kind === 'manifest' && mayBeFormerSource(place.source) ? [key] : []
@@ -321,7 +321,7 @@ export interface WalArchiveAnalysis extends LogRetentionPlan {
 }
 
 interface WalPruneCriteria {
-  points: readonly { manifest: Manifest; sound: boolean }[]
+  points: readonly { manifest: Manifest; usable: boolean }[]
   /** Only segments archived before this time can be pruned. Without it, age does not protect a segment. */
   before?: Date
   host: string | undefined
@@ -354,8 +354,8 @@ async function createWalPrunePlanner(
   const { planLog } = await services.repositoryDriver(source, host)
   if (!planLog) throw unknownArchiveError(source, archive)
   const manifests = points.map(({ manifest }) => manifest)
-  const unsound = points.filter(({ sound }) => !sound).map(({ manifest }) => manifest.id)
-  return (held) => planLog({ archive, held, points: manifests, unsound, before })
+  const unusable = points.filter(({ usable }) => !usable).map(({ manifest }) => manifest.id)
+  return (held) => planLog({ archive, held, points: manifests, unusable, before })
 }
 
 function unknownArchiveError(source: string, archive: string): HoldfastError {

@@ -47,7 +47,7 @@ export function createRetentionActivities(services: Services) {
      * @throws NOT_FOUND if it does not exist.
      * @throws POINT_PROTECTED if it is on hold, another recovery point depends on it, or it is the last verified one.
      */
-    async mayDelete({ source, id, repository }: { source: string; id: string; repository?: string }): Promise<{ label?: string }> {
+    async checkDeletable({ source, id, repository }: { source: string; id: string; repository?: string }): Promise<{ label?: string }> {
       const points = await (await openCatalog(source, repository)).listPoints(source)
       const point = points.find((one) => one.id === id)
       if (!point)
@@ -68,8 +68,8 @@ export function createRetentionActivities(services: Services) {
           object: id,
           next: `holdfast hold ${source} ${id} --release --reason "…"`,
         })
-      const good = points.filter((one) => one.good)
-      if (point.good && good.length === 1)
+      const good = points.filter((one) => one.verified)
+      if (point.verified && good.length === 1)
         throw new HoldfastError(
           'POINT_PROTECTED',
           `Cannot delete ${id}: it is the last recovery point of ${source} that is known to be good`,
@@ -270,10 +270,10 @@ function createSnapshotPruneActivities(services: Services) {
     async expireSnapshots({ source, keep, dryRun }: { source: string; keep: string; dryRun: boolean }): Promise<SnapshotExpiry> {
       return withProgress(async (context) => {
         const { catalog } = await openSourceRepository(services, source)
-        const points = (await catalog.listPoints(source)).filter(({ good }) => good)
+        const points = (await catalog.listPoints(source)).filter(({ verified }) => verified)
         const good = await Promise.all(points.map(async ({ id }) => (await catalog.readManifest(source, id)).manifest))
         const driver = await services.driver(source)
-        return (await driver.expireSnapshots?.(context, { keep, good, dryRun })) ?? { removed: 0, unproved: 0 }
+        return (await driver.expireSnapshots?.(context, { keep, verified: good, dryRun })) ?? { removed: 0, unverified: 0 }
       })
     },
   }

@@ -25,13 +25,13 @@ export function createAuditActivities(services: Services) {
     return repository
   }
   return {
-    async writeEvidence(input: AuditRecordInput): Promise<{ writer: string; number: number }> {
+    async writeAuditRecord(input: AuditRecordInput): Promise<{ writer: string; number: number }> {
       const { workflowExecution } = Context.current().info
       const catalog = await services.catalog(selectRepository(input))
       const writer = hostname()
         .toLowerCase()
         .replace(/[^a-z0-9-]/g, '-')
-      const number = await catalog.appendEvidence(writer, {
+      const number = await catalog.appendAuditRecord(writer, {
         at: new Date().toISOString(),
         workflow: input.workflow,
         workflowId: workflowExecution?.workflowId ?? '',

@@ -10,15 +10,15 @@ import { NORMAL_PRIORITY, type SemaphoreTaskOptions, type Semaphore } from '../.
 import { reportProgress } from './context.ts'
 
 const LONG_ACTIVITIES = [
-  'adoptBackup',
-  'copyLogs',
-  'copyPoint',
+  'importBackup',
+  'replicateLogs',
+  'replicatePoint',
   'dump',
   'findBackups',
   'movePoints',
-  'proveRestore',
+  'verifyPoint',
   'recoverToPoint',
-  'restoreAside',
+  'stageRestore',
   'rotateKeys',
   'snapshot',
   'upload',
@@ -31,10 +31,10 @@ const isLongActivity = (step: string): boolean => (LONG_ACTIVITIES as readonly s
 
 /** Makes long activities wait for a free slot, and reports the wait as progress. */
 export class ConcurrencyLimitInterceptor implements ActivityInboundCallsInterceptor {
-  readonly #turns: Semaphore
+  readonly #slots: Semaphore
 
   constructor(semaphore: Semaphore) {
-    this.#turns = semaphore
+    this.#slots = semaphore
   }
 
   async execute(input: ActivityExecuteInput, next: Next<ActivityInboundCallsInterceptor, 'execute'>): Promise<unknown> {
@@ -44,7 +44,7 @@ export class ConcurrencyLimitInterceptor implements ActivityInboundCallsIntercep
       reportProgress(activity, { phase: 'starting' })
       return next(input)
     }
-    return this.#turns.run(begin, {
+    return this.#slots.run(begin, {
       ...getSlotRequest(activity),
       onWait: (behind) => reportProgress(activity, { phase: 'waiting for a free slot', behind }),
     })

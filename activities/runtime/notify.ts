@@ -21,7 +21,7 @@ export interface NotifyActivities {
    *
    * @throws TEMPORAL_UNREACHABLE if runs cannot be listed, because their incidents would wrongly appear resolved.
    */
-  lookForIncidents(before: NotifyState | null): Promise<PendingNotifications>
+  detectIncidents(before: NotifyState | null): Promise<PendingNotifications>
   /** Sends one message. `lacking` describes a partial failure, such as email recipients that the server rejected. */
   sendMessage(message: NotificationMessage): Promise<{ lacking?: string }>
   /** Pings the monitor of a source, or the heartbeat monitor if no source is given. */
@@ -34,7 +34,7 @@ export function createNotifyActivities(services: Services): NotifyActivities {
   const collect = createOverviewCollector({ config, services, client: async () => services.client })
   const descriptionCache = new Map<string, string>()
   return {
-    async lookForIncidents(before) {
+    async detectIncidents(before) {
       const overview = await collect()
       if (overview.temporal !== undefined) throw new HoldfastError('TEMPORAL_UNREACHABLE', overview.temporal)
       const reasons = await describeFinishedRuns(overview, services.client, descriptionCache)

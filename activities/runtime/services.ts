@@ -9,12 +9,12 @@ import type { Semaphore } from '../../src/repository/stream/semaphore.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
 
 /** The operations of a driver that work without the live source. */
-export type RepositoryDriver = Omit<SourceDriver, 'preflight' | 'capture' | 'live' | 'switchWal'>
+export type RepositoryDriver = Omit<SourceDriver, 'preflight' | 'backup' | 'inPlace' | 'switchWal'>
 
 /** The bandwidth and concurrency limits that all transfers of a worker to one repository share. */
 export interface RepositoryLimits {
   bandwidth?: BandwidthLimiter
-  turns?: Semaphore
+  slots?: Semaphore
 }
 
 /** The dependencies of activities. */

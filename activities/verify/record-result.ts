@@ -63,7 +63,7 @@ async function recordFailure(
   const at = new Date().toISOString()
   const writeError = await recordVerification(catalog, {
     format: 'holdfast/v1',
-    type: 'proof',
+    type: 'verification',
     source,
     id,
     depth,
@@ -73,7 +73,7 @@ async function recordFailure(
     seconds: 0,
     where: hostname(),
     manifestDigest: digest,
-    assertions: [{ name: 'restore', ok: false, expected: 'a whole recovery point', actual: problem }],
+    checks: [{ name: 'restore', ok: false, expected: 'a whole recovery point', actual: problem }],
     workflowId,
     runId,
   })
@@ -94,8 +94,8 @@ const isDamageOf = ({ artifacts, reference }: Manifest, { object, details }: Hol
  * @throws SIGNATURE_INVALID or INTEGRITY if an existing record of the recovery point was altered.
  */
 export async function recordVerification(catalog: Catalog, verification: VerificationRecord): Promise<HoldfastError | undefined> {
-  const before = await catalog.proofsOf(verification.source, verification.id)
+  const before = await catalog.listVerifications(verification.source, verification.id)
   if (before.some((one) => one.runId === verification.runId && one.depth === verification.depth && one.ok === verification.ok))
     return undefined
-  return (await writeIfPossible(() => catalog.appendProof(verification))).error
+  return (await writeIfPossible(() => catalog.appendVerification(verification))).error
 }

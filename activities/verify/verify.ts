@@ -33,23 +33,18 @@ export function createVerifyActivities(services: Services) {
     ...createRetrievalActivities(services),
 
     /** Verifies a recovery point at the given depth. Failed checks are returned with `ok: false` instead of thrown. */
-    async proveRestore(input: VerifyPointInput): Promise<VerificationResult> {
+    async verifyPoint(input: VerifyPointInput): Promise<VerificationResult> {
       return withProgress(async (context) => {
         const { store, catalog } = await openSourceRepository(services, input.source, input.repository)
         const started = Date.now()
         const { manifest, digest } = await catalog.readManifest(input.source, input.id)
-        const { assertions: found, ...kept } = await runVerificationChecks(
-          input,
-          manifest,
-          { store, headersOf: catalog.headers() },
-          context,
-        )
-        const assertions = failIfNoChecks(found)
-        const failures = assertions.filter((one) => !one.ok).map((one) => `${one.name}: expected ${one.expected}, found ${one.actual}`)
+        const { checks: found, ...kept } = await runVerificationChecks(input, manifest, { store, headersOf: catalog.headers() }, context)
+        const checks = failIfNoChecks(found)
+        const failures = checks.filter((one) => !one.ok).map((one) => `${one.name}: expected ${one.expected}, found ${one.actual}`)
         const seconds = (Date.now() - started) / 1000
-        const proof: VerificationRecord = {
+        const verification: VerificationRecord = {
           format: 'holdfast/v1',
-          type: 'proof',
+          type: 'verification',
           source: input.source,
           id: input.id,
           depth: input.depth,
@@ -59,20 +54,20 @@ export function createVerifyActivities(services: Services) {
           seconds,
           where: hostname(),
           manifestDigest: digest,
-          assertions,
+          checks,
           workflowId: input.workflowId,
           runId: input.runId,
         }
         await context.requireCurrent()
-        const writeError = await recordVerification(catalog, proof)
+        const writeError = await recordVerification(catalog, verification)
         return {
-          ok: proof.ok,
+          ok: verification.ok,
           source: input.source,
           id: input.id,
           depth: input.depth,
           seconds,
-          assertions: assertions.length,
-          passed: assertions.length - failures.length,
+          checks: checks.length,
+          passed: checks.length - failures.length,
           failures: failures.slice(0, 20),
           ...kept,
           ...(writeError && { notRecorded: { code: writeError.code, message: writeError.message } }),
@@ -86,18 +81,18 @@ export function createVerifyActivities(services: Services) {
     manifest: Manifest,
     { store, headersOf }: Pick<ArtifactSourceOptions, 'store' | 'headersOf'> & { store: Store },
     context: AttemptContext,
-  ): Promise<Pick<VerificationResult, 'kept' | 'instance' | 'notes'> & { assertions: VerificationCheck[] }> {
+  ): Promise<Pick<VerificationResult, 'kept' | 'instance' | 'notes'> & { checks: VerificationCheck[] }> {
     const { identityFile } = config.encryption
     const openDriver = () => services.repositoryDriver(input.source, context.host)
     if (input.depth === 'list' || input.depth === 'read')
       return {
-        assertions: await runIntegrityChecks({ store, identityFile, headersOf, driver: openDriver }, context, manifest, input.depth),
+        checks: await runIntegrityChecks({ store, identityFile, headersOf, driver: openDriver }, context, manifest, input.depth),
       }
     const source = getSourceConfig(config, input.source)
     const driver = await openDriver()
     const root = services.scratchRoot(source)
     // Uses only the end of the run id, because a Unix socket path is limited to 107 bytes.
-    const dirOf = (attempt: number) => join(root, `proof-${input.runId.slice(-12)}-${attempt}`)
+    const dirOf = (attempt: number) => join(root, `verify-${input.runId.slice(-12)}-${attempt}`)
     // Removes the directories of earlier attempts. A stale attempt that resumes then fails.
     for (let earlier = 1; earlier < context.attempt; earlier += 1) await driver.destroy({ dir: dirOf(earlier) })
     const dir = dirOf(context.attempt)
@@ -106,12 +101,12 @@ export function createVerifyActivities(services: Services) {
     try {
       const artifacts = createArtifactSource({ store, identityFile, headersOf, signal: context.signal })
       const restored = await driver.restore(context, manifest, artifacts, { dir }).catch(toFailedRestoreCheck)
-      if ('refused' in restored) return { assertions: [restored.refused] }
+      if ('refused' in restored) return { checks: [restored.refused] }
       const { target, warnings: notes } = restored
       const named = source.verify.checks.map(withDefaultName)
-      const assertions = await driver.verify(context, manifest, target, { depth: input.depth, assertions: named })
+      const checks = await driver.verify(context, manifest, target, { depth: input.depth, checks: named })
       keep = input.keep
-      return { assertions, ...(notes && { notes }), ...(keep && { kept: target.connection, instance: basename(dir) }) }
+      return { checks, ...(notes && { notes }), ...(keep && { kept: target.connection, instance: basename(dir) }) }
     } finally {
       if (!keep) {
         await driver.destroy({ dir })
@@ -132,10 +127,10 @@ function toFailedRestoreCheck(error: unknown): { refused: VerificationCheck } {
 }
 
 /** Derives a name from the values of an unnamed check. */
-function withDefaultName<T extends { name?: string | undefined }>(assertion: T): T & { name: string } {
-  const { name, ...definition } = assertion
+function withDefaultName<T extends { name?: string | undefined }>(check: T): T & { name: string } {
+  const { name, ...definition } = check
   const words = Object.values(definition).map((word) => (typeof word === 'string' ? word : JSON.stringify(word)))
-  return { ...assertion, name: name ?? words.join(' ') }
+  return { ...check, name: name ?? words.join(' ') }
 }
 /** The activities that select, retrieve and verify recovery points. */
 export type VerifyActivities = ReturnType<typeof createVerifyActivities>
@@ -164,8 +159,8 @@ async function runIntegrityChecks(
 }
 
 /** Replaces an empty list of checks with a failed check, because a verification without checks must not pass. */
-function failIfNoChecks(assertions: VerificationCheck[]): VerificationCheck[] {
-  if (assertions.length > 0) return assertions
+function failIfNoChecks(checks: VerificationCheck[]): VerificationCheck[] {
+  if (checks.length > 0) return checks
   return [
     { name: 'something to check', ok: false, expected: 'at least one check', actual: 'none: it has neither artifacts nor a reference' },
   ]
@@ -195,19 +190,19 @@ function unsupportedCheck(kind: string): VerificationCheck {
 }
 
 async function checkObjectMetadata(store: Store, manifest: Manifest): Promise<VerificationCheck[]> {
-  const assertions: VerificationCheck[] = []
+  const checks: VerificationCheck[] = []
   for (const artifact of manifest.artifacts) {
     const found = await store.head(artifact.key)
     const expected = `${artifact.storedBytes} bytes, crc32 ${artifact.storeChecksum?.value ?? 'not kept'}`
     const sameSum = !found?.crc32 || !artifact.storeChecksum || found.crc32 === artifact.storeChecksum.value
-    assertions.push({
+    checks.push({
       name: `object ${artifact.part}`,
       ok: found?.size === artifact.storedBytes && sameSum,
       expected,
       actual: found ? `${found.size} bytes, crc32 ${found.crc32 ?? 'not kept'}` : 'absent',
     })
   }
-  return assertions
+  return checks
 }
 
 async function checkObjectContents(
@@ -215,15 +210,15 @@ async function checkObjectContents(
   manifest: Manifest,
   { signal }: DriverContext,
 ): Promise<VerificationCheck[]> {
-  const assertions: VerificationCheck[] = []
+  const checks: VerificationCheck[] = []
   for (const artifact of manifest.artifacts) {
     try {
       await readAndDiscardArtifact(store, artifact, { identityFile, headersOf, signal })
-      assertions.push({ name: `read ${artifact.part}`, ok: true, expected: artifact.blake3, actual: artifact.blake3 })
+      checks.push({ name: `read ${artifact.part}`, ok: true, expected: artifact.blake3, actual: artifact.blake3 })
     } catch (error) {
       if (!(error instanceof HoldfastError) || !['INTEGRITY', 'NOT_FOUND'].includes(error.code)) throw error
-      assertions.push({ name: `read ${artifact.part}`, ok: false, expected: artifact.blake3, actual: error.message })
+      checks.push({ name: `read ${artifact.part}`, ok: false, expected: artifact.blake3, actual: error.message })
     }
   }
-  return assertions
+  return checks
 }

@@ -23,7 +23,7 @@ sources:
     driver: postgres-events
     connection: ${file:/run/secrets/nexus-backup-dsn} # a role that may only read
     repository: near
-    copies: [far]
+    replicas: [far]
     events:
       table: event_core.event_log
       sequence: global_seq
@@ -66,7 +66,7 @@ sources:
     root: /srv/mnx
     include: [/env.example, /env.production, infra, schemas]
     repository: near
-    copies: [far]
+    replicas: [far]
     retention: { keepWithin: 30d, weekly: 52 }
     verify: { restore: weekly }
 

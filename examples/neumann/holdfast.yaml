@@ -50,7 +50,7 @@ sources:
     schedules:
       full: { calendar: "daily 02:00", retention: 30d }
       retention: { calendar: "daily 03:00" }
-    copies:
+    replicas:
       - { to: offsite, kinds: [full], newest: 1, log: false, schedule: { calendar: "Sun 04:00" } } # without the log, which would be kept for a year, too
     retention:
       kinds: { snapshot: { keepWithin: 7d } }

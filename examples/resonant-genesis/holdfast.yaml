@@ -68,7 +68,7 @@ sources:
     connection: ${file:/run/secrets/resonant-dsn}
     group: region
     repository: primary
-    copies: [dr]
+    replicas: [dr]
     schedules:
       logical: { calendar: "Sun 02:00", retention: 90d }
     applications: [resonant-api]

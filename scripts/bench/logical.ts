@@ -71,7 +71,7 @@ export async function benchLogical(bench: Bench, source: BenchSource): Promise<v
       {
         name: 'logical backup',
         against: `${BASELINE_DESCRIPTION}; it takes no digests of tables, no globals and looks at nothing first`,
-        limit: `${formatCpuComparison(samples, 'driver', 'bare pipe', cores)}; pg_dump's stream is measured on its way, for the digests that a proof compares; ${stored}`,
+        limit: `${formatCpuComparison(samples, 'driver', 'bare pipe', cores)}; pg_dump's stream is measured on its way, for the digests that a verification compares; ${stored}`,
       },
       seconds['driver'] ?? [],
       seconds['bare pipe'] ?? [],

@@ -79,8 +79,18 @@ function buildManifest(source: string, at: Date): Manifest {
 
 function buildVerification({ source, id, completedAt }: Manifest, manifestDigest: string): VerificationRecord {
   return {
-    ...{ format: 'holdfast/v1', type: 'proof', source, id, depth: 'full', ok: true, startedAt: completedAt, completedAt, seconds: 30 },
+    ...{
+      format: 'holdfast/v1',
+      type: 'verification',
+      source,
+      id,
+      depth: 'full',
+      ok: true,
+      startedAt: completedAt,
+      completedAt,
+      seconds: 30,
+    },
     ...{ where: 'bench', manifestDigest, workflowId: `verify/${source}`, runId: id },
-    assertions: [{ name: 'rows', ok: true, expected: '20000', actual: '20000' }],
+    checks: [{ name: 'rows', ok: true, expected: '20000', actual: '20000' }],
   }
 }

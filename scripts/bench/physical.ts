@@ -37,7 +37,7 @@ export async function benchPhysicalBackup(bench: Bench, source: BenchSource): Pr
   row(
     'physical with barrier',
     'physical backup with barrier',
-    `${calls}; the contents are digested behind a short lock, so that a proof can compare them`,
+    `${calls}; the contents are digested behind a short lock, so that a verification can compare them`,
   )
 }
 

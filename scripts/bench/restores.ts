@@ -92,7 +92,7 @@ const BARE_DUMP = 'bare/restore.zst.age'
 
 function addVerificationRows(bench: Bench, samples: Samples, what: string, against: string, full: string): void {
   for (const depth of ['full', 'restore'] as const) {
-    const reads = depth === 'full' ? `${full} read all of it again` : 'the restore itself, and what the assertions of this depth read'
+    const reads = depth === 'full' ? `${full} read all of it again` : 'the restore itself, and what the checks of this depth read'
     bench.add(
       buildComparisonRow(
         {
@@ -128,8 +128,9 @@ async function measureRestores(
     name: `depth ${depth}`,
     run: async () => {
       const { target } = await driver.restore(context, manifest, artifacts, { dir })
-      const failed = (await driver.verify(context, expected, target, { depth, assertions: [] })).filter(({ ok }) => !ok)
-      if (failed.length > 0) throw new Error(`the proof failed: ${failed.map(({ name, actual }) => `${name}: ${actual}`).join('; ')}`)
+      const failed = (await driver.verify(context, expected, target, { depth, checks: [] })).filter(({ ok }) => !ok)
+      if (failed.length > 0)
+        throw new Error(`the verification failed: ${failed.map(({ name, actual }) => `${name}: ${actual}`).join('; ')}`)
     },
     after: destroy,
   })

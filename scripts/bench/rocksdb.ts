@@ -94,7 +94,7 @@ async function benchRestore(bench: Bench, { driver, store, identityFile, shell }
   const [dir, copy] = [join(bench.dir, 'scratch'), join(bench.dir, 'copy')]
   const restore = async () => (await driver.restore(context, manifest, artifacts, { dir })).target
   const verify = async () => {
-    const checks = await driver.verify(context, manifest, await restore(), { depth: 'full', assertions: [] })
+    const checks = await driver.verify(context, manifest, await restore(), { depth: 'full', checks: [] })
     const failed = checks.filter(({ ok }) => !ok)
     if (failed.length > 0) throw new Error(`the verification failed: ${failed.map(({ name, actual }) => `${name}: ${actual}`).join('; ')}`)
   }

@@ -159,7 +159,7 @@ export async function takeBackup(
   })
   const request = { id, kind, attempt: 1, ...(base && { base }) }
   const snapshot = await driver.snapshot?.(context, request)
-  const captured = await driver.capture(context, { ...request, ...(snapshot && { snapshot }) }, sink)
+  const captured = await driver.backup(context, { ...request, ...(snapshot && { snapshot }) }, sink)
   await driver.removeSnapshot?.(context, id)
   const { artifacts, storedBytes = artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0), ...rest } = captured
   return {

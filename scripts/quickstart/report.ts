@@ -12,7 +12,7 @@ export interface QuickstartReport {
   ok: boolean
   steps: StepRow[]
   backups: { source: string; id: string; driver: string; storedBytes: number; seconds: number }[]
-  proofs: { source: string; id: string; depth: string; ok: boolean; assertions: number; seconds: number }[]
+  verifications: { source: string; id: string; depth: string; ok: boolean; checks: number; seconds: number }[]
   pitr?: { target: string; stoppedAt: string; rowsExpected: number; rowsFound: number }
   failover?: {
     rtoSeconds: number
@@ -28,14 +28,22 @@ export interface QuickstartReport {
   sources?: RestoreScenarioResult[]
 }
 
-export const emptyReport = (): QuickstartReport => ({ ok: false, steps: [], backups: [], proofs: [] })
+export const emptyReport = (): QuickstartReport => ({ ok: false, steps: [], backups: [], verifications: [] })
 
 /** Returns one message for each expectation that the run did not meet. An empty list means success. */
-export function findUnmetExpectations({ steps, pitr, failover, failback, backups, proofs, sources = [] }: QuickstartReport): string[] {
+export function findUnmetExpectations({
+  steps,
+  pitr,
+  failover,
+  failback,
+  backups,
+  verifications,
+  sources = [],
+}: QuickstartReport): string[] {
   const failures: string[] = []
   const expect = (ok: boolean, sentence: string) => void (ok || failures.push(sentence))
   for (const step of steps) expect(step.ok, `${step.name}: ${step.detail}`)
-  if (proofs.length > 0) expect(proofs.every((p) => p.ok) && backups.length >= 2, 'two backups, each proof passed')
+  if (verifications.length > 0) expect(verifications.every((p) => p.ok) && backups.length >= 2, 'two backups, each verification passed')
   if (pitr) expect(pitr.rowsFound === pitr.rowsExpected && pitr.rowsFound > 0, `${pitr.rowsFound} of ${pitr.rowsExpected} rows are back`)
   if (failover) expect(failover.fenceProven, 'the fence is proved')
   if (failover && failback) {
@@ -45,8 +53,8 @@ export function findUnmetExpectations({ steps, pitr, failover, failback, backups
     expect(failback.lost === 0, `the failback lost ${failback.lost} acknowledged writes`)
     expect(failback.acknowledged >= 10_000, `${failback.acknowledged} writes were acknowledged during the failback`)
   }
-  for (const { source, proof, restoredEqual } of sources) {
-    expect(proof, `the proof of ${source} passed`)
+  for (const { source, verification, restoredEqual } of sources) {
+    expect(verification, `the verification of ${source} passed`)
     expect(restoredEqual, `${source} is back as it was at its backup`)
   }
   return failures

@@ -58,15 +58,15 @@ export async function verifyBackups(session: QuickstartSession): Promise<string>
   for (const { source, id } of session.report.backups) {
     session.say(`verifyRestore of ${source} ${id}`)
     const verification = await runWorkflow(session, 'verifyRestore', { source, recoveryPoint: id, depth: 'full' })
-    session.report.proofs.push({
+    session.report.verifications.push({
       source,
       id,
       depth: verification.depth,
       ok: verification.ok,
-      assertions: verification.assertions,
+      checks: verification.checks,
       seconds: verification.seconds,
     })
-    summaries.push(`${source}: ${verification.passed} of ${verification.assertions} checks passed in ${verification.seconds.toFixed(1)} s`)
+    summaries.push(`${source}: ${verification.passed} of ${verification.checks} checks passed in ${verification.seconds.toFixed(1)} s`)
   }
   return summaries.join('; ')
 }

@@ -49,8 +49,8 @@ export async function checkGuarantees(
   await awaitArchived(primary)
   await awaitStreaming(primary)
   for (const site of [primary, standby]) await assertNoInactiveSlots(site)
-  const { id, proof } = await runWorkflow(session, 'backup', { source: 'shop', verify: 'restore' })
-  if (!proof?.ok) throw new Error(`the verification of ${id} failed`)
+  const { id, verification } = await runWorkflow(session, 'backup', { source: 'shop', verify: 'restore' })
+  if (!verification?.ok) throw new Error(`the verification of ${id} failed`)
   return { acknowledged: (await readWriterLog(writerLog)).acknowledged.size, reportedLost, backup: id }
 }
 

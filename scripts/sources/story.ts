@@ -10,7 +10,7 @@ export interface RestoreScenarioResult {
   driver: string
   recoveryPoint: string
   /** True if the full verification of the backup passed. */
-  proof: boolean
+  verification: boolean
   /** True if the contents after the restore in place equal the contents at the time of the backup. */
   restoredEqual: boolean
   seconds: number
@@ -25,15 +25,15 @@ type ScenarioSample = Pick<SampleSource, 'driver' | 'contents' | 'change' | 'des
 export async function runRestoreScenario(run: WorkflowRunner, source: string, sample: ScenarioSample): Promise<RestoreScenarioResult> {
   const started = Date.now()
   const before = await sample.contents()
-  const { id, proof } = await run('backup', { source, description: 'before the loss', verify: 'full' })
+  const { id, verification } = await run('backup', { source, description: 'before the loss', verify: 'full' })
   await sample.change()
   await sample.destroy()
   if ((await sample.contents()) === before) throw new Error(`${source}: what was destroyed is still there`)
-  const restore = { source, recoveryPoint: id, target: 'live', requestedBy: 'quickstart' } as const
+  const restore = { source, recoveryPoint: id, target: 'in-place', requestedBy: 'quickstart' } as const
   await run('restore', { ...restore, confirm: await fetchTargetFingerprint(run, restore) })
   const restoredEqual = (await sample.contents()) === before
   const seconds = (Date.now() - started) / 1000
-  return { source, driver: sample.driver, recoveryPoint: id, proof: proof?.ok === true, restoredEqual, seconds }
+  return { source, driver: sample.driver, recoveryPoint: id, verification: verification?.ok === true, restoredEqual, seconds }
 }
 
 /** Returns the target's fingerprint by starting an unconfirmed restore in place, which is refused with that fingerprint. */

@@ -17,7 +17,7 @@ export function formatSourceTable(sources: readonly SourceOverview[]): string[] 
           String(s.points),
           s.newest ?? '-',
           s.ageHours === undefined ? '-' : `${s.ageHours.toFixed(1)} h`,
-          s.newestGood ?? 'NONE',
+          s.newestVerified ?? 'NONE',
           s.fresh === undefined ? '-' : s.fresh ? 'yes' : 'STALE',
         ]),
   ])
@@ -82,11 +82,11 @@ export function formatRecoveryWindows({ source, window, windowProblem }: SourceS
 }
 
 /** Formats one line per replica repository of a source. */
-export function formatReplicas({ source, copies = [] }: Pick<SourceOverview, 'source' | 'copies'>): string[] {
-  return copies.map(({ repository, points, newest, ageHours = 0 }) =>
+export function formatReplicas({ source, replicas = [] }: Pick<SourceOverview, 'source' | 'replicas'>): string[] {
+  return replicas.map(({ repository, points, newest, ageHours = 0 }) =>
     newest
-      ? `copies of ${source} in ${repository}: ${points}, the newest ${newest}, ${ageHours.toFixed(1)} h old`
-      : `copies of ${source} in ${repository}: NONE`,
+      ? `replicas of ${source} in ${repository}: ${points}, the newest ${newest}, ${ageHours.toFixed(1)} h old`
+      : `replicas of ${source} in ${repository}: NONE`,
   )
 }
 

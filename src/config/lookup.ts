@@ -24,7 +24,7 @@ export function getConfigEntry<T>(what: string, all: Readonly<Record<string, T>>
  */
 export const getSourceConfig = ({ sources }: Pick<Config, 'sources'>, name: string): SourceConfig => getConfigEntry('source', sources, name)
 
-/** An entry of a source's `copies`: a replica repository, and which recovery points it receives. */
+/** An entry of a source's `replicas`: a replica repository, and which recovery points it receives. */
 export interface ReplicaSettings {
   to: string
   kinds?: PointKind[] | undefined
@@ -35,12 +35,12 @@ export interface ReplicaSettings {
 }
 
 /** Returns the replica repositories of a source with defaults applied, in the order in which a restore falls back to them. */
-export function listReplicaTargets({ copies = [] }: Partial<Pick<SourceConfig, 'copies'>>): ReplicaSettings[] {
-  return copies.map((copy) => (typeof copy === 'string' ? { to: copy, log: true, verify: 'read' } : copy))
+export function listReplicaTargets({ replicas = [] }: Partial<Pick<SourceConfig, 'replicas'>>): ReplicaSettings[] {
+  return replicas.map((copy) => (typeof copy === 'string' ? { to: copy, log: true, verify: 'read' } : copy))
 }
 
 /** Returns the names of the source's own repository and of its replica repositories, in fallback order. */
-export function listSourceRepositories(source: Pick<SourceConfig, 'repository' | 'copies'>): [string, ...string[]] {
+export function listSourceRepositories(source: Pick<SourceConfig, 'repository' | 'replicas'>): [string, ...string[]] {
   return [source.repository, ...listReplicaTargets(source).map(({ to }) => to)]
 }
 
@@ -51,7 +51,7 @@ export function listSourceRepositories(source: Pick<SourceConfig, 'repository' |
  * @throws NOT_FOUND if the source does not use `repository`.
  */
 export function selectRepositories(
-  source: Pick<SourceConfig, 'repository' | 'copies'>,
+  source: Pick<SourceConfig, 'repository' | 'replicas'>,
   name: string,
   repository?: string,
 ): [string, ...string[]] {
@@ -60,7 +60,7 @@ export function selectRepositories(
   if (all.includes(repository)) return [repository]
   throw new HoldfastError('NOT_FOUND', `${name} has no recovery points in a repository "${repository}"; it has them in ${all.join(', ')}`, {
     object: repository,
-    next: `choose one of ${all.join(', ')}, or add it to sources.${name}.copies`,
+    next: `choose one of ${all.join(', ')}, or add it to sources.${name}.replicas`,
   })
 }
 
@@ -116,8 +116,8 @@ export function listReplicasSharingArchive(
 export function listArchiveRepositories(config: ArchiveSections, archive: string): string[] {
   const own = config.archives[archive]?.repository
   const sources = listArchiveOwners(config, archive).map((name) => config.sources[name] as SourceConfig)
-  const copies = sources.flatMap((source) =>
+  const replicas = sources.flatMap((source) =>
     listReplicaTargets(source).flatMap(({ to }) => (listReplicatedArchives(config, source, to).includes(archive) ? [to] : [])),
   )
-  return [...new Set([...(own === undefined ? [] : [own]), ...copies])]
+  return [...new Set([...(own === undefined ? [] : [own]), ...replicas])]
 }

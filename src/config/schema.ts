@@ -46,7 +46,7 @@ export const configSchema = z.strictObject({
     publicKeys: z.record(z.string(), z.string()).describe('trusted public keys: the name and the key in base64'),
   }),
   sources: z.record(
-    name.refine((key) => !['sets', 'index', 'evidence', 'heads'].includes(key), 'this name is reserved'),
+    name.refine((key) => !['sets', 'index', 'audit', 'heads'].includes(key), 'this name is reserved'),
     sourceSchema,
   ),
   archives: z.record(name, archiveSchema).default({}),

@@ -29,13 +29,13 @@ export function validateSemantics(config: unknown, report: Report): void {
     for (const [index, one] of asList(asFields(source.wal).earlier).entries())
       checkReference(at('wal', 'earlier', index), one, 'archive', archives, report)
     checkCalendars(source, at, report)
-    for (const [index, one] of asList(source.copies).entries()) {
+    for (const [index, one] of asList(source.replicas).entries()) {
       const [to, schedule] = typeof one === 'string' ? [one] : [asFields(one).to, asFields(asFields(one).schedule)]
-      checkReference(at('copies', index), to, 'repository', repositories, report)
-      checkCalendar(at('copies', index, 'schedule', 'calendar'), schedule?.calendar, report)
-      checkTimezone(at('copies', index, 'schedule', 'timezone'), schedule?.timezone, report)
+      checkReference(at('replicas', index), to, 'repository', repositories, report)
+      checkCalendar(at('replicas', index, 'schedule', 'calendar'), schedule?.calendar, report)
+      checkTimezone(at('replicas', index, 'schedule', 'timezone'), schedule?.timezone, report)
     }
-    checkReplicaTargets(source, asList(source.copies), at, report)
+    checkReplicaTargets(source, asList(source.replicas), at, report)
     for (const [index, one] of asList(source.applications).entries())
       checkReference(at('applications', index), one, 'application', applications, report)
     for (const [index, one] of asList(source.projections).entries())
@@ -173,20 +173,20 @@ function asList(value: unknown): unknown[] {
 /** Reports duplicate replica repositories, and sources that cannot be replicated. `at` builds a key path below the source. */
 function checkReplicaTargets(
   { driver, repository }: Fields,
-  copies: readonly unknown[],
+  replicas: readonly unknown[],
   at: (...rest: ConfigPath) => ConfigPath,
   report: (path: ConfigPath, message: string) => void,
 ): void {
-  if (copies.length > 0 && driver === 'postgres-physical')
+  if (replicas.length > 0 && driver === 'postgres-physical')
     report(
-      at('copies'),
-      'postgres-physical keeps its backups in the repository of pgBackRest: leave copies out, and configure a second repository there (repo2-path, or repo2-type=s3)',
+      at('replicas'),
+      'postgres-physical keeps its backups in the repository of pgBackRest: leave replicas out, and configure a second repository there (repo2-path, or repo2-type=s3)',
     )
-  const named = copies.map((copy) => (typeof copy === 'string' ? copy : (copy as Fields | null)?.['to']))
+  const named = replicas.map((copy) => (typeof copy === 'string' ? copy : (copy as Fields | null)?.['to']))
   for (const [index, to] of named.entries()) {
     if (typeof to !== 'string') continue
-    if (to === repository) report(at('copies', index), `${to} is the repository of the source itself: choose another one`)
-    else if (named.indexOf(to) < index) report(at('copies', index), `${to} is listed twice: merge the two entries`)
+    if (to === repository) report(at('replicas', index), `${to} is the repository of the source itself: choose another one`)
+    else if (named.indexOf(to) < index) report(at('replicas', index), `${to} is listed twice: merge the two entries`)
   }
 }
 

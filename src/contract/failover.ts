@@ -25,7 +25,7 @@ export interface FailoverPlan {
   maxLagBytes?: number
   maxLagSeconds?: number
   /** Readiness checks, most severe first. A failed check with `blocks` refuses the run. */
-  findings: { name: string; ok: boolean; blocks: boolean; detail: string }[]
+  checks: { name: string; ok: boolean; blocks: boolean; detail: string }[]
   text: string[]
   hash: string
   approvals: { count: number; withinMs: number }

@@ -40,8 +40,8 @@ export const pitrTarget = z
   )
 export type PitrTarget = z.infer<typeof pitrTarget>
 
-/** The kinds that a backup can have. `adopted` is reserved for imported backups. */
-const backupKind = z.enum(POINT_KINDS).exclude(['adopted'])
+/** The kinds that a backup can have. `imported` is reserved for imported backups. */
+const backupKind = z.enum(POINT_KINDS).exclude(['imported'])
 
 export const backupInput = z.strictObject({
   source,
@@ -58,13 +58,13 @@ export const verifyRestoreInput = z.strictObject({
   depth: z.enum(VERIFICATION_DEPTHS).default('full'),
   keep: z.boolean().default(false),
   repository,
-  thaw: z.boolean().default(false).describe('retrieve the recovery point from an archive storage class first, which takes hours'),
+  retrieve: z.boolean().default(false).describe('retrieve the recovery point from an archive storage class first, which takes hours'),
 })
 export const restoreInput = z.strictObject({
   source,
   recoveryPoint: pointRef,
   requestedBy: person,
-  target: z.enum(['beside', 'live']).default('beside'),
+  target: z.enum(['new-instance', 'in-place']).default('new-instance'),
   repository,
   confirm: z.string().optional().describe('restore in place: the fingerprint of the live system that is replaced'),
   safetyBackup: z.boolean().default(true).describe('false: do not back up the live system before it is replaced'),
@@ -88,7 +88,7 @@ export const restoreInput = z.strictObject({
 export const pitrInput = z.strictObject({
   source,
   target: pitrTarget,
-  into: z.enum(['beside', 'scratch']).default('beside'),
+  into: z.enum(['new-instance', 'scratch']).default('new-instance'),
   tables: z.array(z.string()).default([]),
   repository,
 })
@@ -164,14 +164,14 @@ export const retentionInput = z
     error: 'a repository needs a source: name the source, too',
     path: ['source'],
   })
-export const copyPointsInput = z.strictObject({
+export const replicateInput = z.strictObject({
   source,
   to: z
     .string()
-    .min(1, 'use the name of a repository in copies of the source, like dr')
+    .min(1, 'use the name of a repository in replicas of the source, like dr')
     .optional()
-    .describe('by default all repositories that have copies'),
-  thaw: z.boolean().default(false).describe('retrieve recovery points from an archive storage class first, which takes hours'),
+    .describe('by default all repositories that have replicas'),
+  retrieve: z.boolean().default(false).describe('retrieve recovery points from an archive storage class first, which takes hours'),
 })
 export const deleteInput = z.strictObject({
   source,
@@ -198,7 +198,7 @@ export const importInput = z.strictObject({
 export const rotateKeysInput = z.strictObject({
   source: source.optional(),
   dryRun: z.boolean().default(false),
-  thaw: z.boolean().default(false).describe('retrieve recovery points from an archive storage class first, which takes hours'),
+  retrieve: z.boolean().default(false).describe('retrieve recovery points from an archive storage class first, which takes hours'),
 })
 export const checkKeysInput = z.strictObject({ source: source.optional() })
 export const notifyInput = z.strictObject({})
@@ -219,7 +219,7 @@ export type RebuildStandbyInput = z.input<typeof rebuildStandbyInput>
 export type MigrateInput = z.input<typeof migrateInput>
 export type DiscardInput = z.infer<typeof discardInput>
 export type CopyBackInput = z.infer<typeof copyBackInput>
-export type CopyPointsInput = z.input<typeof copyPointsInput>
+export type ReplicateInput = z.input<typeof replicateInput>
 export type RetentionInput = z.infer<typeof retentionInput>
 export type ImportInput = z.input<typeof importInput>
 export type DeleteInput = z.infer<typeof deleteInput>
@@ -307,9 +307,9 @@ export const WORKFLOWS = {
     schema: readinessInput,
     example: { group: 'orders' },
   },
-  copyPoints: {
+  replicate: {
     about: 'Copy missing recovery points to the other repositories of a source',
-    schema: copyPointsInput,
+    schema: replicateInput,
     example: { source: 'orders', to: 'dr' },
   },
   retention: {
@@ -327,7 +327,7 @@ export const WORKFLOWS = {
     schema: holdInput,
     example: { source: 'orders', recoveryPoint: '20251018_214530_manual', actor: 'ana', reason: 'legal case' },
   },
-  adopt: {
+  importBackups: {
     about: 'Import backups that were taken before Holdfast',
     schema: importInput,
     example: { source: 'orders', from: ['/var/backups/orders'], requestedBy: 'ana' },

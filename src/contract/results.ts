@@ -25,9 +25,9 @@ export interface BackupResult {
   /** Advice from the preflight that does not degrade the run. */
   notes?: string[]
   /** The result of the verification, if one was requested with the backup. */
-  proof?: { ok: boolean; depth: string }
+  verification?: { ok: boolean; depth: string }
   /** The repositories that now have a replica of the recovery point. */
-  copies?: string[]
+  replicas?: string[]
   /** Data that retention deleted after this backup, one entry per repository. Absent if nothing was deleted. */
   pruned?: PruneSummary[]
 }
@@ -57,7 +57,7 @@ export interface VerificationResult {
   depth: VerificationDepth
   seconds: number
   /** Total number of checks. */
-  assertions: number
+  checks: number
   passed: number
   failures: string[]
   /** Known differences between a restore and the source, including harmless differences. */
@@ -73,11 +73,11 @@ export interface VerificationResult {
   warnings?: string[]
 }
 
-/** The result of a restore to a new instance (`beside`) or in place (`live`). */
+/** The result of a restore to a new instance (`new-instance`) or in place (`in-place`). */
 export interface RestoreReport {
   source: string
   id: string
-  target: 'beside' | 'live'
+  target: 'new-instance' | 'in-place'
   instance: string
   /** The repository that the recovery point was read from, if it is not the source's own. */
   repository?: string
@@ -88,7 +88,7 @@ export interface RestoreReport {
   connect?: string
   database: string
   /** Identifies the staged database, so that the commit step cannot use a different one. */
-  oid?: string
+  stagedId?: string
   bytes: number
   /** Set if the restore was limited to these tables. */
   tables?: RestoredTable[]
@@ -186,7 +186,7 @@ export interface MigrationResult {
   run: string
   /** The recovery point that was taken before the migration, for a rollback. */
   recoveryPoint: string
-  proof?: { ok: boolean; depth: string }
+  verification?: { ok: boolean; depth: string }
   /** The end of the migration command's output. */
   said: string
   seconds: number
@@ -213,18 +213,18 @@ export interface ReplicationSummary {
   /** Number of bytes transferred. */
   bytes: number
   /** Number of replicas that this run verified. */
-  proved: number
-  passedOver: { id: string; why: string }[]
+  verified: number
+  skipped: { id: string; why: string }[]
   /** The replicated log segments, one entry per archive. */
   logs?: { archive: string; segments: number; bytes: number }[]
-  /** Number of skipped recovery points that `passedOver` does not list. */
+  /** Number of skipped recovery points that `skipped` does not list. */
   unnamed: number
 }
 
 /** The result of replicating one source to its replica repositories. */
-export interface CopyReport {
+export interface ReplicationReport {
   source: string
-  copies: ReplicationSummary[]
+  replicas: ReplicationSummary[]
   /** Warnings about data that was not replicated. The next run retries it. */
   warnings: string[]
 }
@@ -252,7 +252,7 @@ export interface ArchiveExpiry {
 export interface SnapshotExpiry {
   removed: number
   /** Number of expired snapshots that are kept because no verified recovery point has their content. */
-  unproved: number
+  unverified: number
 }
 
 /** The plan and result of retention for one source in one repository. */
@@ -300,7 +300,7 @@ export interface ImportedBackup {
 export interface ImportResult {
   source: string
   dryRun: boolean
-  adopted: ImportedBackup[]
+  imported: ImportedBackup[]
   /** Number of backups that were imported earlier. */
   already: number
   /** Number of backups that remain for the next run. */
@@ -326,7 +326,7 @@ export interface DecryptionCheck {
 export interface KeyCheck extends DecryptionCheck {
   source: string
   /** The result for each replica repository, which may have older recovery points. */
-  copies?: ({ repository: string } & DecryptionCheck)[]
+  replicas?: ({ repository: string } & DecryptionCheck)[]
 }
 
 /** The result of key rotation for one source. */
@@ -363,12 +363,12 @@ export interface WorkflowResults {
   failback: FailbackReport & RunCompletion
   rebuildStandby: StandbyReport & RunCompletion
   evaluateReadiness: FailoverPlan & { ready: boolean }
-  copyPoints: CopyReport & RunCompletion
+  replicate: ReplicationReport & RunCompletion
   /** One report per source. */
   retention: RetentionReport[]
   deleteRecoveryPoint: RetentionReport & RunCompletion
   holdRecoveryPoint: { source: string; recoveryPoint: string; held: boolean }
-  adopt: ImportResult & RunCompletion
+  importBackups: ImportResult & RunCompletion
   rotateKeys: { sources: RotationReport[] } & RunCompletion
   checkKeys: { sources: KeyCheck[] } & RunCompletion
   notify: NotifyState & Pick<RunCompletion, 'outcome'>

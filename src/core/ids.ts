@@ -1,6 +1,6 @@
 /** Kinds and IDs of recovery points. An ID contains its creation time and kind, and sorts chronologically. */
 
-/** The kinds of recovery points. `pre_restore` is the safety backup before a restore in place, and `adopted` is an imported backup. */
+/** The kinds of recovery points. `pre_restore` is the safety backup before a restore in place, and `imported` is an imported backup. */
 export const POINT_KINDS = [
   'manual',
   'scheduled',
@@ -11,7 +11,7 @@ export const POINT_KINDS = [
   'pre_migration',
   'pre_restore',
   'post_failover',
-  'adopted',
+  'imported',
 ] as const
 export type PointKind = (typeof POINT_KINDS)[number]
 

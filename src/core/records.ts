@@ -165,7 +165,7 @@ export const manifestSchema = z.looseObject({
   /** Absent for an imported backup, whose omissions are unknown. */
   omissions: z.array(omissionSchema).optional(),
   /** Set for an imported backup: where it was found, and the `origin` that identifies it uniquely. */
-  adopted: z.object({ from: z.string(), origin: z.string() }).optional(),
+  imported: z.object({ from: z.string(), origin: z.string() }).optional(),
   workflowId: z.string(),
   runId: z.string(),
   signature: signatureSchema.optional(),
@@ -186,7 +186,7 @@ export type VerificationCheck = z.infer<typeof checkResultSchema>
 /** The record of one verification of a recovery point. */
 export const verificationRecordSchema = z.looseObject({
   format: z.literal('holdfast/v1'),
-  type: z.literal('proof'),
+  type: z.literal('verification'),
   source: z.string(),
   id: z.string(),
   depth: z.enum(VERIFICATION_DEPTHS),
@@ -197,7 +197,7 @@ export const verificationRecordSchema = z.looseObject({
   where: z.string(),
   /** BLAKE3 of the verified manifest. */
   manifestDigest: hex,
-  assertions: z.array(checkResultSchema),
+  checks: z.array(checkResultSchema),
   workflowId: z.string(),
   runId: z.string(),
   signature: signatureSchema.optional(),
@@ -241,7 +241,7 @@ export type KeyRotationRecord = z.infer<typeof keyRotationRecordSchema>
 /** An entry of the audit log. The entries of each writer are numbered and form a hash chain. */
 export const auditRecordSchema = z.looseObject({
   format: z.literal('holdfast/v1'),
-  type: z.literal('evidence'),
+  type: z.literal('audit'),
   writer: z.string(),
   number: z.number().int().positive(),
   /** BLAKE3 of the previous record. Absent in the first record. */
@@ -291,9 +291,9 @@ export interface PointSummary {
    */
   storageClasses?: string[]
   /** The deepest verification that passed. `ok` is false while a failure is uncleared; a shallower verification does not clear it. */
-  proof?: { depth: VerificationDepth; at: string; ok: boolean }
+  verification?: { depth: VerificationDepth; at: string; ok: boolean }
   /** True if it was verified at the depth `restore` or `full`, no later verification failed, and no earlier failure is uncleared. */
-  good: boolean
+  verified: boolean
   /** IDs of the keys that signed its manifest, verifications and holds. */
   signers?: string[]
 }

@@ -11,7 +11,7 @@ export interface ReplicationRules {
   /** Replicate only this many of the newest recovery points. */
   newest?: number | undefined
   /** IDs of archived recovery points that were retrieved and are readable. */
-  thawed?: ReadonlySet<string> | undefined
+  retrieved?: ReadonlySet<string> | undefined
   /** The retention rules of the replica repository. Recovery points that they would prune immediately are not replicated. */
   rules: RetentionRules
   /** Maximum number of recovery points for this run. */
@@ -23,14 +23,14 @@ export interface ReplicationSelection {
   /** In transfer order: repairs of damaged replicas (`again`), then the newest first, each preceded by its dependencies. */
   points: { id: string; again?: true }[]
   /** Recovery points that the replica repository would keep, but that failed verification or are archived. Newest first. */
-  passedOver: { id: string; why: string }[]
-  /** Number of skipped recovery points that `passedOver` does not list. */
+  skipped: { id: string; why: string }[]
+  /** Number of skipped recovery points that `skipped` does not list. */
   unnamed: number
   /** Number of recovery points that remain for the next run. */
   left: number
 }
 
-/** Limits `passedOver`, to keep the workflow history and the audit record small. */
+/** Limits `skipped`, to keep the workflow history and the audit record small. */
 const MAX_LISTED_SKIPS = 50
 
 /**
@@ -48,7 +48,7 @@ export function selectPointsToReplicate(
   const wanted = primary
     .filter(({ kind }) => isCopiedKind(kind, options.kinds))
     .sort(newestFirst)
-    .map((point) => ({ point, why: describeVerificationFailure(point, primary) ?? describeArchived(point, primary, options.thawed) }))
+    .map((point) => ({ point, why: describeVerificationFailure(point, primary) ?? describeArchived(point, primary, options.retrieved) }))
   const usable = wanted.flatMap(({ point, why }) => (why === undefined ? [point] : []))
   const missing = selectRetainedMissing(usable.slice(0, options.newest), replica, options.rules, now)
   const damaged = usable.filter(({ id }) => replica.some((copy) => copy.id === id && isDamaged(copy)))
@@ -57,11 +57,11 @@ export function selectPointsToReplicate(
     ...withParents(missing, primary, replica).map((id) => ({ id })),
   ]
   const kept = selectRetainedMissing(limitToNewest(wanted, usable, options.newest), replica, options.rules, now)
-  const passedOver = wanted.flatMap(({ point, why }) => (why !== undefined && kept.includes(point) ? [{ id: point.id, why }] : []))
+  const skipped = wanted.flatMap(({ point, why }) => (why !== undefined && kept.includes(point) ? [{ id: point.id, why }] : []))
   return {
     points: points.slice(0, options.most),
-    passedOver: passedOver.slice(0, MAX_LISTED_SKIPS),
-    unnamed: Math.max(0, passedOver.length - MAX_LISTED_SKIPS),
+    skipped: skipped.slice(0, MAX_LISTED_SKIPS),
+    unnamed: Math.max(0, skipped.length - MAX_LISTED_SKIPS),
     left: Math.max(0, points.length - options.most),
   }
 }
@@ -111,7 +111,8 @@ function describeArchived(
 const hasPoint = (points: readonly PointSummary[], id: string) => points.some((point) => point.id === id)
 
 /** Verification at the depths `list` and `read` checks the stored objects, so replicating them again repairs such a failure. */
-const isDamaged = ({ proof }: PointSummary) => proof?.ok === false && (proof.depth === 'list' || proof.depth === 'read')
+const isDamaged = ({ verification }: PointSummary) =>
+  verification?.ok === false && (verification.depth === 'list' || verification.depth === 'read')
 
 function selectRetainedMissing(wanted: PointSummary[], replica: readonly PointSummary[], rules: RetentionRules, now: Date): PointSummary[] {
   const missing = wanted.filter(({ id }) => !hasPoint(replica, id))

@@ -104,7 +104,7 @@ function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Dat
   const points = all.filter((point) => !kept.has(point))
   const regular = points.filter((point) => point.kind !== 'pre_restore')
   keep(regular[0], 'newest')
-  keep(regular.find((point) => point.good) ?? points.find((point) => point.good), 'last one that is known to be good')
+  keep(regular.find((point) => point.verified) ?? points.find((point) => point.verified), 'last one that is known to be good')
   const shrinkHold = findShrinkHold(all)
   keep(shrinkHold, 'held until the shrink of the source is accepted')
   for (const point of points) if (point.held && point !== shrinkHold) keep(point, 'held')
@@ -130,7 +130,7 @@ function selectWindowBases(points: readonly PointSummary[], window: string, now:
   const isOlder = (point: PointSummary) => ageSeconds({ createdAt: point.completedAt }, now) >= parseDurationSeconds(window)
   const isUsable = (point: PointSummary) => describeVerificationFailure(point, points) === undefined
   const older = points.filter((point) => point.kind !== 'pre_restore' && isOlder(point))
-  const newest = older.find(({ proof }) => proof?.ok !== false) ?? older[0]
+  const newest = older.find(({ verification }) => verification?.ok !== false) ?? older[0]
   const base =
     older.find(isUsable) ?? points.find((point) => isOlder(point) && isUsable(point)) ?? points.findLast(isUsable) ?? points.at(-1)
   return new Set([newest, base].filter((point) => point !== undefined))
@@ -169,7 +169,7 @@ function buildCountRules({ keepLast = 0, daily = 0, weekly = 0, monthly = 0, yea
 
 /** A recovery point that failed one check may still be the only copy of some data, so it counts like any other. */
 function listCountedGroups(points: PointSummary[]): PointSummary[][] {
-  return [points, points.filter(({ good }) => good)]
+  return [points, points.filter(({ verified }) => verified)]
 }
 
 /** Returns the newest recovery point in each of the newest `count` buckets. */
@@ -198,7 +198,7 @@ function keepDependencies(
 
 function reasonToDelete(point: PointSummary): string {
   if (point.kind === 'pre_restore') return `safety backup older than ${SAFETY_BACKUP_DAYS} days`
-  return point.proof?.ok === false ? 'its verification failed, and no rule keeps it' : 'no rule keeps it'
+  return point.verification?.ok === false ? 'its verification failed, and no rule keeps it' : 'no rule keeps it'
 }
 
 function isRecentSafetyBackup(point: PointSummary, now: Date): boolean {

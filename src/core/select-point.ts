@@ -62,9 +62,12 @@ export function listPointWarnings(point: PointSummary, points: readonly PointSum
 /**
  * Returns a message if the recovery point failed verification, or if it is unverified and a dependency failed. Otherwise returns undefined.
  */
-export function describeVerificationFailure({ proof, good, parents }: PointSummary, points: readonly PointSummary[]): string | undefined {
-  if (proof?.ok === false) return `its verification (${proof.depth}) FAILED`
-  if (good) return undefined
+export function describeVerificationFailure(
+  { verification, verified, parents }: PointSummary,
+  points: readonly PointSummary[],
+): string | undefined {
+  if (verification?.ok === false) return `its verification (${verification.depth}) FAILED`
+  if (verified) return undefined
   const bad = findFailed(parents, points)
   return bad && `it needs ${bad.id}, whose verification FAILED`
 }
@@ -74,13 +77,13 @@ export function describeVerificationFailure({ proof, good, parents }: PointSumma
  * which makes the number of paths exponential.
  */
 function findFailed(ids: readonly string[], points: readonly PointSummary[]): PointSummary | undefined {
-  if (ids.length === 0 || !points.some(({ proof }) => proof?.ok === false)) return undefined
+  if (ids.length === 0 || !points.some(({ verification }) => verification?.ok === false)) return undefined
   const byId = new Map(points.map((point) => [point.id, point]))
   const needed = new Set(ids)
   for (const id of needed) {
     const point = byId.get(id)
-    if (point?.proof?.ok === false) return point
-    if (point && !point.good) for (const parent of point.parents) needed.add(parent)
+    if (point?.verification?.ok === false) return point
+    if (point && !point.verified) for (const parent of point.parents) needed.add(parent)
   }
   return undefined
 }
@@ -103,7 +106,7 @@ export function selectDumpBase(points: readonly PointSummary[]): PointSummary | 
 function unlessSuspect(base: PointSummary | undefined, points: readonly PointSummary[]): PointSummary | undefined {
   const owners = points.filter(({ id }) => id === base?.id || base?.parents.includes(id))
   const since = Math.min(...owners.map(({ createdAt }) => Date.parse(createdAt)))
-  return points.some(({ proof, createdAt }) => proof?.ok === false && Date.parse(createdAt) >= since) ? undefined : base
+  return points.some(({ verification, createdAt }) => verification?.ok === false && Date.parse(createdAt) >= since) ? undefined : base
 }
 
 /** The depth, time and result of one verification. */
@@ -128,6 +131,8 @@ export function clearsFailure(later: VerificationOutcome, failure: VerificationO
  * points. The source is unhealthy while there is one.
  */
 export function findUnclearedFailures(points: readonly PointSummary[]): PointSummary[] {
-  const verifications = points.flatMap(({ proof }) => proof ?? [])
-  return points.filter(({ proof }) => proof && !proof.ok && !verifications.some((later) => clearsFailure(later, proof)))
+  const verifications = points.flatMap(({ verification }) => verification ?? [])
+  return points.filter(
+    ({ verification }) => verification && !verification.ok && !verifications.some((later) => clearsFailure(later, verification)),
+  )
 }

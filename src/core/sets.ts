@@ -41,7 +41,7 @@ export const setRecordSchema = z.looseObject({
 export type SetRecord = z.infer<typeof setRecordSchema>
 
 /** Placeholder for the fingerprint of a member that cannot be restored in place. Such a member is restored to a new instance. */
-export const NEW_INSTANCE_FINGERPRINT = 'beside'
+export const NEW_INSTANCE_FINGERPRINT = 'new-instance'
 
 export interface DependentMember {
   name: string

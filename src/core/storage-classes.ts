@@ -80,7 +80,7 @@ const isArchived = ({ storageClasses = [] }: PointSummary): boolean => storageCl
 
 function findReasonToStayReadable(point: PointSummary, sorted: readonly PointSummary[], archived: ReadonlySet<string>): string | undefined {
   if (sorted.find(({ kind }) => kind === point.kind) === point) return `it is the newest of kind ${point.kind}`
-  if (sorted.find(({ good }) => good) === point) return 'it is the last one that is known to be good'
+  if (sorted.find(({ verified }) => verified) === point) return 'it is the last one that is known to be good'
   const needing = sorted.find(({ id, parents }) => parents.includes(point.id) && !archived.has(id))
   return needing && `${needing.id} needs it`
 }

@@ -44,16 +44,16 @@ export interface PreflightResult {
   versions: Record<string, string>
   /** The current size of the source, for progress and size checks. */
   estimateBytes: number
-  findings: SourcePreflightCheck[]
+  checks: SourcePreflightCheck[]
 }
 
 export interface SourcePreflightCheck extends HealthCheckResult {
   required: boolean
   /**
    * How a backup reports the check if it fails and is not required. By default it is a warning, which degrades the run.
-   * `note` is advice on the setup, which does not degrade the run. `byCapture` means that `capture` reports the same problem.
+   * `note` is advice on the setup, which does not degrade the run. `byBackup` means that `backup` reports the same problem.
    */
-  report?: 'note' | 'byCapture'
+  report?: 'note' | 'byBackup'
 }
 
 /** The parameters of one backup attempt. */
@@ -87,8 +87,8 @@ export type SnapshotHandle = Readonly<Record<string, string | number | boolean>>
 
 /** Stores the parts of a backup. The pipeline compresses, encrypts, digests and uploads each part. */
 export interface ArtifactSink {
-  /** Stores the output of a chain of programs, but only if all exit with 0. `onSaid` receives their stderr even on success. */
-  store(part: { part: string; role: string; required: boolean; stages: Command[]; onSaid?(text: string): void }): Promise<Artifact>
+  /** Stores the output of a chain of programs, but only if all exit with 0. `onStderr` receives their stderr even on success. */
+  store(part: { part: string; role: string; required: boolean; stages: Command[]; onStderr?(text: string): void }): Promise<Artifact>
   /** Stores a local file. zstd reads the file directly, so the artifact has no content digest. */
   storeFile(part: { part: string; role: string; required: boolean; file: string }): Promise<Artifact>
   /** Stores a stream and records its content digest. If the stream fails, nothing is stored. */
@@ -129,7 +129,7 @@ export interface ArtifactSource {
 
 /** A restored, isolated instance, or the destination of a restore. It is JSON-serializable, because activities exchange it. */
 export interface RestoredInstance {
-  kind: 'scratch' | 'beside' | 'live'
+  kind: 'scratch' | 'new-instance' | 'in-place'
   /** The directory that contains all its files. */
   dir: string
   /** A libpq connection string, URL or path, without secrets. Scratch instances listen on a socket in `dir`, or on loopback. */
@@ -163,7 +163,7 @@ export interface InPlaceCommitContext {
   dir: string
   choice: DriverRestoreOptions
   /** Throws CANCELLED if this attempt is stale. Call it right before a step that must not run twice. */
-  stillWanted?(): Promise<void>
+  requireCurrent?(): Promise<void>
 }
 
 /** Read access to a recovery point, for inspecting it without a restore. */
@@ -228,24 +228,24 @@ export interface InPlaceRestore {
    * @throws SPACE_SHORT if there is not enough free space.
    */
   check(manifest: Manifest, confirm: string, choice?: DriverRestoreOptions, reader?: PointReadContext): Promise<void>
-  /** Stages and checks the restored data, after removing the leftovers of an earlier attempt. `oid` uniquely identifies the staged data. */
-  restoreAside(
+  /** Stages and checks the restored data, after removing the leftovers of an earlier attempt. `stagedId` uniquely identifies the staged data. */
+  stage(
     context: DriverContext,
     manifest: Manifest,
     source: ArtifactSource,
     place?: { dir: string; choice: DriverRestoreOptions },
-  ): Promise<{ database: string; oid?: string; bytes: number; warnings?: string[] }>
+  ): Promise<{ database: string; stagedId?: string; bytes: number; warnings?: string[] }>
   /**
-   * Commits: replaces the live data with the staged data. It is idempotent. If `oid` is given, only that staged data is accepted, because a
+   * Commits: replaces the live data with the staged data. It is idempotent. If `stagedId` is given, only that staged data is accepted, because a
    * stale attempt may have recreated it incompletely.
    */
-  swap(manifest: Manifest, confirm: string, oid?: string, commit?: InPlaceCommitContext): Promise<InPlaceCommitResult>
+  commit(manifest: Manifest, confirm: string, stagedId?: string, commit?: InPlaceCommitContext): Promise<InPlaceCommitResult>
   /** Steps that run after the commit, once dependent applications are back. A failure degrades the restore. */
-  readonly afterwards?: readonly { name: string; run(context: DriverContext): Promise<void> }[]
+  readonly postChecks?: readonly { name: string; run(context: DriverContext): Promise<void> }[]
   /** True if a restore with these options includes the projections, so they need no rebuild. */
   restoresProjections?(choice: DriverRestoreOptions): boolean
   /** Rolls back: removes the staged data. Does nothing if there is none, or after a commit. */
-  removeAside(manifest: Manifest, place?: { dir: string; choice: DriverRestoreOptions }): Promise<void>
+  rollback(manifest: Manifest, place?: { dir: string; choice: DriverRestoreOptions }): Promise<void>
 }
 
 /** The result of committing a restore in place. */
@@ -263,8 +263,8 @@ export interface InPlaceCommitResult {
 export interface WalRetentionRequest {
   /** The recovery window, such as `7d`. Every moment in it must remain recoverable. */
   window: string
-  /** The recovery points of all sources that use the archive. `sound` means no failed verification, so replay may start from it. */
-  points: readonly { manifest: Manifest; sound: boolean }[]
+  /** The recovery points of all sources that use the archive. `usable` means no failed verification, so replay may start from it. */
+  points: readonly { manifest: Manifest; usable: boolean }[]
   /** In a dry run: the recovery points that a real run would already have deleted. */
   leaving?: readonly Manifest[]
   dryRun: boolean
@@ -277,7 +277,7 @@ export interface LogRetentionRequest {
   /** All retained recovery points, regardless of their archive. */
   points: readonly Manifest[]
   /** IDs of the recovery points that failed verification, or whose dependency did. */
-  unsound?: readonly string[]
+  unusable?: readonly string[]
   /** Segments that were archived at or after this time are kept. */
   before: Date
 }
@@ -329,9 +329,9 @@ export interface BackupImporter {
    * @param known - Origins of the recovery points of all sources that share the engine's repository.
    * @param own - Origins of this source's recovery points, which an imported backup may depend on.
    */
-  find(context: DriverContext, from: readonly string[], known: ReadonlySet<string>, own?: ReadonlySet<string>): Promise<ImportScanResult>
-  /** Imports a backup that `find` returned. Throws INTEGRITY if it has changed since the scan. */
-  take(
+  scan(context: DriverContext, from: readonly string[], known: ReadonlySet<string>, own?: ReadonlySet<string>): Promise<ImportScanResult>
+  /** Imports a backup that `scan` returned. Throws INTEGRITY if it has changed since the scan. */
+  import(
     context: DriverContext,
     backup: ImportableBackup,
     id: string,
@@ -351,7 +351,7 @@ export interface SnapshotRetentionRequest {
   /** Snapshots younger than this duration, such as `7d`, are kept. */
   keep: string
   /** The recovery points that were verified by a restore. */
-  good: readonly Manifest[]
+  verified: readonly Manifest[]
   dryRun: boolean
 }
 
@@ -366,11 +366,11 @@ export interface SourceDriver {
     /** True if a recovery point may reuse objects of `BackupRequest.base`. A driver with incremental backups does so only for those. */
     sharesObjects?: boolean
     /** The supported restore options. Others are refused before the restore starts. */
-    choices?: readonly (keyof DriverRestoreOptions)[]
+    restoreOptions?: readonly (keyof DriverRestoreOptions)[]
   }
   /** Inspects the source without changing it. */
   preflight(context: DriverContext): Promise<PreflightResult>
-  /** Makes the engine write a file or snapshot, which `capture` then uploads. A retry finds the existing snapshot by the request's ID. */
+  /** Makes the engine write a file or snapshot, which `backup` then uploads. A retry finds the existing snapshot by the request's ID. */
   snapshot?(context: DriverContext, request: BackupRequest): Promise<SnapshotHandle>
   /** Removes the snapshot with this ID, including the leftovers of a killed attempt. It is idempotent. */
   removeSnapshot?(context: DriverContext, id: string): Promise<void>
@@ -380,7 +380,7 @@ export interface SourceDriver {
    */
   mark?(context: DriverContext, label: string): Promise<Record<string, string>>
   /** Takes one consistent backup. It leaves nothing on the source except its snapshot, even after a failure or cancellation. */
-  capture(context: DriverContext, request: BackupRequest, sink: ArtifactSink): Promise<BackupOutput>
+  backup(context: DriverContext, request: BackupRequest, sink: ArtifactSink): Promise<BackupOutput>
   /**
    * Restores a recovery point to a new instance in `dir`, isolated from archiving, replication and the network. It first removes the
    * leftovers of an earlier attempt. Drivers without point-in-time recovery refuse `to`.
@@ -396,7 +396,7 @@ export interface SourceDriver {
     context: DriverContext,
     manifest: Manifest,
     target: RestoredInstance,
-    options: { depth: 'restore' | 'full'; assertions: readonly UserDefinedCheck[] },
+    options: { depth: 'restore' | 'full'; checks: readonly UserDefinedCheck[] },
   ): Promise<VerificationCheck[]>
   /** Stops the instance and removes `dir`. It is idempotent, and also works after a partial restore. */
   destroy(target: { dir: string }): Promise<void>
@@ -412,11 +412,11 @@ export interface SourceDriver {
    */
   verifyRepository?(context: DriverContext, manifest?: Manifest): Promise<{ ok: boolean; problems: string[] }>
   /** Absent if the source cannot be restored in place. */
-  live?: InPlaceRestore
-  /** Explains why `live` is absent, or what to do instead. */
-  readonly notLive?: string
+  inPlace?: InPlaceRestore
+  /** Explains why `inPlace` is absent, or what to do instead. */
+  readonly inPlaceHint?: string
   /** Absent if the driver cannot import backups. */
-  readonly adoption?: BackupImporter
+  readonly importer?: BackupImporter
   /** Returns the changes that a restore in place would make, without changing anything. */
   diff?(manifest: Manifest, choice: DriverRestoreOptions, reader: PointReadContext): Promise<RestoreDiff>
   /** Deletes the engine's backup with this label, after its manifest was deleted. It is idempotent. */
@@ -427,7 +427,7 @@ export interface SourceDriver {
    * Deletes what the engine stored for a backup that will never be published, including the leftovers of a killed attempt. Backups whose
    * labels are in `published` are kept. It is idempotent.
    */
-  discardCapture?(context: DriverContext, id: string, published: readonly string[]): Promise<void>
+  discardBackup?(context: DriverContext, id: string, published: readonly string[]): Promise<void>
   /**
    * Prunes the WAL from before the recovery window, except the WAL that makes each recovery point consistent. With `dryRun`, it only
    * reports the amount. If nothing can be pruned, the reason is returned, not thrown.

@@ -15,7 +15,7 @@ export interface FailoverDecision {
   from: string
   to: string
   epoch: number
-  findings: { name: string; ok: boolean; blocks: boolean; detail: string }[]
+  checks: { name: string; ok: boolean; blocks: boolean; detail: string }[]
 }
 
 /**
@@ -40,9 +40,9 @@ export function decideFailover({ group, mode, home, facts }: FailoverPlanInput):
   if (mode === 'failback' && from === home)
     throw notReadyError(group, `${home} is already the primary`, 'nothing: there is no failback to do')
   const target = facts[to]
-  const findings = [...checkTargetSite(mode, to, target), ...checkOldPrimaryDown(from, facts[from])]
+  const checks = [...checkTargetSite(mode, to, target), ...checkOldPrimaryDown(from, facts[from])]
   const epochs = names.map((name) => facts[name]?.epoch ?? 0)
-  return { from, to, epoch: Math.max(...epochs) + 1, findings }
+  return { from, to, epoch: Math.max(...epochs) + 1, checks }
 }
 
 /** Returns the failed primary: the site opposite the standby, or the home site if no site is a running standby. */
@@ -51,13 +51,13 @@ function findFailedPrimary(names: string[], facts: Record<string, SiteFacts>, ho
   return standby ? names.find((name) => name !== standby) : home
 }
 
-function checkTargetSite(mode: FailoverMode, to: string, target: SiteFacts | undefined): FailoverDecision['findings'] {
+function checkTargetSite(mode: FailoverMode, to: string, target: SiteFacts | undefined): FailoverDecision['checks'] {
   if (mode === 'failback') return []
   return mode === 'rebuild' ? [checkHostReachable(to, target)] : [checkHostReachable(to, target), ...checkStandby(to, target)]
 }
 
 /** Warns the approver if the old primary still answers and only its worker is down. */
-const checkOldPrimaryDown = (from: string, { listensAt }: Partial<SiteFacts> = {}): FailoverDecision['findings'] =>
+const checkOldPrimaryDown = (from: string, { listensAt }: Partial<SiteFacts> = {}): FailoverDecision['checks'] =>
   listensAt === undefined
     ? []
     : [
@@ -69,14 +69,14 @@ const checkOldPrimaryDown = (from: string, { listensAt }: Partial<SiteFacts> = {
         },
       ]
 
-const checkHostReachable = (to: string, target: SiteFacts | undefined): FailoverDecision['findings'][number] => ({
+const checkHostReachable = (to: string, target: SiteFacts | undefined): FailoverDecision['checks'][number] => ({
   name: 'host answers',
   ok: target?.reachable ?? false,
   blocks: true,
   detail: target?.reachable ? `${to} answers` : `the worker on the host of ${to} does not answer`,
 })
 
-function checkStandby(to: string, target: SiteFacts | undefined): FailoverDecision['findings'] {
+function checkStandby(to: string, target: SiteFacts | undefined): FailoverDecision['checks'] {
   const standby = target?.role === 'standby'
   return [
     {
@@ -133,12 +133,12 @@ export interface SlotCheckInput {
 }
 
 /** Warns about replication slots that the new primary lacks, because their consumers would silently miss changes. Never blocks the run. */
-export function checkMissingSlots({ from, to, facts, own }: SlotCheckInput): FailoverPlan['findings'] {
-  const finding = (ok: boolean, detail: string) => [{ name: 'replication slots', ok, blocks: false, detail }]
+export function checkMissingSlots({ from, to, facts, own }: SlotCheckInput): FailoverPlan['checks'] {
+  const check = (ok: boolean, detail: string) => [{ name: 'replication slots', ok, blocks: false, detail }]
   const old = facts[from]?.slots
   if (!old) {
     if (facts[to]?.walLevel !== 'logical') return []
-    return finding(false, `Cannot read the slots of ${from}: subscriptions and other consumers of changes need new ones on ${to}`)
+    return check(false, `Cannot read the slots of ${from}: subscriptions and other consumers of changes need new ones on ${to}`)
   }
   const synced = new Set(facts[to]?.slots?.filter((slot) => slot.synced).map(({ name }) => name))
   const missing = old.filter(({ name }) => name !== own && !synced.has(name))
@@ -149,5 +149,5 @@ export function checkMissingSlots({ from, to, facts, own }: SlotCheckInput): Fai
       `${to} does not have the slots ${logical.join(', ')} of ${from}, so their consumers miss changes. Create them on ${to}, and let each consumer read its tables again; PostgreSQL 17 copies slots that have failover = true`,
     physical.length > 0 && `standbys that stream through ${physical.join(', ')} of ${from} need that slot on ${to}`,
   ].filter((one) => one !== false)
-  return warnings.length > 0 ? finding(false, warnings.join('; ')) : finding(true, 'every slot exists on both sites')
+  return warnings.length > 0 ? check(false, warnings.join('; ')) : check(true, 'every slot exists on both sites')
 }

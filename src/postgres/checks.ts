@@ -16,13 +16,13 @@ const USER_CHECK_TIMEOUT_MS = 300_000
  */
 export async function runUserChecks(
   connection: string,
-  assertions: readonly UserDefinedCheck[],
+  checks: readonly UserDefinedCheck[],
   signal?: AbortSignal,
 ): Promise<VerificationCheck[]> {
   const results: VerificationCheck[] = []
-  for (const assertion of assertions) {
+  for (const check of checks) {
     signal?.throwIfAborted()
-    results.push({ name: assertion.name, expected: 'true', ...(await runUserCheck(connection, String(assertion['sql']), signal)) })
+    results.push({ name: check.name, expected: 'true', ...(await runUserCheck(connection, String(check['sql']), signal)) })
   }
   return results
 }
@@ -117,22 +117,22 @@ export function compareContent(expected: DatabaseContent, actual: DatabaseConten
   const depth = options.depth ?? 'digests'
   const table = (content: DatabaseContent['tables'][string] | undefined) =>
     content === undefined ? 'missing' : depth === 'counts' ? `${content.rows} rows` : `${content.rows} rows, digest ${content.digest}`
-  const assertions = Object.entries(expected.tables).map(([name, content]) =>
+  const checks = Object.entries(expected.tables).map(([name, content]) =>
     checkEqual(`table ${name}`, table(content), table(actual.tables[name])),
   )
   const extra = Object.keys(actual.tables).filter((name) => !expected.tables[name])
-  assertions.push(checkEqual('no other tables', 'none', extra.length === 0 ? 'none' : extra.slice(0, 20).join(', ')))
+  checks.push(checkEqual('no other tables', 'none', extra.length === 0 ? 'none' : extra.slice(0, 20).join(', ')))
   for (const [name, sequence] of Object.entries(expected.sequences))
-    assertions.push(checkSequence(name, sequence, actual.sequences[name], options.sequences))
+    checks.push(checkSequence(name, sequence, actual.sequences[name], options.sequences))
   const objects = ({ count, digest }: DatabaseContent['largeObjects']) =>
     depth === 'counts' || digest === '' ? `${count} objects` : `${count} objects, digest ${digest}`
-  assertions.push(checkEqual('large objects', objects(expected.largeObjects), objects(actual.largeObjects)))
-  if (expected.schema !== '' && actual.schema !== '') assertions.push(checkEqual('definitions', expected.schema, actual.schema))
-  return assertions
+  checks.push(checkEqual('large objects', objects(expected.largeObjects), objects(actual.largeObjects)))
+  if (expected.schema !== '' && actual.schema !== '') checks.push(checkEqual('definitions', expected.schema, actual.schema))
+  return checks
 }
 
-export function areAllPassed(assertions: readonly VerificationCheck[]): boolean {
-  return assertions.every(({ ok }) => ok)
+export function areAllPassed(checks: readonly VerificationCheck[]): boolean {
+  return checks.every(({ ok }) => ok)
 }
 
 function checkEqual(name: string, expected: string, actual: string): VerificationCheck {

@@ -13,7 +13,7 @@ import { parseMajorVersion, findBinDir } from './programs.ts'
  * Covers the default collation of every database (recorded since PostgreSQL 15) and the collations that indexes of the current database
  * use.
  */
-export async function checkCollations(client: Client): Promise<PreflightResult['findings'][number]> {
+export async function checkCollations(client: Client): Promise<PreflightResult['checks'][number]> {
   const noted = await client.query(`select from pg_attribute where attrelid = 'pg_database'::regclass and attname = 'datcollversion'`)
   const databases = `select format('database %I', datname), 'collation version', datcollversion, pg_database_collation_actual_version(oid)
     from pg_database where datallowconn union all`
@@ -40,7 +40,7 @@ export async function listCollationWarnings(client: Client): Promise<string[]> {
   return ok ? [] : [`${detail}. To mend it, ${next}`]
 }
 
-type PreflightCheck = PreflightResult['findings'][number]
+type PreflightCheck = PreflightResult['checks'][number]
 
 /**
  * Checks that the worker has the given extensions, because restores and verifications start a server from the worker's own installation.
@@ -87,7 +87,7 @@ export async function checkClusterExtensions(
       (names) => extensions.push(...names),
       () => unread.push(database),
     )
-  const finding = await checkExtensions(programs, [...new Set(extensions)], version, signal)
+  const check = await checkExtensions(programs, [...new Set(extensions)], version, signal)
   const unchecked = unread.length > 0 ? ` (cannot connect to check ${unread.join(', ')})` : ''
-  return finding ? [{ ...finding, detail: `${finding.detail}${unchecked}` }] : []
+  return check ? [{ ...check, detail: `${check.detail}${unchecked}` }] : []
 }

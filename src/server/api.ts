@@ -99,7 +99,7 @@ function addBackupRoutes(server: FastifyInstance, { state, services, config }: O
     const matching = points
       .filter((point) => kind === undefined || point.kind === kind)
       .filter((point) => tag === undefined || point.tags.includes(tag))
-      .filter((point) => verified === undefined || point.good === verified)
+      .filter((point) => verified === undefined || point.verified === verified)
       .toSorted(newestFirst)
     const begin = after === undefined ? 0 : matching.findIndex((point) => toCursor(point) === after) + 1
     const backups = matching.slice(begin, begin + limit)
@@ -112,8 +112,8 @@ function addBackupRoutes(server: FastifyInstance, { state, services, config }: O
   const show = { tags: POINT_TAGS, summary: 'Show everything known of one recovery point', params: point }
   api.get('/api/v1/admin/backups/:source/:id', { schema: show }, async ({ params: { source, id } }) => {
     const { catalog, manifest, digest, repository, others } = await openPoint(services, config, { source, id })
-    const [proofs, holds] = await Promise.all([catalog.proofsOf(source, id), catalog.holdsOf(source, id)])
-    return { manifest, digest, repository, copies: others, verifications: proofs, holds }
+    const [verifications, holds] = await Promise.all([catalog.listVerifications(source, id), catalog.holdsOf(source, id)])
+    return { manifest, digest, repository, replicas: others, verifications, holds }
   })
 }
 

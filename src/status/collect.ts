@@ -37,9 +37,9 @@ export function createOverviewCollector({ config, services, client }: CollectorO
   const inspectLogs = createWalInspector(services, config)
 
   const restoreSeconds = async (open: CatalogProvider, source: string, points: readonly PointSummary[]): Promise<number | undefined> => {
-    const verified = points.find(({ good }) => good)
+    const verified = points.find(({ verified }) => verified)
     if (!verified) return undefined
-    return restores(source, `${verified.id}/${verified.proof?.at}`, () => readRestoreSeconds(open, config, verified))
+    return restores(source, `${verified.id}/${verified.verification?.at}`, () => readRestoreSeconds(open, config, verified))
   }
 
   /** Returns the repositories with a wrong ID. Adds a repository that fails for another reason to `silent`. */
@@ -77,14 +77,14 @@ export function createOverviewCollector({ config, services, client }: CollectorO
       const points = (bySource.get(source) ?? []).toSorted(newestFirst)
       const known = { driver, freshness, objectives, points, runs: allRuns, next: runs.next.get(source), log: logs.seen.get(source), now }
       const facts = buildSourceFacts(source, { ...known, restoreSeconds: await restoreSeconds(tolerantServices, source, points) })
-      const copies = listing.copies[source]?.filter(({ repository }) => !silent.has(repository))
+      const replicas = listing.replicas[source]?.filter(({ repository }) => !silent.has(repository))
       const { repository } = settings
       const isOnlyInReplica = !silent.has(repository) && points[0]?.repositories?.includes(repository) === false
       const windowProblem = logs.problems.find(({ key }) => key === source)?.message
       return {
         ...facts,
         repositories: listSourceRepositories(settings),
-        ...(copies && { copies }),
+        ...(replicas && { replicas }),
         ...(isOnlyInReplica && { notInPrimary: repository }),
         ...(isSourceUnknown(config, silent, source) ? { isUnknown: true } : windowProblem !== undefined && { windowProblem }),
       }
@@ -113,7 +113,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
 /** Provides the drivers that report the recovery windows of archived WAL. */
 export interface LogDrivers {
   /** Returns the part of a driver that only reads the repository. */
-  repositoryDriver(source: string): Promise<{ window?(): Promise<RecoveryWindows>; capabilities?: { choices?: readonly string[] } }>
+  repositoryDriver(source: string): Promise<{ window?(): Promise<RecoveryWindows>; capabilities?: { restoreOptions?: readonly string[] } }>
 }
 
 export interface WalInspection {
@@ -179,7 +179,7 @@ function tolerateUnreachable(
       return {
         ...(await opened.catch(() => undefined)),
         survey: (...asked) => orEmpty((from) => from.survey(...asked), { points: [], problems: [] }),
-        proofsOf: (...asked) => orEmpty((from) => from.proofsOf(...asked), []),
+        listVerifications: (...asked) => orEmpty((from) => from.listVerifications(...asked), []),
       } as Awaited<typeof opened>
     },
   }

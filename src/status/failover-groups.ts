@@ -64,7 +64,7 @@ export function buildGroupOverview(
   const lastSwitch = own.find(isEndedSwitch)
   const lastCheck = findLastReadinessCheck(own, group)
   const failedCheck = lastCheck?.outcome === 'failed' ? lastCheck : undefined
-  const failing = (plan?.findings ?? []).filter(({ ok }) => !ok).map(({ name, detail }) => ({ name, detail }))
+  const failing = (plan?.checks ?? []).filter(({ ok }) => !ok).map(({ name, detail }) => ({ name, detail }))
   return {
     group,
     ...(plan && at && { checked: { at, ready: plan.ready, primary: plan.from, standby: plan.to, ...getLagFields(plan), failing } }),

@@ -237,12 +237,12 @@ function* logReasons({ logGaps = 0, windowProblem: detail }: SourceFacts): Gener
   if (logGaps > 0) yield { code: 'logGap', text: `The archived log has ${plural(logGaps, 'gap')}`, command: 'holdfast status --window' }
 }
 
-function* replicaReasons({ source, points, copies = [], notInPrimary }: SourceFacts, now: number): Generator<SourceReason> {
+function* replicaReasons({ source, points, replicas = [], notInPrimary }: SourceFacts, now: number): Generator<SourceReason> {
   if (notInPrimary !== undefined) {
     const text = `The newest recovery point exists only in a replica, and is missing from ${notInPrimary}`
     yield { code: 'primaryMissing', text, command: `holdfast backup ${source} --verify full` }
   }
-  for (const { repository, newest, failed = [], staleSince } of copies) {
+  for (const { repository, newest, failed = [], staleSince } of replicas) {
     const command = `holdfast copy ${source} --to ${repository}`
     if (points > 0 && newest === undefined) yield { code: 'replicaMissing', text: `No recovery point was copied to ${repository}`, command }
     if (staleSince !== undefined) {

@@ -27,7 +27,7 @@ export interface SourceFacts extends SourceStatus {
   /** The source's own repository, followed by its replica repositories. */
   repositories?: string[]
   /** The state of each replica repository that answered. */
-  copies?: ReplicaStatus[]
+  replicas?: ReplicaStatus[]
   /** True if all repositories of the source are unreachable. The other fields are then meaningless. */
   isUnknown?: true
   /** Name of the source's repository, if it answered and lacks the newest recovery point. */
@@ -104,7 +104,7 @@ export interface SourceFactsInput {
 
 export function buildSourceFacts(source: string, input: SourceFactsInput): SourceFacts {
   const { driver, freshness, points, runs, next, log, now } = input
-  const verified = points.find(({ good }) => good)
+  const verified = points.find(({ verified }) => verified)
   const status = { ...computeSourceStatus(source, points, freshness, now), ...computeObjectiveStatus({ ...input, verified }) }
   const own = runs.filter(({ about }) => about === source)
   const futureDated = points.filter((point) => isFutureDated(point, now)).map(({ id }) => id)
@@ -160,7 +160,8 @@ function buildDayHistory(points: readonly PointSummary[], runs: readonly RunList
     const before = days[index]
     if (before !== undefined && DAY_STATE_PRECEDENCE.indexOf(state) > DAY_STATE_PRECEDENCE.indexOf(before)) days[index] = state
   }
-  for (const { createdAt, good, proof } of points) mark(createdAt, proof?.ok === false ? 'failed' : good ? 'verified' : 'backup')
+  for (const { createdAt, verified, verification } of points)
+    mark(createdAt, verification?.ok === false ? 'failed' : verified ? 'verified' : 'backup')
   for (const { type, outcome, startedAt } of runs) if (type === 'backup' && outcome === 'failed') mark(startedAt, 'failed')
   return days
 }
@@ -194,7 +195,7 @@ export function failedRuns({ runs, sources, keys, at }: Pick<Observations, 'runs
     // Failed verifications and key checks have reasons of their own.
     const hasOwnReason = workflowId === keys?.workflowId || (type === 'verifyRestore' && about !== undefined && unverifiable.has(about))
     // A copy run turns the failure of each recovery point or log into a warning, even if it copied nothing.
-    const isIncompleteCopy = type === 'copyPoints' && outcome === 'degraded' && !isManualRun(run)
+    const isIncompleteCopy = type === 'replicate' && outcome === 'degraded' && !isManualRun(run)
     if ((outcome !== 'failed' && !isIncompleteCopy) || hasOwnReason) continue
     if (!isManualRun(run) || Date.parse(at) - Date.parse(endedAt) < MANUAL_FAILURE_TTL_MS) found.push(run)
   }
@@ -202,7 +203,7 @@ export function failedRuns({ runs, sources, keys, at }: Pick<Observations, 'runs
 }
 
 /** Temporal appends the scheduled time to the ID of a scheduled run. Child workflows of a backup append a fixed suffix after that time. */
-const SCHEDULED_TIME_SUFFIX = /(?<=[^/])-\d{4}-\d\d-\d\dT[\d:.]+Z(?=$|(\/[^/]+)?\/(proof|retention|copies\/[^/]+)$)/
+const SCHEDULED_TIME_SUFFIX = /(?<=[^/])-\d{4}-\d\d-\d\dT[\d:.]+Z(?=$|(\/[^/]+)?\/(verification|retention|replicas\/[^/]+)$)/
 /** Returns false if a schedule started the run, or the backup of which it is a step. */
 export const isManualRun = ({ workflowId }: RunListing): boolean => !SCHEDULED_TIME_SUFFIX.test(workflowId)
 const manualRunKey = ({ type, about = 'all' }: RunListing): string => `${type}/${about}`

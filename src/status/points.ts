@@ -42,7 +42,7 @@ export interface PointListing {
   /** Untrusted records, and unreachable repositories that take part in replication. */
   problems: CatalogProblem[]
   /** The state of each replica repository, by source. */
-  copies: Record<string, ReplicaStatus[]>
+  replicas: Record<string, ReplicaStatus[]>
   /** The usage and limits of each reachable repository. Empty if only one source was listed. */
   repositories: RepositoryUsage[]
 }
@@ -78,10 +78,10 @@ export async function listRecoveryPoints(
   return {
     points: mergeReplicas(found, config),
     problems: surveys.flatMap(({ problems }) => problems),
-    copies: Object.fromEntries(
+    replicas: Object.fromEntries(
       Object.entries(config.sources).flatMap(([name, one]) => {
-        const copies = listReplicaTargets(one).map((target) => computeReplicaStatus(target, name, one, found))
-        return copies.length > 0 && (source === undefined || source === name) ? [[name, copies]] : []
+        const replicas = listReplicaTargets(one).map((target) => computeReplicaStatus(target, name, one, found))
+        return replicas.length > 0 && (source === undefined || source === name) ? [[name, replicas]] : []
       }),
     ),
     repositories: answered.map(({ repository, points }) =>
@@ -202,8 +202,8 @@ export async function readRestoreSeconds(
   { source, id }: PointSummary,
 ): Promise<number | undefined> {
   const repository = config.sources[source]?.repository
-  const proofs = repository === undefined ? [] : await (await catalog(repository)).proofsOf(source, id)
-  return proofs.findLast(({ ok, depth }) => ok && (depth === 'restore' || depth === 'full'))?.seconds
+  const verifications = repository === undefined ? [] : await (await catalog(repository)).listVerifications(source, id)
+  return verifications.findLast(({ ok, depth }) => ok && (depth === 'restore' || depth === 'full'))?.seconds
 }
 
 /** Compares the manifests of two recovery points. Reads only the repositories, and falls back to replicas with a warning. */

@@ -34,13 +34,19 @@ export function planRecoveryToTime(
   const time = restoreSeconds === undefined ? {} : { restore_seconds: restoreSeconds }
   if (isInWindow(windows, at)) {
     const exact = new Date(at).toISOString()
-    const verified = before[0]?.good === true
+    const verified = before[0]?.verified === true
     return { restores_to: exact, lost_seconds: 0, ...time, verified, command: `holdfast pitr ${source} --time ${exact}` }
   }
-  const point = before.find(({ good }) => good) ?? before[0]
+  const point = before.find(({ verified }) => verified) ?? before[0]
   if (!point) return undefined
   const lost_seconds = (at - Date.parse(point.createdAt)) / 1000
-  return { restores_to: point.createdAt, lost_seconds, ...time, verified: point.good, command: `holdfast restore ${source} ${point.id}` }
+  return {
+    restores_to: point.createdAt,
+    lost_seconds,
+    ...time,
+    verified: point.verified,
+    command: `holdfast restore ${source} ${point.id}`,
+  }
 }
 
 const isInWindow = (known: RecoveryWindows | undefined, at: number): boolean =>

@@ -31,7 +31,7 @@ export function computeSourceStats(points: readonly PointSummary[], thresholds: 
   const times = points.map(({ createdAt }) => new Date(createdAt).toISOString().replace('.000Z', 'Z')).sort()
   const by_type: Record<string, number> = {}
   for (const { kind } of points) by_type[kind] = (by_type[kind] ?? 0) + 1
-  const verified_count = points.filter(({ good }) => good).length
+  const verified_count = points.filter(({ verified }) => verified).length
   const stats = {
     total_backups: points.length,
     total_size_bytes: points.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0),
@@ -50,7 +50,7 @@ const GROWTH_ALERT_RATIO = 0.5
 /** Relative growth is not meaningful below this size. */
 const SMALL_BYTES = 1_000_000
 /** Kinds without growth alerts. Incremental and differential sizes depend on the write volume, and the others are taken irregularly. */
-const IRREGULAR_KINDS: readonly PointKind[] = ['incremental', 'differential', 'pre_restore', 'adopted']
+const IRREGULAR_KINDS: readonly PointKind[] = ['incremental', 'differential', 'pre_restore', 'imported']
 
 function shrinkAlerts(points: readonly PointSummary[]): string[] {
   const shrink = findUnacceptedShrink(points)

@@ -8,13 +8,13 @@ import { findUnclearedFailures, newestFirst } from '../core/select-point.ts'
 import type { PointSummary, Shrink } from '../core/records.ts'
 import { findUnacceptedShrink } from '../core/shrink.ts'
 
-/** The status of one source. `newest` and `newestGood` are the IDs of the newest and the newest verified recovery point. */
+/** The status of one source. `newest` and `newestVerified` are the IDs of the newest and the newest verified recovery point. */
 export interface SourceStatus extends ObjectiveStatus {
   source: string
   points: number
   newest?: string
   ageHours?: number
-  newestGood?: string
+  newestVerified?: string
   /** IDs of recovery points whose failed verification no later verification has cleared. */
   failed?: string[]
   /** A sudden drop in size that an operator has not accepted yet. */
@@ -28,7 +28,7 @@ export interface SourceStatus extends ObjectiveStatus {
 export function computeSourceStatus(source: string, all: readonly PointSummary[], freshness?: string, now = Date.now()): SourceStatus {
   const points = all.filter((point) => point.source === source).sort(newestFirst)
   const newest = points[0]
-  const good = points.find((point) => point.good)
+  const good = points.find((point) => point.verified)
   const failed = findUnclearedFailures(points).map(({ id }) => id)
   const shrink = findUnacceptedShrink(points)
   const age = newest && (now - Date.parse(newest.createdAt)) / 1000
@@ -37,7 +37,7 @@ export function computeSourceStatus(source: string, all: readonly PointSummary[]
     points: points.length,
     ...(newest && { newest: newest.id }),
     ...(age !== undefined && { ageHours: age / 3600 }),
-    ...(good && { newestGood: good.id }),
+    ...(good && { newestVerified: good.id }),
     ...(failed.length > 0 && { failed }),
     ...(shrink && { shrink }),
     ...(freshness !== undefined && { fresh: age !== undefined && age <= parseDurationSeconds(freshness) }),

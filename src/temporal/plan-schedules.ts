@@ -14,7 +14,7 @@ export interface DesiredSchedule {
     | 'backup'
     | 'backupWhenDue'
     | 'walSwitch'
-    | 'copyPoints'
+    | 'replicate'
     | 'retention'
     | 'verifyRestore'
     | 'backupSet'
@@ -47,7 +47,7 @@ const POLICY: Record<DesiredSchedule['workflowType'], { catchupWindow: Duration;
   backupWhenDue: { catchupWindow: '1 minute', jitter: '10 seconds' },
   backupSet: { catchupWindow: '1 day', jitter: '1 minute' },
   verifyRestore: { catchupWindow: '7 days', jitter: '10 minutes' },
-  copyPoints: { catchupWindow: '7 days', jitter: '10 minutes' },
+  replicate: { catchupWindow: '7 days', jitter: '10 minutes' },
   retention: { catchupWindow: '1 day', jitter: '10 minutes' },
   walSwitch: { catchupWindow: '5 minutes', jitter: '10 seconds' },
   checkKeys: { catchupWindow: '7 days', jitter: '10 minutes' },
@@ -139,7 +139,7 @@ function planVerifications(source: string, { verify }: SourceConfig): ScheduleDr
 
 function planReplication(source: string, config: SourceConfig): ScheduleDraft[] {
   return listReplicaTargets(config).flatMap(({ to, schedule }): ScheduleDraft[] =>
-    schedule ? [{ of: source, name: `copy-${to}`, workflowType: 'copyPoints', input: { source, to }, ...schedule }] : [],
+    schedule ? [{ of: source, name: `copy-${to}`, workflowType: 'replicate', input: { source, to }, ...schedule }] : [],
   )
 }
 

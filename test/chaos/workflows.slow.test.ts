@@ -36,12 +36,12 @@ describe.concurrent('killing a worker', { timeout: 10 * MINUTES }, () => {
     expect(await round(pair.failoverPlanned, 'fenceOldPrimary', 'after', { activity: 'promoteReplica', when: 'after' })).toEqual([])
   })
 
-  it('after the dump and the publication leaves one recovery point, one evidence record and no stale objects', async () => {
+  it('after the dump and the publication leaves one recovery point, one audit record and no stale objects', async () => {
     expect(await round(books.backup, 'dump', 'after', { activity: 'publish', when: 'after' })).toEqual([])
   })
 
   it('before a verification leaves one verification record and no instance', async () => {
-    expect(await round(books.verifyRestore, 'proveRestore', 'before')).toEqual([])
+    expect(await round(books.verifyRestore, 'verifyPoint', 'before')).toEqual([])
   })
 
   it('after pruning deletes exactly the recovery points that the report listed', async () => {

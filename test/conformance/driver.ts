@@ -44,7 +44,7 @@ export interface DriverHarness {
   /** Lists the gaps in the isolation of a restored instance. Empty if the instance is fully quarantined. */
   leaks(target: RestoredInstance): Promise<string[]>
   /** User-defined checks: `holds` passes on the source's contents, and each of `red` fails or cannot be run. */
-  assertions: { holds: UserDefinedCheck; red: UserDefinedCheck[] }
+  checks: { holds: UserDefinedCheck; red: UserDefinedCheck[] }
   close(): Promise<void>
 }
 
@@ -92,14 +92,14 @@ export async function takePoint(
   })
   const capture = async (): Promise<BackupOutput> => {
     const snapshot = await driver.snapshot?.(context, request)
-    return driver.capture(context, { ...request, ...(snapshot && { snapshot }) }, sink)
+    return driver.backup(context, { ...request, ...(snapshot && { snapshot }) }, sink)
   }
   // Like the workflow, remove the snapshot after every outcome, including cancellation.
   const captured = await capture().finally(() => driver.removeSnapshot?.(contextFor(), request.id))
   return manifestOf(driver.kind, request, captured, versions)
 }
 
-export const failures = (assertions: VerificationCheck[]): VerificationCheck[] => assertions.filter(({ ok }) => !ok)
+export const failures = (checks: VerificationCheck[]): VerificationCheck[] => checks.filter(({ ok }) => !ok)
 
 let serial = 0
 export const nextRequest = (attempt = 1): BackupRequest => ({
@@ -124,13 +124,13 @@ export function describeDriver(name: string, open: () => Promise<DriverHarness>)
     const source = (signal?: AbortSignal) =>
       createArtifactSource({ store: repository.store, identityFile: repository.identity.file, ...(signal ? { signal } : {}) })
     const restore = (dir: string, context = contextFor()) => harness.driver.restore(context, manifest, source(context.signal), { dir })
-    const prove = (target: RestoredInstance, assertions: UserDefinedCheck[] = []) =>
-      harness.driver.verify(contextFor(), manifest, target, { depth: 'full', assertions })
+    const verify = (target: RestoredInstance, checks: UserDefinedCheck[] = []) =>
+      harness.driver.verify(contextFor(), manifest, target, { depth: 'full', checks })
 
     it('passes preflight without changing the source', async () => {
       const before = await harness.state()
       const found = await harness.driver.preflight(contextFor())
-      expect(found.findings.filter(({ ok, required }) => required && !ok)).toEqual([])
+      expect(found.checks.filter(({ ok, required }) => required && !ok)).toEqual([])
       expect(Object.keys(found.versions).length).toBeGreaterThan(0)
       expect(found.estimateBytes).toBeGreaterThan(0)
       expect(await harness.state()).toBe(before)
@@ -168,32 +168,32 @@ export function describeDriver(name: string, open: () => Promise<DriverHarness>)
       it('is quarantined and passes verification repeatedly', async () => {
         expect(await harness.leaks(target)).toEqual([])
         for (let round = 1; round <= 2; round += 1) {
-          const { holds } = harness.assertions
-          const assertions = await prove(target, [holds])
-          expect(failures(assertions)).toEqual([])
-          expect(assertions.find(({ name }) => name === holds.name)).toMatchObject({ ok: true })
+          const { holds } = harness.checks
+          const checks = await verify(target, [holds])
+          expect(failures(checks)).toEqual([])
+          expect(checks.find(({ name }) => name === holds.name)).toMatchObject({ ok: true })
         }
       })
 
       it('reports user-defined checks that fail or cannot run as failed results, without throwing', async () => {
-        const { red } = harness.assertions
-        expect(failures(await prove(target, red)).map(({ name }) => name)).toEqual(red.map(({ name }) => name))
+        const { red } = harness.checks
+        expect(failures(await verify(target, red)).map(({ name }) => name)).toEqual(red.map(({ name }) => name))
       })
 
       it('fails only the expected checks for each tampering', async () => {
         for (const { name, change, undo, red } of harness.tamperings) {
           await change(target)
-          const found = failures(await prove(target)).map((assertion) => assertion.name)
+          const found = failures(await verify(target)).map((check) => check.name)
           expect(found.length, name).toBeGreaterThan(0)
           expect(found, name).toEqual(found.map(() => expect.stringMatching(red)))
           await undo(target)
         }
-        expect(failures(await prove(target))).toEqual([])
+        expect(failures(await verify(target))).toEqual([])
       })
 
       it('passes verification after a second restore into the directory of a running instance', async () => {
         target = (await restore(dir())).target
-        expect(failures(await prove(target))).toEqual([])
+        expect(failures(await verify(target))).toEqual([])
       })
 
       it('is destroyed idempotently, including its processes', async () => {
@@ -223,7 +223,7 @@ export function describeDriver(name: string, open: () => Promise<DriverHarness>)
       ).rejects.toMatchObject({ code: 'CANCELLED' })
       expect(await harness.alive(dir)).toBe(false)
       const { target } = await restore(dir)
-      expect(failures(await prove(target))).toEqual([])
+      expect(failures(await verify(target))).toEqual([])
       await harness.driver.destroy({ dir })
     })
   })

@@ -280,10 +280,10 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
     })
 
     it('passes the doctor probes and leaves no probe objects or uploads', async () => {
-      const findings = await probeStore(store)
+      const checks = await probeStore(store)
       const mayFail = expectations.strict === false ? ['store: damaged uploads are refused', 'store: checksums are kept'] : []
-      expect(findings.filter(({ ok, name }) => !ok && !mayFail.includes(name))).toEqual([])
-      expect(findings.length).toBeGreaterThan(6)
+      expect(checks.filter(({ ok, name }) => !ok && !mayFail.includes(name))).toEqual([])
+      expect(checks.length).toBeGreaterThan(6)
       expect(await keysBelow('holdfast/probe/')).toEqual([])
       expect(await pendingBelow('holdfast/probe/')).toEqual([])
     })

@@ -35,7 +35,7 @@ const all = () => Object.values(points)
 const expire = (options: Partial<WalRetentionRequest> = {}) =>
   expireArchive(
     engine(),
-    { window: WINDOW, points: all().map((manifest) => ({ manifest, sound: true })), dryRun: false, ...options },
+    { window: WINDOW, points: all().map((manifest) => ({ manifest, usable: true })), dryRun: false, ...options },
     begins + 60_000,
   )
 
@@ -95,13 +95,13 @@ test('bundles WAL with each recovery point and leaves no temporary files on the 
 test('prunes no WAL if a retained recovery point has no bundled WAL', async () => {
   const before = await archived()
   const older = { ...points.old, artifacts: [] }
-  const kept = [older, points.oldIncremental, points.base, points.newest].map((manifest) => ({ manifest, sound: true }))
+  const kept = [older, points.oldIncremental, points.base, points.newest].map((manifest) => ({ manifest, usable: true }))
   expect(await expire({ points: kept })).toMatchObject({ segments: 0, left: expect.stringContaining(older.id) })
   expect(await archived()).toEqual(before)
 })
 
 test('prunes no WAL if no verified recovery point is older than the window', async () => {
-  const doubted = all().map((manifest) => ({ manifest, sound: manifest === points.newest }))
+  const doubted = all().map((manifest) => ({ manifest, usable: manifest === points.newest }))
   expect(await expire({ points: doubted })).toMatchObject({
     segments: 0,
     left: expect.stringMatching(/no recovery point .* older than the window/),
@@ -110,7 +110,7 @@ test('prunes no WAL if no verified recovery point is older than the window', asy
 
 test('prunes less WAL if the base backup completed only after the window began', async () => {
   const completedAt = new Date(begins + 1000).toISOString()
-  const late = all().map((manifest) => ({ manifest: manifest === points.base ? { ...manifest, completedAt } : manifest, sound: true }))
+  const late = all().map((manifest) => ({ manifest: manifest === points.base ? { ...manifest, completedAt } : manifest, usable: true }))
   const { segments } = await expire({ points: late, dryRun: true })
   expect(segments).toBeLessThan((await expire({ dryRun: true })).segments)
 })
@@ -140,11 +140,9 @@ test.each(['old', 'oldIncremental'] as const)(
     const marked = segmentName({ timeline, number: segmentNumberBefore(parseLsn(String(lsn)), SEGMENT_BYTES) }, SEGMENT_BYTES)
     expect(await archived()).not.toContain(marked)
     await withRestoredInstance(source, point, {}, async ({ target }) => {
-      const assertions = await source.driver.verify(quiet(), point, target, { depth: 'full', assertions: [] })
-      expect(assertions.filter(({ ok }) => !ok)).toEqual([])
-      expect(assertions.map((one) => one.name)).toEqual(
-        expect.arrayContaining(['restore point', 'position', 'sequence public.orders_id_seq']),
-      )
+      const checks = await source.driver.verify(quiet(), point, target, { depth: 'full', checks: [] })
+      expect(checks.filter(({ ok }) => !ok)).toEqual([])
+      expect(checks.map((one) => one.name)).toEqual(expect.arrayContaining(['restore point', 'position', 'sequence public.orders_id_seq']))
     })
   },
 )

@@ -34,11 +34,11 @@ async function listFailedChecks(
   driver: SourceDriver,
   manifest: Manifest,
   depth: 'restore' | 'full' = 'full',
-  assertions: UserDefinedCheck[] = [],
+  checks: UserDefinedCheck[] = [],
 ) {
-  const dir = join(shop.scratchRoot, 'proof')
+  const dir = join(shop.scratchRoot, 'verification')
   const { target } = await driver.restore(contextFor(), manifest, bench.source(), { dir })
-  const found = await driver.verify(contextFor(), manifest, target, { depth, assertions })
+  const found = await driver.verify(contextFor(), manifest, target, { depth, checks })
   await driver.destroy({ dir })
   return failures(found).map(({ name }) => name)
 }
@@ -72,7 +72,7 @@ describe.each(COPY_METHODS)('a bucket %s', (_, keys, digested) => {
     // The ETag of a multipart copy differs from that of its source, which must not count as a change.
     await incremental(driver, manifest)
     expect((await versionsOf('copies/big.bin')).versions).toBe(1)
-    const options = { dir: join(shop.scratchRoot, 'beside'), promote: true, choice: { parts: ['readme.txt', 'photos/3/'] } }
+    const options = { dir: join(shop.scratchRoot, 'new-instance'), promote: true, choice: { parts: ['readme.txt', 'photos/3/'] } }
     const { target } = await driver.restore(contextFor(), manifest, bench.source(), options)
     expect(await readFile(join(target.connection, keyToPath('readme.txt')), 'utf8')).toBe('a shop')
     // Only objects streamed through Holdfast have a digest.
@@ -178,8 +178,8 @@ describe('a bucket source with copyTo', () => {
 
   it('fails preflight if the destination is unversioned or is the source bucket', async () => {
     const refused = async (bucket: string) => {
-      const { findings } = await shop.driver({ copyTo: { bucket } }).preflight(contextFor())
-      return findings.filter(({ required, ok }) => required && !ok).map(({ name }) => name)
+      const { checks } = await shop.driver({ copyTo: { bucket } }).preflight(contextFor())
+      return checks.filter(({ required, ok }) => required && !ok).map(({ name }) => name)
     }
     expect(await refused(DR)).toEqual([])
     expect(await refused(SHOP_BUCKET)).toEqual(['copyTo'])

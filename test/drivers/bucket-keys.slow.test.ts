@@ -63,15 +63,15 @@ it('backs up unusual keys and empty objects, and restores them both to files and
   expect(manifest.fileCount).toBe(KEYS.length)
   const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   const { target } = await driver.restore(contextFor(), manifest, source, { dir: join(scratch, 'keys') })
-  expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
+  expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
   expect(await readFile(join(target.connection, keyToPath('a/b')), 'utf8')).toBe('body of a/b')
 
   for (const Key of KEYS.slice(0, 12)) await client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key }))
   await putObject(client, 'too many', { body: 'x' })
   const choice = {}
-  const live = driver.live
+  const live = driver.inPlace
   const confirm = (await live?.fingerprint()) ?? ''
-  await live?.swap(manifest, confirm, undefined, { context: contextFor(), source, dir: join(scratch, 'swap'), choice })
+  await live?.commit(manifest, confirm, undefined, { context: contextFor(), source, dir: join(scratch, 'swap'), choice })
   expect(await bucketContents(client)).toBe(before)
 })
 
@@ -115,9 +115,9 @@ describe('replication', () => {
 
   async function replication(): Promise<Record<string, boolean>> {
     const driver = driverOn(access, { bucket: REPLICATED, replication: { bucket: 'far-away', within: '0s' } })
-    const { findings } = await driver.preflight(contextFor())
-    expect(findings.filter(({ required, ok }) => required && !ok)).toEqual([])
-    return Object.fromEntries(findings.filter(({ name }) => name.startsWith('replication')).map(({ name, ok }) => [name, ok]))
+    const { checks } = await driver.preflight(contextFor())
+    expect(checks.filter(({ required, ok }) => required && !ok)).toEqual([])
+    return Object.fromEntries(checks.filter(({ name }) => name.startsWith('replication')).map(({ name, ok }) => [name, ok]))
   }
 
   it('preflight reports whether replication is configured and whether the destination is up to date', async () => {

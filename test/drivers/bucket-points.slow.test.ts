@@ -50,7 +50,7 @@ it('an incremental backup stores only new objects, reuses the packs that it need
   expect(second.warnings).toEqual([])
 
   const { target } = await driver.restore(contextFor(), second, source(), { dir: join(shop.scratchRoot, 'second') })
-  expect(failures(await driver.verify(contextFor(), second, target, { depth: 'full', assertions: [] }))).toEqual([])
+  expect(failures(await driver.verify(contextFor(), second, target, { depth: 'full', checks: [] }))).toEqual([])
   for (const Key of ['photos/new.jpg', 'photos/2/0002.jpg', 'readme.txt'])
     await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key }))
   await restoreLive(second)
@@ -122,7 +122,7 @@ it('leaves the bucket unchanged on a wrong confirmation, a non-empty target in m
   const manifest = await takePoint(driver, repository, nextRequest())
   await putObject(shop.client, 'readme.txt', { body: 'a ship' })
   const before = await shop.contents()
-  await expect(driver.live?.check(manifest, 'another')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+  await expect(driver.inPlace?.check(manifest, 'another')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
   await expect(restoreLive(manifest, { mode: 'empty' })).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
   const damaged = {
     ...manifest,
@@ -136,7 +136,7 @@ it('a restore that is cancelled during staging throws CANCELLED and leaves the b
   const manifest = await takePoint(driver, repository, nextRequest())
   const before = await shop.contents()
   const context = contextFor(({ phase }) => phase.startsWith('pack-'))
-  await expect(driver.live?.restoreAside(context, manifest, source(), bench.place('aside'))).rejects.toMatchObject({ code: 'CANCELLED' })
+  await expect(driver.inPlace?.stage(context, manifest, source(), bench.place('aside'))).rejects.toMatchObject({ code: 'CANCELLED' })
   expect(await shop.contents()).toBe(before)
 })
 
@@ -179,16 +179,16 @@ describe('a restore to another bucket or prefix', () => {
     await shop.createBucket('other')
     await putObject(shop.client, 'mine.txt', { body: 'mine' }, 'other')
     const before = await shop.contents('other')
-    const ofSource = (await driver.live?.fingerprint()) ?? ''
+    const ofSource = (await driver.inPlace?.fingerprint()) ?? ''
     const context = contextFor()
     for (const choice of [
       { into: 'other', mode: 'replace' },
       { into: 'other/deep/', mode: 'upsert' },
     ] as const) {
       const refusal = { code: 'CONFIRM_MISMATCH', object: expect.stringContaining(`/${choice.into}`) }
-      await expect(driver.live?.check(manifest, ofSource, choice)).rejects.toMatchObject(refusal)
+      await expect(driver.inPlace?.check(manifest, ofSource, choice)).rejects.toMatchObject(refusal)
       const filling = { context, source: bench.source(), ...bench.place('swap', choice) }
-      await expect(driver.live?.swap(manifest, ofSource, undefined, filling)).rejects.toMatchObject(refusal)
+      await expect(driver.inPlace?.commit(manifest, ofSource, undefined, filling)).rejects.toMatchObject(refusal)
     }
     expect(await shop.contents('other')).toBe(before)
   })
@@ -212,9 +212,9 @@ describe('a restore to another bucket or prefix', () => {
 
   it('resumes an interrupted restore into a target that was empty', async () => {
     await shop.createBucket('other')
-    const confirm = (await driver.live?.fingerprint()) ?? ''
+    const confirm = (await driver.inPlace?.fingerprint()) ?? ''
     const swap = (context = contextFor()) =>
-      driver.live?.swap(manifest, confirm, undefined, { context, source: bench.source(), ...bench.place('swap', { into: 'other' }) })
+      driver.inPlace?.commit(manifest, confirm, undefined, { context, source: bench.source(), ...bench.place('swap', { into: 'other' }) })
     // Eight uploads run at once, so the ninth starts only after one has finished.
     await expect(swap(contextFor(({ phase, parts = 0 }) => phase.startsWith('pack-') && parts > 8))).rejects.toMatchObject({
       code: 'CANCELLED',
@@ -228,7 +228,7 @@ describe('a restore to another bucket or prefix', () => {
     const before = await shop.contents()
     const versions = await shop.removeBucket(SHOP_BUCKET)
     expect(versions).toBeGreaterThan(0)
-    await expect(driver.live?.fingerprint()).resolves.toMatch(/#absent$/)
+    await expect(driver.inPlace?.fingerprint()).resolves.toMatch(/#absent$/)
     await expect(restoreLive({ into: 'nowhere' })).rejects.toMatchObject({
       code: 'NOT_FOUND',
       next: expect.stringContaining('create the bucket'),

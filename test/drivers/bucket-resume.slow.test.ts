@@ -45,9 +45,9 @@ const packsOf = ({ artifacts }: Manifest, attempt: number) =>
   artifacts.filter(({ role, key }) => role === 'pack' && parseAttempt(key) === attempt).map(({ part }) => part)
 
 async function expectVerified(manifest: Manifest): Promise<void> {
-  const dir = join(shop.scratchRoot, 'proof')
+  const dir = join(shop.scratchRoot, 'verification')
   const { target } = await driver.restore(contextFor(), manifest, bench.source(), { dir })
-  expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
+  expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
   await driver.destroy({ dir })
 }
 

@@ -62,7 +62,7 @@ describe.skipIf(!lookUpProgram('weed'))('a SeaweedFS bucket', () => {
     expect(manifest.fileCount).toBe(keys.length)
     const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const { target } = await driver.restore(contextFor(), manifest, source, { dir: join(dir, bucket) })
-    expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
+    expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
     const forgotten = expect.stringContaining('left 2 objects out of its listing, like "q"')
     expect(manifest.warnings).toEqual(bucket === 'plain' ? [forgotten] : [])
   })

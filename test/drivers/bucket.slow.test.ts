@@ -27,7 +27,7 @@ async function openHarness(): Promise<DriverHarness> {
         () => true,
         () => false,
       ),
-    assertions: {
+    checks: {
       holds: { name: 'readme', key: 'readme.txt', text: 'a shop' },
       red: [
         { name: 'other text', key: 'readme.txt', text: 'a ship' },

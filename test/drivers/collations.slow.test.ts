@@ -22,14 +22,14 @@ it('reports a changed collation version in preflight, verification and restore, 
   const manifest = await source.take('20260101_000000_full', 'full')
   await withRestoredInstance(source, manifest, {}, async ({ target, warnings }) => {
     expect(warnings).toEqual([expect.stringMatching(CHANGED)])
-    const assertions = await source.driver.verify(quiet(), manifest, target, { depth: 'restore', assertions: [] })
-    expect(assertions).toContainEqual(expect.objectContaining({ name: 'collations (not judged)', actual: expect.stringMatching(CHANGED) }))
+    const checks = await source.driver.verify(quiet(), manifest, target, { depth: 'restore', checks: [] })
+    expect(checks).toContainEqual(expect.objectContaining({ name: 'collations (not judged)', actual: expect.stringMatching(CHANGED) }))
   })
   const config = logicalSource.parse({ driver: 'postgres-logical', connection: 'unused', repository: 'hot' })
   const looked = async () =>
     Promise.all(
       [source.driver, createPostgresLogical(config, source.cluster.connection())].map(
-        async (driver) => (await driver.preflight(quiet())).findings.find(({ name }) => name === 'collations') ?? { ok: undefined },
+        async (driver) => (await driver.preflight(quiet())).checks.find(({ name }) => name === 'collations') ?? { ok: undefined },
       ),
     )
   const found = await looked()

@@ -121,7 +121,7 @@ describe('a secret in env', () => {
   it('is redacted from errors and preflight results even if the program prints it', async () => {
     const wrong = 'wrong-token-2718281828'
     const error = await driverOf({ check: undefined }, {}, wrong)
-      .capture(contextFor(), nextRequest(), {
+      .backup(contextFor(), nextRequest(), {
         storeStream: async ({ stream }: { stream: AsyncIterable<Buffer> }) => {
           for await (const _ of stream) void _
           throw new Error('it ended well')
@@ -130,8 +130,8 @@ describe('a secret in env', () => {
       .catch((caught: unknown) => caught)
     expect(error).toMatchObject({ code: 'PROCESS_FAILED', message: expect.stringContaining('the token *** is not the one') })
     expect(JSON.stringify([error, (error as Error).message, (error as Error).cause])).not.toContain(wrong)
-    const finding = await driverOf({}, {}, wrong).preflight(contextFor())
-    expect(JSON.stringify(finding)).not.toContain(wrong)
+    const check = await driverOf({}, {}, wrong).preflight(contextFor())
+    expect(JSON.stringify(check)).not.toContain(wrong)
   })
 
   it('is rejected by the configuration schema if it is used as an argument', () => {
@@ -151,8 +151,8 @@ describe('a secret in env', () => {
 
 describe('preflight', () => {
   it('reports the stderr of a failed check command, and throws a retryable error on exit code 75', async () => {
-    const { findings } = await driverOf({ check: sh('echo disk is full >&2; exit 1') }).preflight(contextFor())
-    expect(findings).toMatchObject([{ name: 'check', ok: false, required: true, detail: 'exits with 1: disk is full' }])
+    const { checks } = await driverOf({ check: sh('echo disk is full >&2; exit 1') }).preflight(contextFor())
+    expect(checks).toMatchObject([{ name: 'check', ok: false, required: true, detail: 'exits with 1: disk is full' }])
     await expect(driverOf({ check: sh('echo starting; exit 75') }).preflight(contextFor())).rejects.toMatchObject({
       code: 'SOURCE_UNREACHABLE',
       retryable: true,
@@ -181,7 +181,7 @@ describe('counts', () => {
     ] as const) {
       const driver = counts(`echo rows ${rows}; echo fixed 1`)
       const { target } = await restore(driver, manifest)
-      const found = await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] })
+      const found = await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
       expect([rows, found.find(({ name }) => name === 'count rows')]).toMatchObject([
         rows,
         { ok, expected: '5 to 9', actual: String(rows) },
@@ -192,7 +192,7 @@ describe('counts', () => {
   it('fail verification if their names differ from the recorded names', async () => {
     const driver = driverOf({ counts: sh('echo entries 100; echo new 1') })
     const { target } = await restore(driver, point)
-    const red = failures(await driver.verify(contextFor(), point, target, { depth: 'full', assertions: [] }))
+    const red = failures(await driver.verify(contextFor(), point, target, { depth: 'full', checks: [] }))
     expect(red.map(({ name }) => name)).toEqual(['count balance in cents', 'count new'])
   })
 
@@ -205,8 +205,8 @@ it('parses TAP output into checks, and adds a failed check if the count differs 
   expect(parseTapOutput('1..4\nok 1 - a b\nnot ok 2 - c: it is: gone\nok\n# note\nokay\n')).toEqual([
     { name: 'a b', ok: true, expected: 'ok', actual: 'ok' },
     { name: 'c', ok: false, expected: 'ok', actual: 'not ok: it is: gone' },
-    { name: 'assertion 3', ok: true, expected: 'ok', actual: 'ok' },
-    { name: 'plan', ok: false, expected: '4 assertions', actual: '3' },
+    { name: 'check 3', ok: true, expected: 'ok', actual: 'ok' },
+    { name: 'plan', ok: false, expected: '4 checks', actual: '3' },
   ])
 })
 
@@ -256,23 +256,23 @@ describe('a restore', () => {
     )
     const { target } = await restore(driver, point)
     expect((await stat(join(target.dir, 'data'))).uid).toBe((await stat(target.dir)).uid)
-    const assertions = await driver.verify(contextFor(), point, target, { depth: 'restore', assertions: [] })
-    expect(assertions.find(({ name }) => name === 'user')).toMatchObject({ ok: true })
+    const checks = await driver.verify(contextFor(), point, target, { depth: 'restore', checks: [] })
+    expect(checks.find(({ name }) => name === 'user')).toMatchObject({ ok: true })
     await driver.destroy(target)
   })
 })
 
 describe('a restore in place', () => {
-  const live = (driver = driverOf()) => driver.live as InPlaceRestore
+  const live = (driver = driverOf()) => driver.inPlace as InPlaceRestore
   const filling = () => ({ context: contextFor(), source: source(), dir: scratch(), choice: {} })
   const place = () => ({ dir: scratch(), choice: {} })
 
   it('requires a fingerprint command and a matching confirmation', async () => {
-    expect(driverOf({ fingerprint: undefined }).live).toBeUndefined()
+    expect(driverOf({ fingerprint: undefined }).inPlace).toBeUndefined()
     const fingerprint = await live().fingerprint()
     expect(fingerprint).toMatch(/^ledger [0-9a-f-]{36}$/)
     await expect(live().check(point, '')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH', details: { fingerprint } })
-    await expect(live().swap(point, 'another', undefined, filling())).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+    await expect(live().commit(point, 'another', undefined, filling())).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
     await live().check(point, fingerprint)
     await expect(live(driverOf({ fingerprint: ['true'] })).fingerprint()).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
   })
@@ -281,19 +281,19 @@ describe('a restore in place', () => {
     const before = await ledgerContents(root)
     await runLedger('add', root)
     const confirm = await live().fingerprint()
-    await live().restoreAside(contextFor(), point, source(), place())
+    await live().stage(contextFor(), point, source(), place())
     expect(await exists(scratch())).toBe(false)
     expect(await ledgerContents(root)).not.toBe(before)
     for (let round = 1; round <= 2; round += 1) {
-      await live().swap(point, confirm, undefined, filling())
+      await live().commit(point, confirm, undefined, filling())
       expect(await ledgerContents(root)).toBe(before)
     }
-    await live().removeAside(point, place())
+    await live().rollback(point, place())
   })
 
   it('fails during staging if the scratch instance fails verification', async () => {
-    const unsound = driverOf({ verify: sh('echo "not ok sums: 3 are off"') })
-    await expect(live(unsound).restoreAside(contextFor(), point, source(), place())).rejects.toMatchObject({
+    const unusable = driverOf({ verify: sh('echo "not ok sums: 3 are off"') })
+    await expect(live(unusable).stage(contextFor(), point, source(), place())).rejects.toMatchObject({
       code: 'VERIFY_FAILED',
       message: expect.stringContaining('3 are off'),
     })
@@ -301,9 +301,9 @@ describe('a restore in place', () => {
   })
 
   it('fails if the live store fails verification after the commit', async () => {
-    const unsound = driverOf({ verify: sh('test "$HOLDFAST_TARGET" = scratch') })
+    const unusable = driverOf({ verify: sh('test "$HOLDFAST_TARGET" = scratch') })
     const confirm = await live().fingerprint()
-    await expect(live(unsound).swap(point, confirm, undefined, filling())).rejects.toMatchObject({ code: 'VERIFY_FAILED' })
+    await expect(live(unusable).commit(point, confirm, undefined, filling())).rejects.toMatchObject({ code: 'VERIFY_FAILED' })
   })
 })
 
@@ -339,7 +339,7 @@ async function openHarness(): Promise<DriverHarness> {
         () => false,
       ),
     leaks: async (target) => (((await stat(target.dir)).mode & 0o077) === 0 ? [] : ['others may enter']),
-    assertions: {
+    checks: {
       holds: { name: 'entries', run: ['sh', '-c', 'test -d "$HOLDFAST_DIR/entries" && test "$HOLDFAST_TARGET" = scratch'] },
       red: [
         { name: 'fails', run: ['false'] },

@@ -86,7 +86,7 @@ async function startSuspendedWorker(epoch: number) {
   process.kill(daemon.pid, 'SIGSTOP')
   return {
     said,
-    async thaw() {
+    async retrieve() {
       await writeFile(go, '')
       process.kill(daemon.pid, 'SIGCONT')
     },
@@ -106,7 +106,7 @@ async function planFor(mode: FailoverMode) {
     streaming: true,
   })
   const facts = { east: await look(east), west: await look(west) }
-  return (await inActivity(() => planSwitch({ group: 'shop', mode, facts }))).findings.find(({ name }) => name === 'standby replays')
+  return (await inActivity(() => planSwitch({ group: 'shop', mode, facts }))).checks.find(({ name }) => name === 'standby replays')
 }
 
 describe('a failover group, from streaming to a planned switch', () => {
@@ -247,7 +247,7 @@ describe('a failover group, from streaming to a planned switch', () => {
         expect(await revokePromotion(west, ++epoch)).toMatchObject({ epoch, killed: [], promoted: false })
         await unfenceSite(east, epoch)
         await pair.primary.query('insert into writes values (1)')
-        await straggler.thaw()
+        await straggler.retrieve()
         expect(await straggler.said(/refused: \w+|promoted.*/)).toBe('refused: EPOCH_STALE')
         expect(await inspectSite(west)).toMatchObject({ role: 'standby', epoch })
         await awaitStreaming(pair.primary)
@@ -366,7 +366,7 @@ describe.each(['in the middle of a segment', 'at the end of a segment'])('WAL th
 
   test('is drained from a readable pg_wal without losing acknowledged writes', async () => {
     await awaitStreaming(pair.primary)
-    const thaw = await freezeReceiver()
+    const retrieve = await freezeReceiver()
     for (let batch = 0; batch < 5; batch++) {
       if (batch > 2) await pair.primary.query('select pg_switch_wal()')
       await pair.primary.query(`insert into writes select generate_series(${batch * 200 + 1}, ${(batch + 1) * 200})`)
@@ -379,7 +379,7 @@ describe.each(['in the middle of a segment', 'at the end of a segment'])('WAL th
     if (whole) await pair.primary.query('select pg_switch_wal()')
     process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')
     await fenceSite(east, { epoch: 1, mode: 'unplanned', timeoutMs: 5_000 })
-    thaw()
+    retrieve()
     const drained = await drainArchive(east, push)
     expect(drained).toMatchObject({ reachable: true, timeline: 1, lastRecord: expect.any(String) })
     expect(drained.partial === undefined).toBe(whole)

@@ -44,7 +44,7 @@ async function openHarness(): Promise<DriverHarness> {
     state: () => graphContents(server.url),
     leftovers: () => leftIn(scratchRoot),
     alive: async (dir) => (await processesIn(dir)).length > 0,
-    assertions: {
+    checks: {
       holds: { name: 'there are people', graph: 'social', cypher: 'MATCH (n:Person) RETURN count(n) > 0' },
       red: [
         { name: 'false', graph: 'social', cypher: 'MATCH (n:Person) RETURN count(n) = 0' },
@@ -110,14 +110,14 @@ describe.skipIf(!isInstalled)('FalkorDB', () => {
       await rm(repository.dir, { recursive: true, force: true })
       await rm(scratchDir, { recursive: true, force: true })
     })
-    const live = (): InPlaceRestore => driver.live as InPlaceRestore
+    const live = (): InPlaceRestore => driver.inPlace as InPlaceRestore
     const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const place = (choice: DriverRestoreOptions = {}) => ({ dir: join(scratchDir, 'restore-1'), choice })
     const restoreLive = async (choice: DriverRestoreOptions = {}) => {
       const confirm = await live().fingerprint()
       await live().check(manifest, confirm, choice)
-      const { oid } = await live().restoreAside(contextFor(), manifest, artifacts(), place(choice))
-      const swapped = () => live().swap(manifest, confirm, oid, { context: contextFor(), source: artifacts(), ...place(choice) })
+      const { stagedId } = await live().stage(contextFor(), manifest, artifacts(), place(choice))
+      const swapped = () => live().commit(manifest, confirm, stagedId, { context: contextFor(), source: artifacts(), ...place(choice) })
       await swapped()
       return swapped()
     }
@@ -165,20 +165,20 @@ describe.skipIf(!isInstalled)('FalkorDB', () => {
       const choice = { parts: ['social'], into: 'new' }
       const confirm = await live().fingerprint()
       await live().check(manifest, confirm, choice)
-      await live().restoreAside(contextFor(), manifest, artifacts(), place(choice))
+      await live().stage(contextFor(), manifest, artifacts(), place(choice))
       await ask(server.url, 'GRAPH.QUERY', 'new', 'CREATE (:Mine)')
-      const swap = live().swap(manifest, confirm, undefined, { context: contextFor(), source: artifacts(), ...place(choice) })
+      const swap = live().commit(manifest, confirm, undefined, { context: contextFor(), source: artifacts(), ...place(choice) })
       await expect(swap).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
-      await live().removeAside(manifest, place(choice))
+      await live().rollback(manifest, place(choice))
       expect(await graphs()).toEqual(['new', 'odd name "\'', 'social'])
       await ask(server.url, 'GRAPH.DELETE', 'new')
     })
 
     it('leave nothing on the live server if the restore is rolled back', async () => {
       const choice = { parts: ['social'], into: 'other' }
-      await live().restoreAside(contextFor(), manifest, artifacts(), place(choice))
-      await live().removeAside(manifest, place(choice))
-      await live().removeAside(manifest, place(choice))
+      await live().stage(contextFor(), manifest, artifacts(), place(choice))
+      await live().rollback(manifest, place(choice))
+      await live().rollback(manifest, place(choice))
       expect(await graphs()).toEqual(['odd name "\'', 'social'])
     })
 
@@ -216,10 +216,10 @@ describe.skipIf(!isInstalled)('FalkorDB', () => {
 
     it('fail preflight and verification if the module is not configured', async () => {
       const without = await redisDriver({ ...falkorConfig(server.url, scratchDir), modules: [] })
-      const { findings } = await without.preflight(contextFor())
-      expect(findings.find(({ name }) => name === 'modules')).toMatchObject({ ok: false, required: true })
+      const { checks } = await without.preflight(contextFor())
+      expect(checks.find(({ name }) => name === 'modules')).toMatchObject({ ok: false, required: true })
       const { target } = await without.restore(contextFor(), manifest, artifacts(), place())
-      const red = failures(await without.verify(contextFor(), manifest, target, { depth: 'restore', assertions: [] }))
+      const red = failures(await without.verify(contextFor(), manifest, target, { depth: 'restore', checks: [] }))
       expect(red).toMatchObject([{ name: 'engine', actual: expect.stringContaining("no matching module 'graphdata'") }])
       await without.destroy(place())
     })

@@ -25,7 +25,7 @@ async function restored(manifest: Manifest, parts?: string[]): Promise<string> {
   const into = join(dir, 'restored')
   const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   const { target } = await driverOf().restore(contextFor(), manifest, source, { dir: into, ...(parts && { choice: { parts } }) })
-  if (!parts) expect(failures(await driverOf().verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
+  if (!parts) expect(failures(await driverOf().verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
   return getTreePath(into)
 }
 

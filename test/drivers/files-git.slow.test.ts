@@ -62,8 +62,8 @@ describe('a backup of a folder in a git repository', () => {
   it('records no git state without a repository, and fails preflight if git.commit is set', async () => {
     await rm(join(dir, 'checkout/.git'), { recursive: true })
     expect((await take()).inventory).not.toHaveProperty('git')
-    const { findings } = await driverOf({ git: { commit: true } }).preflight(contextFor())
-    expect(findings).toContainEqual(expect.objectContaining({ name: 'git', ok: false, required: true }))
+    const { checks } = await driverOf({ git: { commit: true } }).preflight(contextFor())
+    expect(checks).toContainEqual(expect.objectContaining({ name: 'git', ok: false, required: true }))
   })
 })
 

@@ -38,7 +38,7 @@ describe('a restore in place', () => {
     await rename(root, `${root}-old`)
     await mkdir(root)
     await expect(live().check(manifest, fingerprint)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
-    await expect(live().swap(manifest, fingerprint, undefined, commitOptions({}))).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+    await expect(live().commit(manifest, fingerprint, undefined, commitOptions({}))).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
   })
 
   it('swaps the whole folder if the source excludes nothing, and keeps the old folder', async () => {
@@ -172,15 +172,15 @@ describe('a restore in place', () => {
     const manifest = await take()
     await put('a', 'changed')
     for (const end of ['finished', 'taken back']) {
-      const { swap, confirm, oid } = await restoreOver(manifest)
+      const { swap, confirm, stagedId } = await restoreOver(manifest)
       // Simulate a crash: the old folder has been renamed, and the staging directory has not.
       const aside = `${root}_restore_${manifest.id}`
       const kept = `${root}_pre_restore_20260101_000000`
       await writeFile(join(aside, 'swapping.json'), JSON.stringify({ how: 'rename', kept, confirmed: confirm }))
       await rename(root, kept)
-      expect(oid).toBeDefined()
+      expect(stagedId).toBeDefined()
       if (end === 'finished') await swap()
-      else await live().removeAside(manifest)
+      else await live().rollback(manifest)
       expect(await text('a')).toBe(end === 'finished' ? 'a' : 'changed')
       expect(await siblingsOfRoot()).toEqual(end === 'finished' ? ['root_pre_restore_20260101_000000'] : [])
       await rm(kept, { recursive: true, force: true })
@@ -193,13 +193,13 @@ describe('a restore in place', () => {
     await put('.env')
     const manifest = await take()
     for (let number = 0; number < 700; number += 1) await put(`f${number}`, 'changed')
-    const { confirm, oid } = await restoreOver(manifest)
+    const { confirm, stagedId } = await restoreOver(manifest)
     const stopping = contextFor(({ phase }) => phase === 'swap' && ++told === 2)
     let told = 0
-    await expect(live().swap(manifest, confirm, oid, { ...commitOptions({}), context: stopping })).rejects.toBeDefined()
+    await expect(live().commit(manifest, confirm, stagedId, { ...commitOptions({}), context: stopping })).rejects.toBeDefined()
     const state = async () => new Set(await Promise.all(Array.from({ length: 700 }, (_, number) => text(`f${number}`))))
     expect(await state()).toEqual(new Set(['old', 'changed']))
-    const { keptAs = '' } = await live().swap(manifest, confirm, oid, commitOptions({}))
+    const { keptAs = '' } = await live().commit(manifest, confirm, stagedId, commitOptions({}))
     expect(await state()).toEqual(new Set(['old']))
     expect((await readdir(keptAs)).length).toBe(701)
   })
@@ -208,14 +208,14 @@ describe('a restore in place', () => {
     await put('a')
     const manifest = await take()
     const { swap, confirm } = await restoreOver(manifest)
-    await live().restoreAside(contextFor(), manifest, source())
+    await live().stage(contextFor(), manifest, source())
     await expect(swap()).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
-    await live().removeAside(manifest)
-    await live().removeAside(manifest)
+    await live().rollback(manifest)
+    await live().rollback(manifest)
     expect(await siblingsOfRoot()).toEqual([])
-    await expect(live().swap(manifest, confirm, undefined, commitOptions({}))).rejects.toMatchObject({ code: 'NOT_FOUND' })
+    await expect(live().commit(manifest, confirm, undefined, commitOptions({}))).rejects.toMatchObject({ code: 'NOT_FOUND' })
     const other = { ...manifest, inventory: { ...manifest.inventory, index: { digest: '0'.repeat(64) } } }
-    await expect(live().restoreAside(contextFor(), other, source())).rejects.toMatchObject({ code: 'INTEGRITY' })
+    await expect(live().stage(contextFor(), other, source())).rejects.toMatchObject({ code: 'INTEGRITY' })
     expect(await siblingsOfRoot()).toEqual([])
   })
 })
@@ -291,7 +291,7 @@ describe('a restore into another folder', () => {
     const there = join(dir, 'there')
     for (let round = 1; round <= 2; round += 1) {
       const { target } = await into(there, manifest)
-      expect(target).toMatchObject({ kind: 'beside', connection: there })
+      expect(target).toMatchObject({ kind: 'new-instance', connection: there })
       expect(await describeTree(there)).toBe(await describeTree(root))
       expect(await siblingsOfRoot()).toEqual(['there'])
     }

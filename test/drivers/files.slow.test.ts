@@ -60,7 +60,7 @@ async function openHarness(): Promise<DriverHarness> {
         () => false,
       ),
     leaks: async (target) => (((await stat(target.dir)).mode & 0o077) === 0 ? [] : ['others may enter']),
-    assertions: {
+    checks: {
       holds: { name: 'compose', run: ['grep', '-q', 'image: app', 'infra/docker-compose.yml'] },
       red: [
         { name: 'missing', path: 'no/such/file', exists: true },
@@ -176,14 +176,14 @@ describe('with GPG', () => {
 
   it.runIf(present)('records GPG in the manifest, verifies with the secret key, and throws KEY_MISSING without it', async () => {
     const driver = driverOf({ recipients: [TEAM], home })
-    expect((await driver.preflight(contextFor())).findings.filter(({ ok }) => !ok)).toEqual([])
+    expect((await driver.preflight(contextFor())).checks.filter(({ ok }) => !ok)).toEqual([])
     const manifest = await takePoint(driver, repository, nextRequest())
     expect(manifest.artifacts).toMatchObject([
       { part: 'tree.tar.zst.gpg', inner: 'gpg', innerRecipients: [TEAM], encryption: 'age' },
       { part: 'index.jsonl.zst.gpg', inner: 'gpg', encryption: 'age' },
     ])
     const { target } = await driver.restore(contextFor(), manifest, source(), { dir: join(dir, 'restored') })
-    expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
+    expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
     expect(await describeTree(target.connection)).toBe(await describeTree(root))
 
     const stranger = join(dir, 'stranger')
@@ -196,7 +196,7 @@ describe('with GPG', () => {
   })
 
   it.runIf(present)('fails preflight if a recipient is not in the keyring', async () => {
-    const { findings } = await driverOf({ recipients: ['nobody@example.org'], home }).preflight(contextFor())
-    expect(findings).toContainEqual(expect.objectContaining({ name: 'gpg', ok: false, required: true }))
+    const { checks } = await driverOf({ recipients: ['nobody@example.org'], home }).preflight(contextFor())
+    expect(checks).toContainEqual(expect.objectContaining({ name: 'gpg', ok: false, required: true }))
   })
 })

@@ -43,9 +43,9 @@ describe.skipIf(!lookUpProgram('garage'))('a repository on Garage', () => {
   }
 
   async function failedChecks(config: RepositoryConfig) {
-    const findings = createDoctorRecorder('repositories')
-    await checkRepositories({ repositories: { hot: config } } as unknown as Config, findings)
-    return findings.all.filter(({ ok }) => !ok)
+    const checks = createDoctorRecorder('repositories')
+    await checkRepositories({ repositories: { hot: config } } as unknown as Config, checks)
+    return checks.all.filter(({ ok }) => !ok)
   }
 
   it('keeps the segment if a second wal-push finishes between the upload and the record of the first', async () => {

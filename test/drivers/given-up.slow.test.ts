@@ -20,7 +20,7 @@ const labelOf = async (id: string) => (await engine().info()).backups.find(({ po
 
 const capture = (id: string, kind: PointKind, known: string[], context = quiet()) => {
   const sink = createArtifactSink({ store: source.store, prefix: `${id}/`, attempt: 1, recipients: [source.identity.recipient] })
-  return source.driver.capture(context, { id, kind, attempt: 1, known }, sink)
+  return source.driver.backup(context, { id, kind, attempt: 1, known }, sink)
 }
 
 /** Runs a backup that fails right after pgBackRest has finished, and returns its label. */
@@ -34,7 +34,7 @@ async function createAbandonedBackup(id: string, kind: PointKind, known: string[
 test('the next backup deletes an abandoned sole full backup and does not build on it', async () => {
   const left = await createAbandonedBackup('first', 'full', [])
   expect(left).toBeTruthy()
-  await source.driver.discardCapture(quiet(), 'first', [])
+  await source.driver.discardBackup(quiet(), 'first', [])
   expect(await labels(), 'pgBackRest keeps its last full backup').toEqual([left])
 
   const next = await capture('second', 'incremental', [])
@@ -48,14 +48,14 @@ test('discards an abandoned incremental backup immediately and idempotently', as
   const left = await createAbandonedBackup('third', 'incremental', [base])
   expect(await labels()).toEqual([base, left])
   expect(await source.driver.dependentsOf(base)).toEqual([left])
-  await source.driver.discardCapture(quiet(), 'third', [])
-  await source.driver.discardCapture(quiet(), 'third', [])
+  await source.driver.discardBackup(quiet(), 'third', [])
+  await source.driver.discardBackup(quiet(), 'third', [])
   expect(await labels()).toEqual([base])
 })
 
 test('does not discard a backup that belongs to a recovery point with the same ID', async () => {
   const base = await labelOf('second')
-  await source.driver.discardCapture(quiet(), 'second', [base])
+  await source.driver.discardBackup(quiet(), 'second', [base])
   expect((await engine().info()).backups).toMatchObject([{ label: base }])
   expect((await engine().info()).backups[0]?.givenUp).toBeUndefined()
 })
@@ -72,7 +72,7 @@ test('builds incremental and differential backups on known backups, and takes a 
 test('takes a full backup instead of an incremental if the newest full backup was discarded', async () => {
   const known = [await labelOf('sixth')]
   await createAbandonedBackup('seventh', 'full', known)
-  await source.driver.discardCapture(quiet(), 'seventh', known)
+  await source.driver.discardBackup(quiet(), 'seventh', known)
   expect(await capture('eighth', 'incremental', known)).toMatchObject({
     reference: { type: 'full' },
     warnings: [expect.stringContaining('a full backup was taken instead of incremental')],

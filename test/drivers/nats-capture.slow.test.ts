@@ -53,7 +53,7 @@ async function take(meanwhile: Record<string, () => Promise<unknown>> = {}, by =
       return sink.storeStream(part)
     },
   }
-  const captured: BackupOutput = await by.capture(context, request, disturbed)
+  const captured: BackupOutput = await by.backup(context, request, disturbed)
   return manifestOf('nats', request, captured, versions)
 }
 
@@ -64,7 +64,7 @@ async function restoreAndVerify(manifest: Manifest, tamper: (dir: string) => Pro
   try {
     const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir, ...(parts && { choice: { parts } }) })
     await tamper(dir)
-    return await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] })
+    return await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
   } finally {
     await driver.destroy({ dir })
   }
@@ -159,8 +159,8 @@ it('selects streams by include and exclude, and fails preflight if a pattern mat
   expect(Object.keys(manifest.inventory ?? {})).toEqual(['stream ORDERS', 'stream KV_settings'])
   expect(manifest.inventory?.['stream KV_settings']).toMatchObject({ holds: 'key-value bucket settings' })
   const misspelt = await nats.driver({ streams: { include: ['ORDER', 'AUDIT'] } })
-  const { findings } = await misspelt.preflight(contextFor())
-  expect(findings.find(({ name }) => name === 'streams')).toMatchObject({ ok: false, required: true, detail: 'no stream matches ORDER' })
+  const { checks } = await misspelt.preflight(contextFor())
+  expect(checks.find(({ name }) => name === 'streams')).toMatchObject({ ok: false, required: true, detail: 'no stream matches ORDER' })
 })
 
 it('verifies a backup whose messages have since expired by max_age or a per-message TTL', async () => {
@@ -178,9 +178,9 @@ it('verifies a backup whose messages have since expired by max_age or a per-mess
   await expect.poll(remaining, { timeout: 120_000, interval: 1_000 }).toEqual([0, 10])
   expect(manifest.inventory?.['stream SHORT']).toMatchObject({ messages: 20 })
   expect(manifest.inventory?.['stream TTL']).toMatchObject({ messages: 20, messagesAtLeast: 10, contentMessages: 10 })
-  const assertions = await restoreAndVerify(manifest)
-  expect(failures(assertions)).toEqual([])
-  expect(assertions.find(({ name }) => name === 'config SHORT')?.actual).toContain('apart from subjects, max_age')
+  const checks = await restoreAndVerify(manifest)
+  expect(failures(checks)).toEqual([])
+  expect(checks.find(({ name }) => name === 'config SHORT')?.actual).toContain('apart from subjects, max_age')
   const drop = (dir: string) => withScratch(dir, undefined, (js) => js.ask('STREAM.MSG.DELETE.TTL', { seq: 5 }))
   expect(failures(await restoreAndVerify(manifest, drop)).map(({ name }) => name)).toContain('content TTL')
 })
@@ -196,9 +196,9 @@ it('verifies sealed, size-limited, work queue and interest streams on the scratc
   await nats.ask(async (js) =>
     js.ask('STREAM.UPDATE.LARGE', { ...(await js.ask<{ config: object }>('STREAM.INFO.LARGE')).config, sealed: true }),
   )
-  const assertions = await restoreAndVerify(await take())
-  expect(failures(assertions)).toEqual([])
-  expect(assertions.find(({ name }) => name === 'config LARGE')?.actual).toContain('apart from subjects, max_bytes')
+  const checks = await restoreAndVerify(await take())
+  expect(failures(checks)).toEqual([])
+  expect(checks.find(({ name }) => name === 'config LARGE')?.actual).toContain('apart from subjects, max_bytes')
 })
 
 it('restores deleted key-value and object buckets byte for byte', async () => {
@@ -212,9 +212,9 @@ it('restores deleted key-value and object buckets byte for byte', async () => {
   const manifest = await take()
   const { jsm } = nats
   for (const name of ['KV_k', 'OBJ_o']) await jsm.streams.delete(name)
-  const live = driver.live
+  const live = driver.inPlace
   const filling = { context: contextFor(), source: artifacts(), dir: join(root, 'buckets'), choice: {} }
-  await live?.swap(manifest, await live.fingerprint(), undefined, filling)
+  await live?.commit(manifest, await live.fingerprint(), undefined, filling)
   const again = await js.views.kv('k')
   expect(Buffer.from((await again.get('key'))?.value ?? [])).toEqual(bytes)
   const history: string[] = []

@@ -78,16 +78,16 @@ it('verifies streams with three replicas on one server, and restores them in pla
   const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   const scratch = join(dir, 'scratch')
   const { target } = await driver.restore(contextFor(), manifest, source, { dir: scratch })
-  expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
+  expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
   await driver.destroy({ dir: scratch })
 
   await js.publish('a.x', 'too much')
   for (const name of ['ONE', 'INTEREST']) await jsm.streams.delete(name)
-  const live = driver.live
+  const live = driver.inPlace
   const confirm = (await live?.fingerprint()) ?? ''
   expect(confirm).toMatch(/^trio\//)
   await live?.check(manifest, confirm)
-  await live?.swap(manifest, confirm, undefined, { context: contextFor(), source, dir: join(dir, 'swap'), choice: {} })
+  await live?.commit(manifest, confirm, undefined, { context: contextFor(), source, dir: join(dir, 'swap'), choice: {} })
   const { config, state, cluster } = await jsm.streams.info('A')
   expect([config.num_replicas, state.messages, cluster?.replicas?.length]).toEqual([3, 20, 2])
   expect((await jsm.streams.info('ONE')).state.messages).toBe(1)

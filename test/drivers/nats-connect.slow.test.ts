@@ -43,7 +43,7 @@ async function preflight(servers: string[], more: Record<string, unknown> = {}) 
   const config = natsSource.parse({ driver: 'nats', repository: 'hot', servers, programs: { server: findProgram('nats-server') }, ...more })
   const driver = await createDriver(config, { source: 'events', secret: async (reference) => reference })
   return driver.preflight(contextFor()).then(
-    ({ findings }) => findings.find(({ name }) => name === 'streams')?.detail,
+    ({ checks }) => checks.find(({ name }) => name === 'streams')?.detail,
     (error: unknown) => error as Error,
   )
 }
@@ -210,7 +210,7 @@ describe('the README of the NATS driver', () => {
   it('a restore to a new instance returns a working connect command that does not contain the token', async () => {
     const driver = await nats.driver()
     const manifest = await takePoint(driver, repository, nextRequest())
-    const beside = join(dir, 'beside')
+    const beside = join(dir, 'new-instance')
     const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const { target } = await driver.restore(contextFor(), manifest, source, { dir: beside })
     try {

@@ -37,7 +37,7 @@ it('restores every kind of stream, bucket and consumer in place to its state at 
   try {
     const config = natsSource.parse({ driver: 'nats', repository: 'hot', ...sample.config })
     const driver = await createDriver(config, { source: 'orders', secret: async () => sample.env['SAMPLE_NATS_TOKEN'] ?? '' })
-    const live = driver.live as InPlaceRestore
+    const live = driver.inPlace as InPlaceRestore
     const before = await sample.contents()
     const manifest = await takePoint(driver, repository, nextRequest())
     await sample.change()
@@ -46,8 +46,8 @@ it('restores every kind of stream, bucket and consumer in place to its state at 
     const confirm = await live.fingerprint()
     await live.check(manifest, confirm)
     const place = filling()
-    expect((await live.restoreAside(place.context, manifest, place.source, place)).bytes).toBeGreaterThan(0)
-    await live.swap(manifest, confirm, undefined, place)
+    expect((await live.stage(place.context, manifest, place.source, place)).bytes).toBeGreaterThan(0)
+    await live.commit(manifest, confirm, undefined, place)
     expect(await sample.contents()).toBe(before)
     expect(await sample.leftovers()).toEqual([])
   } finally {
@@ -73,11 +73,11 @@ describe('a restore in place of streams', () => {
     for (let seq = state.first_seq; seq <= state.last_seq; seq += 1) all.push((await jsm.streams.getMessage(stream, { seq })).string())
     return all
   }
-  const openLive = async (more: Record<string, unknown> = {}) => (await nats.driver(more)).live as InPlaceRestore
+  const openLive = async (more: Record<string, unknown> = {}) => (await nats.driver(more)).inPlace as InPlaceRestore
   const restore = async (choice: DriverRestoreOptions = {}, over = live) => {
     const confirm = await over.fingerprint()
     await over.check(manifest, confirm, choice)
-    return over.swap(manifest, confirm, undefined, filling(choice))
+    return over.commit(manifest, confirm, undefined, filling(choice))
   }
 
   beforeEach(async () => {
@@ -109,7 +109,7 @@ describe('a restore in place of streams', () => {
     }
     await expect(live.check(manifest, '')).rejects.toMatchObject(refused)
     await expect(live.check(manifest, fingerprint.replace('$G', '$H'))).rejects.toMatchObject(refused)
-    await expect(live.swap(manifest, 'other', undefined, filling())).rejects.toMatchObject(refused)
+    await expect(live.commit(manifest, 'other', undefined, filling())).rejects.toMatchObject(refused)
     await live.check(manifest, fingerprint)
     const { jsm } = nats
     await jsm.streams.delete('B')
@@ -132,10 +132,10 @@ describe('a restore in place of streams', () => {
 
   it('is idempotent and keeps messages that were published between the two commits', async () => {
     const confirm = await live.fingerprint()
-    await live.swap(manifest, confirm, undefined, filling())
+    await live.commit(manifest, confirm, undefined, filling())
     const { created } = await info('A')
     await send('a.x', 'new')
-    await live.swap(manifest, confirm, undefined, filling())
+    await live.commit(manifest, confirm, undefined, filling())
     expect((await info('A')).created).toBe(created)
     expect(await texts('A')).toEqual(['1', '2', '3', 'new'])
   })
@@ -172,7 +172,7 @@ describe('a restore in place of streams', () => {
     const point = structuredClone(manifest)
     for (const artifact of point.artifacts) artifact.part = artifact.part.replace(/^[AB]/, (name) => (name === 'A' ? 'B' : 'A'))
     const confirm = await live.fingerprint()
-    await expect(live.swap(point, confirm, undefined, filling())).rejects.toMatchObject({ code: 'INTEGRITY' })
+    await expect(live.commit(point, confirm, undefined, filling())).rejects.toMatchObject({ code: 'INTEGRITY' })
     expect([await texts('A'), await texts('B')].map(({ length }) => length)).toEqual([5, 3])
   })
 
@@ -196,10 +196,10 @@ describe('a restore in place of streams', () => {
     async (phase) => {
       const confirm = await live.fingerprint()
       const context = contextFor((progress) => progress.phase === phase)
-      await expect(live.swap(manifest, confirm, undefined, filling({}, context))).rejects.toMatchObject({ code: 'CANCELLED' })
+      await expect(live.commit(manifest, confirm, undefined, filling({}, context))).rejects.toMatchObject({ code: 'CANCELLED' })
       const first = phase.endsWith('B') ? await info('A') : undefined
       await live.check(manifest, confirm)
-      await live.swap(manifest, confirm, undefined, filling())
+      await live.commit(manifest, confirm, undefined, filling())
       expect([await texts('A'), await texts('B')]).toEqual([
         ['1', '2', '3'],
         ['1', '2'],
@@ -212,15 +212,15 @@ describe('a restore in place of streams', () => {
   it('does not delete a stream that was recreated by another client between attempts', async () => {
     const confirm = await live.fingerprint()
     const context = contextFor(({ phase }) => phase === 'fetch B')
-    await expect(live.swap(manifest, confirm, undefined, filling({}, context))).rejects.toMatchObject({ code: 'CANCELLED' })
+    await expect(live.commit(manifest, confirm, undefined, filling({}, context))).rejects.toMatchObject({ code: 'CANCELLED' })
     const { jsm } = nats
     await jsm.streams.delete('B')
     await jsm.streams.add({ name: 'B', subjects: ['b.>'] })
     await send('b.x', 'of somebody')
-    await expect(live.swap(manifest, confirm, undefined, filling())).rejects.toMatchObject({ code: 'STORE_CONFLICT', object: 'B' })
+    await expect(live.commit(manifest, confirm, undefined, filling())).rejects.toMatchObject({ code: 'STORE_CONFLICT', object: 'B' })
     expect(await texts('B')).toEqual(['of somebody'])
     await jsm.streams.delete('B')
-    await live.swap(manifest, confirm, undefined, filling())
+    await live.commit(manifest, confirm, undefined, filling())
     expect(await texts('B')).toEqual(['1', '2'])
   })
 
@@ -228,7 +228,7 @@ describe('a restore in place of streams', () => {
     const altered = structuredClone(manifest)
     Object.assign(altered.inventory?.['stream A'] ?? {}, { content: '0'.repeat(64) })
     const place = filling()
-    await expect(live.restoreAside(place.context, altered, place.source, place)).rejects.toMatchObject({
+    await expect(live.stage(place.context, altered, place.source, place)).rejects.toMatchObject({
       code: 'VERIFY_FAILED',
       message: expect.stringContaining('content A'),
     })
@@ -240,9 +240,9 @@ describe('a restore in place of streams', () => {
     const confirm = await live.fingerprint()
     const altered = structuredClone(manifest)
     Object.assign(altered.inventory?.['stream A'] ?? {}, { messages: 4 })
-    await expect(live.swap(altered, confirm, undefined, filling())).rejects.toMatchObject({ code: 'VERIFY_FAILED', object: 'A' })
+    await expect(live.commit(altered, confirm, undefined, filling())).rejects.toMatchObject({ code: 'VERIFY_FAILED', object: 'A' })
     await expect(send('a.x', 'too early')).rejects.toThrow()
-    await live.swap(manifest, confirm, undefined, filling())
+    await live.commit(manifest, confirm, undefined, filling())
     expect(await texts('A')).toEqual(['1', '2', '3'])
   })
 
@@ -262,7 +262,7 @@ describe('a restore in place of streams', () => {
       bytes: Buffer.from(JSON.stringify({ config: { name: 'A', subjects: ['a.>'], of_a_newer_server: true }, state: {} })),
     })
     const point = { ...manifest, artifacts: manifest.artifacts.map((artifact) => (artifact === answer ? altered : artifact)) }
-    await expect(live.swap(point, confirm, undefined, filling())).rejects.toThrow('unknown field "of_a_newer_server"')
+    await expect(live.commit(point, confirm, undefined, filling())).rejects.toThrow('unknown field "of_a_newer_server"')
     expect(await texts('A')).toHaveLength(5)
   })
 

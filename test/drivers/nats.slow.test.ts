@@ -83,7 +83,7 @@ async function openHarness(): Promise<DriverHarness> {
     leftovers: () => sample.leftovers(),
     alive: async (folder) => (await processesIn(folder)).length > 0,
     leaks,
-    assertions: {
+    checks: {
       holds: { name: 'settings', stream: 'KV_settings', subject: '$KV.settings.mode', atLeast: 3, contains: 'fast' },
       red: [
         { name: 'too few', stream: 'ORDERS', atLeast: 100_000 },

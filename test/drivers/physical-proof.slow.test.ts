@@ -56,12 +56,12 @@ async function runWorkflow(type: string, id: string, more: object, drive: object
     repositoryDriver: driver,
     scratchRoot: () => source.root,
   } as unknown as Services
-  const { proveRestore } = createVerifyActivities(services)
-  const { restoreAside } = createRestoreActivities(services)
-  const real: Fakes = type === 'restore' ? { restoreAside } : { proveRestore }
+  const { verifyPoint } = createVerifyActivities(services)
+  const { stageRestore } = createRestoreActivities(services)
+  const real: Fakes = type === 'restore' ? { stageRestore } : { verifyPoint }
   return stage.play(sourceFakes({ resolvePoint: async () => ({ id }), ...withFailureConversion(real) }), async () => {
     const input = { source: 'orders', recoveryPoint: id, ...more }
-    const workflowId = `proof-${++serial}`
+    const workflowId = `verify-${++serial}`
     const run = await stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId, args: [input] })
     return run.result().catch(() => awaitFailureDetails(run.result()))
   })
@@ -70,8 +70,8 @@ const runVerification = (id: string, depth: VerificationRecord['depth'], drive: 
   runWorkflow('verifyRestore', id, { depth }, drive)
 const restore = (id: string, choice = {}, drive: object = source.driver) =>
   runWorkflow('restore', id, { requestedBy: 'ana', ...choice }, drive)
-const newest = async (id: string) => (await catalog.proofsOf('orders', id)).at(-1) as VerificationRecord
-const failed = async (id: string) => (await newest(id)).assertions.filter(({ ok }) => !ok).map(({ name }) => name)
+const newest = async (id: string) => (await catalog.listVerifications('orders', id)).at(-1) as VerificationRecord
+const failed = async (id: string) => (await newest(id)).checks.filter(({ ok }) => !ok).map(({ name }) => name)
 const referenceOf = (id: string) => points.get(id)?.reference as EngineBackupReference
 const folderOf = (id: string) => join(source.root, 'repo/backup', STANZA, referenceOf(id).label)
 
@@ -94,7 +94,7 @@ describe('verification of a physical recovery point', () => {
     expect(await runVerification(INCREMENTAL, 'list')).toMatchObject({ ok: true })
     const { label, needs } = referenceOf(INCREMENTAL)
     expect(needs).toEqual([referenceOf(FULL).label])
-    expect((await newest(INCREMENTAL)).assertions.map(({ name }) => name)).toEqual([
+    expect((await newest(INCREMENTAL)).checks.map(({ name }) => name)).toEqual([
       'object passphrase',
       expect.stringMatching(/^object wal\/[0-9A-F]{24}$/),
       `backup ${label}`,
@@ -105,7 +105,7 @@ describe('verification of a physical recovery point', () => {
 
   test('has pgBackRest verify an intact repository at depth read', async () => {
     expect(await runVerification(INCREMENTAL, 'read')).toMatchObject({ ok: true })
-    expect((await newest(INCREMENTAL)).assertions.map(({ name }) => name)).toEqual(
+    expect((await newest(INCREMENTAL)).checks.map(({ name }) => name)).toEqual(
       expect.arrayContaining(['engine repository', 'read passphrase']),
     )
   })
@@ -230,7 +230,7 @@ describe('a recovery point whose restore failed', () => {
       new HoldfastError('INTEGRITY', 'the copy ended while it replayed', { object: '/scratch/data' }),
     ]
     for (const error of errors) expect(await restore(id, { to: 'latest' }, throwing(error))).toMatchObject({ code: error.code })
-    expect(await catalog.proofsOf('orders', id)).toEqual([])
+    expect(await catalog.listVerifications('orders', id)).toEqual([])
   })
 
   test('is not marked as failed for an error on the worker', async () => {
@@ -242,7 +242,7 @@ describe('a recovery point whose restore failed', () => {
       await restore(id, {}, throwing(error))
     }
     await restore(id, {}, throwing(new HoldfastError('PROCESS_FAILED', 'pg_restore is too old', { retryable: false })))
-    expect(await catalog.proofsOf('orders', id)).toEqual([])
+    expect(await catalog.listVerifications('orders', id)).toEqual([])
   })
 
   test('is not marked as failed if the worker cannot read a WAL file', async () => {
@@ -265,7 +265,7 @@ describe('a recovery point without artifacts or a backup reference', () => {
   test('fails verification at depths list and read', async () => {
     for (const depth of ['list', 'read'] as const) {
       expect(await runVerification(EMPTY, depth)).toMatchObject({ code: 'VERIFY_FAILED' })
-      expect(await newest(EMPTY)).toMatchObject({ ok: false, assertions: [{ name: 'something to check', ok: false }] })
+      expect(await newest(EMPTY)).toMatchObject({ ok: false, checks: [{ name: 'something to check', ok: false }] })
     }
   })
 })

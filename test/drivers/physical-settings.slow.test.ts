@@ -15,7 +15,7 @@ beforeAll(async () => {
 })
 afterAll(() => source?.destroy())
 
-const failures = (assertions: { ok: boolean; name: string }[]) => assertions.filter(({ ok }) => !ok).map(({ name }) => name)
+const failures = (checks: { ok: boolean; name: string }[]) => checks.filter(({ ok }) => !ok).map(({ name }) => name)
 
 test('backup and verification read table contents without running functions of the database owner', async () => {
   await source.cluster.query('create database trapped template postgres strategy file_copy')
@@ -25,8 +25,8 @@ test('backup and verification read table contents without running functions of t
   const manifest = await source.take('trapped', 'incremental', { driver })
   expect(manifest.content?.tables).toMatchObject({ 'public.trapped': { rows: 2 } })
   await withRestoredInstance(source, manifest, { driver }, async ({ target }) => {
-    const assertions = [{ name: 'own', sql: 'select exists (select from public.trapped)' }]
-    expect(failures(await driver.verify(quiet(), manifest, target, { depth: 'full', assertions }))).toEqual([])
+    const checks = [{ name: 'own', sql: 'select exists (select from public.trapped)' }]
+    expect(failures(await driver.verify(quiet(), manifest, target, { depth: 'full', checks }))).toEqual([])
     expect(await readTriggeredTraps(join(target.dir, 'data.log'))).toEqual([])
   })
   expect(await readTriggeredTraps(source.cluster.logFile)).toEqual([])

@@ -48,7 +48,7 @@ const restoreAndVerify = (source: BasebackupSource, manifest: Manifest) =>
   inCopy(source, manifest, undefined, ({ target }) =>
     source.driver.verify(contextFor(), manifest, target, {
       depth: 'full',
-      assertions: [{ name: 'has orders', sql: 'select count(*) > 0 from orders' }],
+      checks: [{ name: 'has orders', sql: 'select count(*) > 0 from orders' }],
     }),
   )
 
@@ -73,9 +73,9 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17 with summarize_wal
   })
 
   it('passes preflight', async () => {
-    const { findings } = await source.driver.preflight(contextFor())
-    expect(findings.filter(({ ok }) => !ok)).toEqual([])
-    expect(findings.map(({ name }) => name)).toContain('extensions')
+    const { checks } = await source.driver.preflight(contextFor())
+    expect(checks.filter(({ ok }) => !ok)).toEqual([])
+    expect(checks.map(({ name }) => name)).toContain('extensions')
   })
 
   it('verifies a full backup, including pages and indexes, even if the WAL archive is missing', async () => {
@@ -85,9 +85,9 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17 with summarize_wal
     // A running wal-push would create the folder again.
     await expect.poll(() => source.cluster.query("select name from pg_ls_archive_statusdir() where name like '%.ready'")).toEqual([])
     await rename(archive, `${archive}-away`)
-    const assertions = await restoreAndVerify(source, full).finally(() => rename(`${archive}-away`, archive))
-    expect(failures(assertions)).toEqual([])
-    expect(assertions.map(({ name }) => name)).toEqual(
+    const checks = await restoreAndVerify(source, full).finally(() => rename(`${archive}-away`, archive))
+    expect(failures(checks)).toEqual([])
+    expect(checks.map(({ name }) => name)).toEqual(
       expect.arrayContaining(['restore point', 'table public.orders', 'amcheck', 'page checksums']),
     )
   })
@@ -161,15 +161,15 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17 with summarize_wal
   // Must run last, because it moves the cluster to a new timeline.
   it('replays to the end of the WAL in a restore in place, and accepts writes afterwards', async () => {
     await source.cluster.query('create table late as select generate_series(1, 150) as id')
-    const { live } = source.driver
+    const { inPlace: live } = source.driver
     if (!live) throw new Error('the source has a place')
     const confirm = await live.fingerprint()
     const [context, choice, dir] = [contextFor(), { to: 'latest' }, source.scratch()]
     await live.check(full, confirm, choice)
-    const made = await live.restoreAside(context, full, source.artifacts, { dir, choice })
+    const made = await live.stage(context, full, source.artifacts, { dir, choice })
     // These rows are written after staging, so they exist only in the WAL.
     await source.cluster.query('insert into late select generate_series(151, 200)')
-    const swapped = await live.swap(full, confirm, made.oid, { context, source: source.artifacts, dir, choice })
+    const swapped = await live.commit(full, confirm, made.stagedId, { context, source: source.artifacts, dir, choice })
     expect(swapped.warnings).toBeUndefined()
     expect(await source.cluster.query('select count(*)::int as rows from late')).toEqual([{ rows: 200 }])
     await source.cluster.query('insert into late values (201)')
@@ -216,11 +216,11 @@ describe('a promoted server whose timeline history is missing from the archive',
   it('is restored in place although the archive has lost the first segment of the backup', async () => {
     await loseFromArchive(getPhysicalBackup(full).walStart)
     await source.cluster.query('delete from orders')
-    const { live } = source.driver
+    const { inPlace: live } = source.driver
     if (!live) throw new Error('the source has a place')
     const [context, dir, confirm] = [contextFor(), source.scratch(), await live.fingerprint()]
-    const made = await live.restoreAside(context, full, source.artifacts, { dir, choice: {} })
-    await live.swap(full, confirm, made.oid, { context, source: source.artifacts, dir, choice: {} })
+    const made = await live.stage(context, full, source.artifacts, { dir, choice: {} })
+    await live.commit(full, confirm, made.stagedId, { context, source: source.artifacts, dir, choice: {} })
     expect(await source.cluster.query('select id from orders')).toEqual([{ id: 1 }])
   })
 

@@ -21,7 +21,7 @@ let root: string
 beforeAll(async () => {
   cluster = await createCluster()
   repository = await openRepository()
-  root = await mkdtemp(join(tmpdir(), 'holdfast-adopt-'))
+  root = await mkdtemp(join(tmpdir(), 'holdfast-import-'))
   await chmod(root, 0o755)
   await cluster.query('create database nexus')
   await cluster.query('create database other')
@@ -54,10 +54,10 @@ describe('importing an event store dump', () => {
     const dir = join(root, `copy of ${part}`)
     const { target } = await driver().restore(contextFor(), manifest, source(), { dir })
     try {
-      const look = () => driver().verify(contextFor(), manifest, target, { depth: 'full', assertions: [] })
-      const proved = await look()
-      expect(failures(proved)).toEqual([])
-      expect(proved.map(({ name: asked, actual }) => [asked, actual])).toContainEqual([
+      const look = () => driver().verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
+      const verified = await look()
+      expect(failures(verified)).toEqual([])
+      expect(verified.map(({ name: asked, actual }) => [asked, actual])).toContainEqual([
         'event log (not compared: not recorded when it was taken)',
         '20 events up to 20',
       ])
@@ -73,7 +73,7 @@ describe('importing an event store dump', () => {
     const before = await eventStoreContents(cluster, 'nexus')
     const [manifest] = (await importWithDriver(driver(), repository, [join(root, 'live')])) as [Manifest]
     await cluster.query('truncate event_core.event_log cascade', 'nexus')
-    const { live } = driver()
+    const { inPlace: live } = driver()
     const confirm = (await live?.fingerprint()) ?? ''
     const outOfRange = { code: 'TARGET_OUT_OF_RANGE', message: expect.stringContaining('it was imported') }
     await expect(live?.check(manifest, confirm, { toSequence: 5 })).rejects.toMatchObject(outOfRange)
@@ -83,8 +83,8 @@ describe('importing an event store dump', () => {
     await expect(driver().plan?.({ sequence: 5 }, [manifest])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
     await expect(live?.check(manifest, confirm, { parts: ['lens_rel'], mode: 'replace' })).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
     await live?.check(manifest, confirm)
-    const made = await live?.restoreAside(contextFor(), manifest, source())
-    await live?.swap(manifest, confirm, made?.oid)
+    const made = await live?.stage(contextFor(), manifest, source())
+    await live?.commit(manifest, confirm, made?.stagedId)
     expect(await eventStoreContents(cluster, 'nexus')).toEqual(before)
   })
 

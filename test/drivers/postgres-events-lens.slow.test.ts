@@ -38,7 +38,12 @@ async function load(parts: string[], mode: Mode) {
 }
 async function swap(parts: string[], mode: Mode) {
   const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-  return live.swap(manifest, await live.fingerprint(), undefined, { context: contextFor(), source, dir: tmpdir(), choice: { parts, mode } })
+  return live.commit(manifest, await live.fingerprint(), undefined, {
+    context: contextFor(),
+    source,
+    dir: tmpdir(),
+    choice: { parts, mode },
+  })
 }
 
 const driverOf = (more: object) =>
@@ -62,7 +67,7 @@ beforeAll(async () => {
   )
   await resetStore()
   const driver = driverOf({ parts: ['database', 'eventlog', 'watermarks', 'lenses'] })
-  live = driver.live as InPlaceRestore
+  live = driver.inPlace as InPlaceRestore
   original = await takePoint(driver, repository, nextRequest())
 })
 beforeEach(async () => {
@@ -215,7 +220,7 @@ it('backup, lens restore and restore to an event do not run functions, operators
     parts: ['database', 'globals', 'eventlog', 'watermarks', 'lenses'],
     lenses: { lens_rel: { projector: 'rel' } },
   })
-  expect((await driver.preflight(contextFor())).findings.filter(({ ok, required }) => required && !ok)).toEqual([])
+  expect((await driver.preflight(contextFor())).checks.filter(({ ok, required }) => required && !ok)).toEqual([])
   manifest = await takePoint(driver, repository, nextRequest())
   await load(['lens_rel'], 'upsert')
   const dir = await mkdtemp(join(tmpdir(), 'hfe-'))

@@ -52,7 +52,7 @@ beforeAll(async () => {
   }
   const config = eventsConfig({ lenses, binDir: CACHED_INITDB_BIN, parts: ['database', 'globals'] })
   driver = createPostgresEvents(config, connection(), { settleMs: 50 })
-  live = driver.live as InPlaceRestore
+  live = driver.inPlace as InPlaceRestore
   await resetStore()
   manifest = await point()
 })
@@ -162,8 +162,8 @@ describe('restoring to an event in place', () => {
     const confirm = await live.fingerprint()
     await live.check(manifest, confirm, choice)
     const place = { dir: join(root, 'aside'), choice }
-    const { oid } = await live.restoreAside(contextFor(), manifest, source(), place)
-    const swapped = await live.swap(manifest, confirm, oid, { context: contextFor(), source: source(), ...place })
+    const { stagedId } = await live.stage(contextFor(), manifest, source(), place)
+    const swapped = await live.commit(manifest, confirm, stagedId, { context: contextFor(), source: source(), ...place })
     expect(await summarizeStore(connection())).toEqual(AT_20)
     expect(swapped.notes).toEqual([
       expect.stringContaining(String(swapped.keptAs)),
@@ -189,7 +189,7 @@ describe('restoring to an event in place', () => {
 
   it('provides a post-restore step that runs the baseline command against the live database', async () => {
     const baseline = { run: ['sh', '-c', 'test "$(psql -XAtc "select max(global_seq) from event_core.event_log")" = "$WANTED"'], in: root }
-    const asking = createPostgresEvents(eventsConfig({ baseline }), connection()).live?.afterwards?.[0]
+    const asking = createPostgresEvents(eventsConfig({ baseline }), connection()).inPlace?.postChecks?.[0]
     expect(asking?.name).toBe('baseline')
     process.env['WANTED'] = '30'
     await asking?.run(contextFor())

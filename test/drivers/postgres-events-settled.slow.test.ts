@@ -134,7 +134,7 @@ describe('verification of an event store', () => {
     const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     try {
       const { target } = await driver.restore(contextFor(), manifest, source, { dir })
-      const red = failures(await driver.verify(contextFor(), manifest, target, { depth: 'restore', assertions: [] }))
+      const red = failures(await driver.verify(contextFor(), manifest, target, { depth: 'restore', checks: [] }))
       expect(red.map(({ name, actual }) => `${name}: ${actual}`)).toEqual([
         'watermarks: sem at 77, sem at 77',
         'outbox: 99',
@@ -144,7 +144,7 @@ describe('verification of an event store', () => {
         target.connection,
         'alter table event_core.event_log disable trigger user; delete from event_core.outbox where global_seq = 3; delete from event_core.event_log where global_seq = 3',
       )
-      const lacking = failures(await driver.verify(contextFor(), manifest, target, { depth: 'restore', assertions: [] }))
+      const lacking = failures(await driver.verify(contextFor(), manifest, target, { depth: 'restore', checks: [] }))
       expect(lacking.map(({ name }) => name)).toEqual(expect.arrayContaining(['event log', 'settled events']))
     } finally {
       await driver.destroy({ dir })

@@ -28,7 +28,7 @@ async function openHarness(): Promise<DriverHarness> {
     state: async () => JSON.stringify(await eventStoreContents(cluster, 'nexus')),
     leftovers: () => lingeringSessions(cluster),
     alive: async (dir) => (await processesIn(dir)).length > 0,
-    assertions: {
+    checks: {
       holds: {
         name: 'asked by a command',
         run: ['sh', '-c', 'psql -XAtc "select count(*) from event_core.event_log" "$DATABASE_URL" | grep -qx 400'],

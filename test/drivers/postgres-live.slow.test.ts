@@ -38,7 +38,7 @@ beforeAll(async () => {
   repository = await openRepository()
   await createShop()
   const driver = createPostgresLogical(config, cluster.connection('shop'))
-  live = driver.live as InPlaceRestore
+  live = driver.inPlace as InPlaceRestore
   manifest = await takePoint(driver, repository, nextRequest())
 })
 afterAll(async () => {
@@ -59,7 +59,7 @@ describe('the preflight check of a restore in place', () => {
     }
     await expect(live.check(manifest, '')).rejects.toMatchObject(refused)
     await expect(live.check(manifest, fingerprint.replace('shop', 'shoq'))).rejects.toMatchObject(refused)
-    await expect(live.swap(manifest, 'other')).rejects.toMatchObject(refused)
+    await expect(live.commit(manifest, 'other')).rejects.toMatchObject(refused)
     await live.check(manifest, fingerprint)
   })
 
@@ -73,7 +73,7 @@ describe('the preflight check of a restore in place', () => {
 
   it('rejects a role with insufficient privileges instead of asking for confirmation', async () => {
     await cluster.query(`create role weak login password 'weak'`)
-    const weak = createPostgresLogical(config, `${cluster.connection('shop')} user=weak password=weak`).live
+    const weak = createPostgresLogical(config, `${cluster.connection('shop')} user=weak password=weak`).inPlace
     await expect(weak?.check(manifest, '')).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
       next: expect.stringContaining('restart the worker'),
@@ -103,11 +103,11 @@ describe('restoring a database in place', () => {
       (select string_agg(setrole::regrole::text || setconfig::text, ',' order by 1) from pg_db_role_setting s where setdatabase = d.oid) as settings from pg_database d where datname = 'shop'`)
     await cluster.query(`alter role clerk password 'of today' createdb`)
     const role = await cluster.query(`select rolpassword, rolcreatedb from pg_authid where rolname = 'clerk'`)
-    const { database, bytes } = await live.restoreAside(contextFor(), manifest, source())
+    const { database, bytes } = await live.stage(contextFor(), manifest, source())
     expect(bytes).toBeGreaterThan(0)
     expect([await count(), await count(database)]).toEqual([10, FEW_ORDERS])
 
-    const { keptAs, warnings } = await live.swap(manifest, confirm)
+    const { keptAs, warnings } = await live.commit(manifest, confirm)
     expect(warnings).toBeUndefined()
     expect(keptAs).toMatch(/^shop_pre_restore_\d{8}_\d{6}$/)
     expect(await count()).toBe(FEW_ORDERS)
@@ -121,14 +121,14 @@ describe('restoring a database in place', () => {
     await cluster.query(`alter database "${keptAs}" allow_connections true`)
     expect(await count(keptAs)).toBe(10)
 
-    expect(await live.swap(manifest, confirm)).toEqual({ database: 'shop', keptAs, notes: [KEPT] })
-    await live.removeAside(manifest)
+    expect(await live.commit(manifest, confirm)).toEqual({ database: 'shop', keptAs, notes: [KEPT] })
+    await live.rollback(manifest)
     expect(await count()).toBe(FEW_ORDERS)
   })
 
   it('commits even if clients reconnect immediately after being terminated', async () => {
     const confirm = await live.fingerprint()
-    await live.restoreAside(contextFor(), manifest, source())
+    await live.stage(contextFor(), manifest, source())
     let stop = false
     const clients = Array.from({ length: 8 }, async () => {
       while (!stop) {
@@ -139,7 +139,7 @@ describe('restoring a database in place', () => {
     })
     const idle = await connect(cluster.connection('shop'))
     await idle.query('begin; update sales.orders set note = 1')
-    await live.swap(manifest, confirm)
+    await live.commit(manifest, confirm)
     stop = true
     await Promise.all(clients)
     await expect(idle.query('commit')).rejects.toThrow()
@@ -157,8 +157,8 @@ describe('restoring a database in place', () => {
     await expect(live.check(point, '')).rejects.toMatchObject({ next: expect.stringContaining('subscriptions follows, newer') })
     await expect(live.check(point, '')).rejects.toMatchObject({ next: expect.stringContaining('logical slots cdc') })
     const confirm = await live.fingerprint()
-    await live.restoreAside(contextFor(), point, source())
-    const { keptAs = '', notes } = await live.swap(point, confirm)
+    await live.stage(contextFor(), point, source())
+    const { keptAs = '', notes } = await live.commit(point, confirm)
     expect(notes).toEqual([
       KEPT,
       expect.stringContaining('cdc'),
@@ -196,8 +196,8 @@ describe('restoring a database in place', () => {
       )
     const before = await settings()
     const point = await takePoint(createPostgresLogical(config, cluster.connection('shop')), repository, nextRequest())
-    await live.restoreAside(contextFor(), point, source())
-    expect((await live.swap(point, await live.fingerprint())).warnings).toEqual([expect.stringContaining('public.shares is empty')])
+    await live.stage(contextFor(), point, source())
+    expect((await live.commit(point, await live.fingerprint())).warnings).toEqual([expect.stringContaining('public.shares is empty')])
     expect(await cluster.query('select * from public.k, public.v', 'shop')).toEqual([{ n: 1, by_path: 1 }])
     const sorted = (rows: Record<string, unknown>[]) => rows.map((row) => [row['setrole'], (row['setconfig'] as string[]).toSorted()])
     expect(sorted(await settings())).toEqual(sorted(before))
@@ -205,51 +205,51 @@ describe('restoring a database in place', () => {
 
   it('does not commit a staging database that another attempt recreated under the same name', async () => {
     const confirm = await live.fingerprint()
-    const { database, oid } = await live.restoreAside(contextFor(), manifest, source())
+    const { database, stagedId } = await live.stage(contextFor(), manifest, source())
     const before = await count()
     await cluster.query(`drop database "${database}"`)
     await cluster.query(`create database "${database}"`)
-    await expect(live.swap(manifest, confirm, oid)).rejects.toMatchObject({ code: 'STORE_CONFLICT', object: database })
+    await expect(live.commit(manifest, confirm, stagedId)).rejects.toMatchObject({ code: 'STORE_CONFLICT', object: database })
     expect(await count()).toBe(before)
-    await live.removeAside(manifest)
-    const again = await live.restoreAside(contextFor(), manifest, source())
-    await live.swap(manifest, confirm, again.oid)
+    await live.rollback(manifest)
+    const again = await live.stage(contextFor(), manifest, source())
+    await live.commit(manifest, confirm, again.stagedId)
     expect(await count()).toBe(FEW_ORDERS)
   })
 
   it('refuses to commit if a prepared transaction exists, and leaves the live database unchanged', async () => {
     await cluster.query(`begin; update sales.orders set note = 1; prepare transaction 'pending'`, 'shop')
-    await live.restoreAside(contextFor(), manifest, source())
-    await expect(live.swap(manifest, await live.fingerprint())).rejects.toMatchObject({
+    await live.stage(contextFor(), manifest, source())
+    await expect(live.commit(manifest, await live.fingerprint())).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
       message: expect.stringContaining('pending'),
     })
     expect(await count()).toBe(10)
     await cluster.query(`rollback prepared 'pending'`, 'shop')
-    await live.removeAside(manifest)
-    await live.removeAside(manifest)
+    await live.rollback(manifest)
+    await live.rollback(manifest)
     expect(await databases()).toEqual(['postgres', 'shop', 'template0', 'template1'])
   })
 
   it('removes the staging database and temporary files if cancelled, and can be retried', async () => {
     const context = contextFor(({ phase }) => phase === 'restore')
-    await expect(live.restoreAside(context, manifest, source(context.signal))).rejects.toMatchObject({ code: 'CANCELLED' })
+    await expect(live.stage(context, manifest, source(context.signal))).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await databases()).toEqual(['postgres', 'shop', 'template0', 'template1'])
     expect((await readdir(tmpdir())).filter((name) => name.includes(manifest.id))).toEqual([])
-    await live.restoreAside(contextFor(), manifest, source())
-    await live.restoreAside(contextFor(), manifest, source())
+    await live.stage(contextFor(), manifest, source())
+    await live.stage(contextFor(), manifest, source())
     expect(await count((await databases()).find((name) => name.includes('_restore_')))).toBe(FEW_ORDERS)
   })
 
   it('does not commit a staging database that differs from the manifest', async () => {
     const altered = structuredClone(manifest)
     Object.assign(altered.content?.tables['sales.orders'] ?? {}, { digest: '1' })
-    await expect(live.restoreAside(contextFor(), altered, source())).rejects.toMatchObject({
+    await expect(live.stage(contextFor(), altered, source())).rejects.toMatchObject({
       code: 'VERIFY_FAILED',
       message: expect.stringContaining('sales.orders'),
     })
     expect(await databases()).toEqual(['postgres', 'shop', 'template0', 'template1'])
-    await expect(live.swap(manifest, await live.fingerprint())).rejects.toMatchObject({ code: 'NOT_FOUND' })
+    await expect(live.commit(manifest, await live.fingerprint())).rejects.toMatchObject({ code: 'NOT_FOUND' })
     expect(await count()).toBe(10)
   })
 })

@@ -23,7 +23,7 @@ beforeAll(async () => {
   await fillShop(cluster, 'shop', 1000)
   await cluster.query('create database users')
   repository = await openRepository()
-  root = await mkdtemp(join(tmpdir(), 'holdfast-adopt-'))
+  root = await mkdtemp(join(tmpdir(), 'holdfast-import-'))
   await chmod(root, 0o755)
 })
 afterAll(async () => {
@@ -62,13 +62,13 @@ async function withRestoredInstance<T>(
   const on = driver()
   try {
     const { target } = await on.restore(contextFor(), manifest, source(), { dir })
-    const assertions = await on.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] })
+    const checks = await on.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
     const client = await connect(target.connection)
     const ask = async (sql: string) => (await client.query(sql)).rows
     return await look(
       ask,
-      failures(assertions),
-      assertions.map(({ name }) => name),
+      failures(checks),
+      checks.map(({ name }) => name),
     ).finally(() => client.end())
   } finally {
     await on.destroy({ dir })
@@ -84,7 +84,7 @@ describe('importing a PostgreSQL dump', () => {
     const file = await dump('backup_20250118_214530.dump', '-Fc')
     const [manifest, ...others] = await importWithDriver(driver(), repository, [folder])
     expect(others).toEqual([])
-    expect(manifest).toMatchObject({ kind: 'adopted', createdAt: '2025-01-18T21:45:30.000Z', adopted: { from: file } })
+    expect(manifest).toMatchObject({ kind: 'imported', createdAt: '2025-01-18T21:45:30.000Z', imported: { from: file } })
     expect(manifest?.artifacts.map(({ part }) => part)).toEqual(['database'])
     expect(manifest?.versions).toMatchObject({ encoding: 'UTF8', pg_dump: expect.stringMatching(/^\d+/) })
     expect(manifest?.warnings.join('\n')).toMatch(/nobody measured the contents.*\n.*no roles.*\n.*without a time zone/)
@@ -136,11 +136,11 @@ describe('importing a PostgreSQL dump', () => {
     await dump('backup_20250120_000000.dump', '-Fc')
     const [manifest] = (await importWithDriver(driver(), repository, [folder])) as [Manifest]
     await cluster.query('delete from sales.lines', 'shop')
-    const live = driver().live
+    const live = driver().inPlace
     const confirm = (await live?.fingerprint()) ?? ''
     await live?.check(manifest, confirm)
-    const made = await live?.restoreAside(contextFor(), manifest, source())
-    await live?.swap(manifest, confirm, made?.oid)
+    const made = await live?.stage(contextFor(), manifest, source())
+    await live?.commit(manifest, confirm, made?.stagedId)
     expect(await cluster.query('select count(*)::int as lines from sales.lines', 'shop')).toEqual([{ lines: 1600 }])
   })
 
@@ -203,7 +203,7 @@ describe('importing a PostgreSQL dump', () => {
     if (!backup) throw new Error('nothing was found')
     await dump('backup.dump', '-Fc', '--exclude-table=sales.lines')
     const sink = { store: undefined, storeStream: undefined, storeBytes: undefined } as never
-    await expect(driver().adoption?.take(contextFor(), backup, 'x', sink)).rejects.toMatchObject({ code: 'INTEGRITY' })
+    await expect(driver().importer?.import(contextFor(), backup, 'x', sink)).rejects.toMatchObject({ code: 'INTEGRITY' })
   })
 
   it('reports an unreadable file and continues the search', async () => {

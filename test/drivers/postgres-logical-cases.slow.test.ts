@@ -107,8 +107,8 @@ describe('backup of a busy server', () => {
     const driver = driverOf({ parts: ['database'] }, undefined, { cutSizes: { own: 100_000, object: 500_000 } })
     let locks: Promise<unknown> | undefined
     // No piece is stored until the locks are read. At most four pieces wait on disk, so pg_dump is blocked within the table.
-    const capture: SourceDriver['capture'] = (context, request, sink) =>
-      driver.capture(context, request, {
+    const capture: SourceDriver['backup'] = (context, request, sink) =>
+      driver.backup(context, request, {
         ...sink,
         async storeFile(file) {
           locks ??= cluster.query(
@@ -121,7 +121,7 @@ describe('backup of a busy server', () => {
           return sink.storeFile(file)
         },
       })
-    await takePoint({ ...driver, capture }, repository, nextRequest())
+    await takePoint({ ...driver, backup: capture }, repository, nextRequest())
     expect(await locks).toEqual([{ holders: 1, indexes: 0 }])
   })
 })
@@ -249,18 +249,18 @@ describe('preflight', () => {
     )
     const connection = `${cluster.connection('shop').replace('user=postgres', 'user=reader')} password=p-e-e-k`
     const driver = driverOf({}, connection)
-    const finding = (await driver.preflight(contextFor())).findings.find(({ name }) => name === 'grants')
-    expect(finding).toMatchObject({ ok: false, required: true, next: expect.stringContaining('grant select on sales.orders to "reader"') })
+    const check = (await driver.preflight(contextFor())).checks.find(({ name }) => name === 'grants')
+    expect(check).toMatchObject({ ok: false, required: true, next: expect.stringContaining('grant select on sales.orders to "reader"') })
     await cluster.query(
       'grant pg_read_all_data to reader; grant select on large object 4711, 4712 to reader; alter role reader bypassrls',
       'shop',
     )
-    expect((await driver.preflight(contextFor())).findings.filter(({ ok, required }) => required && !ok)).toEqual([])
+    expect((await driver.preflight(contextFor())).checks.filter(({ ok, required }) => required && !ok)).toEqual([])
 
     await cluster.query(`create subscription news connection 'host=nowhere' publication p with (connect = false)`, 'shop')
     const { result, commandLines } = await withCommandLines(() => roundTrip(driver))
-    const { assertions, manifest } = result
-    expect(failures(assertions)).toEqual([])
+    const { checks, manifest } = result
+    expect(failures(checks)).toEqual([])
     expect(manifest.omissions?.filter(({ cause }) => cause === 'unavailable').flatMap(({ names }) => names)).toEqual([
       'role passwords',
       'subscriptions',
@@ -271,8 +271,8 @@ describe('preflight', () => {
   })
 
   it('reports a table pattern that matches nothing', async () => {
-    const { findings } = await driverOf({ tables: ['sales.orders', 'sales.ordrs'] }).preflight(contextFor())
-    expect(findings.find(({ name }) => name === 'selection')).toMatchObject({
+    const { checks } = await driverOf({ tables: ['sales.orders', 'sales.ordrs'] }).preflight(contextFor())
+    expect(checks.find(({ name }) => name === 'selection')).toMatchObject({
       ok: false,
       required: true,
       detail: 'nothing matches sales.ordrs',
@@ -303,7 +303,7 @@ describe('a restored instance', () => {
     const driver = driverOf()
     const dir = join(root, manifest.id)
     const { target } = await driver.restore(contextFor(), manifest, source(), { dir })
-    const prove = () => driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] })
+    const verify = () => driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
     const client = await connect(target.connection)
     const {
       rows: [index],
@@ -312,7 +312,7 @@ describe('a restored instance', () => {
     await client.end()
     process.kill((await findRunningInstance(join(dir, 'data')))?.pid ?? 0, 'SIGKILL')
     await until(async () => !(await findRunningInstance(join(dir, 'data'))), { timeoutMs: 60_000, what: 'the server to be gone' })
-    expect(failures(await prove())).toEqual([])
+    expect(failures(await verify())).toEqual([])
 
     const running = await findRunningInstance(join(dir, 'data'))
     process.kill(running?.pid ?? 0, 'SIGINT')
@@ -322,7 +322,7 @@ describe('a restored instance', () => {
     bytes.copy(bytes, 8192 + 4000, 8192 + 6000, 8192 + 7000)
     await writeFile(file, bytes)
     // The corruption can crash the server, so concurrent checks may fail too.
-    expect(failures(await prove()).map(({ name }) => name)).toContain('amcheck')
+    expect(failures(await verify()).map(({ name }) => name)).toContain('amcheck')
     await driver.destroy({ dir })
     expect(await readdir(root)).toEqual([])
   })
@@ -369,21 +369,21 @@ it('backup, verification and restore do not run functions, operators or views pl
   await createDatabase('trapped')
   await setTraps(cluster, 'trapped')
   const driver = driverOf({ tables: ['trapped'] }, cluster.connection('trapped'))
-  expect((await driver.preflight(contextFor())).findings.filter(({ ok }) => !ok)).toEqual([])
+  expect((await driver.preflight(contextFor())).checks.filter(({ ok }) => !ok)).toEqual([])
   const whole = driverOf({}, cluster.connection('trapped'))
   const manifest = await takePoint(whole, repository, nextRequest())
   const dir = join(root, manifest.id)
   const { target } = await whole.restore(contextFor(), manifest, source(), { dir })
   const own = [{ name: 'a table without its schema', sql: 'select exists (select from trapped)' }]
-  expect(failures(await whole.verify(contextFor(), manifest, target, { depth: 'full', assertions: own }))).toEqual([])
+  expect(failures(await whole.verify(contextFor(), manifest, target, { depth: 'full', checks: own }))).toEqual([])
   expect(await readTriggeredTraps(join(dir, 'data.log'))).toEqual([])
   await whole.destroy({ dir })
 
-  const live = whole.live as InPlaceRestore
+  const live = whole.inPlace as InPlaceRestore
   const confirm = await live.fingerprint()
   await live.check(manifest, confirm)
-  await live.restoreAside(contextFor(), manifest, source())
-  await live.swap(manifest, confirm)
+  await live.stage(contextFor(), manifest, source())
+  await live.commit(manifest, confirm)
   expect(await readTriggeredTraps(cluster.logFile)).toEqual([])
 })
 
@@ -419,7 +419,7 @@ it.skipIf(!lookUpProgram('postgres-17'))('timeouts set on the database do not ap
     { name: 'timeouts are off', sql: `select ${timeouts} = '0 0'` },
     { name: 'timeouts are restored', sql: `select 'idle_session_timeout=1h' = any(setconfig) from pg_db_role_setting` },
   ]
-  expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: own }))).toEqual([])
+  expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: own }))).toEqual([])
   const logged = (await readFile(join(dir, 'data.log'), 'utf8')).match(/(?<=LOG: +timeouts of ).*/g)
   expect(new Set(logged)).toEqual(new Set(['CREATE INDEX: 0 0', 'ANALYZE: 0 0']))
 })
@@ -433,8 +433,8 @@ it('a preflight check lists the views, partitions and foreign keys that depend o
     'needy',
   )
   const needs = async (selection: object) => {
-    const { findings } = await driverOf(selection, cluster.connection('needy')).preflight(contextFor())
-    return findings
+    const { checks } = await driverOf(selection, cluster.connection('needy')).preflight(contextFor())
+    return checks
       .find(({ name }) => name === 'left out')
       ?.detail.replaceAll('public.', '')
       .match(/\w+ refers to \w+/g)

@@ -20,17 +20,17 @@ describe.skipIf(!lookUpProgram('pg_cron.so'))('a database with pg_cron (needs it
   it('is verified with its jobs, and the restored instance runs no scheduler', async () => {
     const sql = `select command, (select count(*)::int from pg_stat_activity where backend_type ~ 'cron') as schedulers from cron.job`
     await expect.poll(() => ask(sql)).toEqual([{ command: 'select 1', schedulers: 1 }])
-    const { assertions, warnings, rows } = await roundTrip(driver(), sql)
-    expect([failures(assertions), warnings, rows]).toEqual([[], [], [{ command: 'select 1', schedulers: 0 }]])
+    const { checks, warnings, rows } = await roundTrip(driver(), sql)
+    expect([failures(checks), warnings, rows]).toEqual([[], [], [{ command: 'select 1', schedulers: 0 }]])
   })
 
   it('is restored in place without the extension, with a warning whose steps restore the jobs', async () => {
     const manifest = await takePoint(driver(), repository, nextRequest())
     await ask('delete from kept')
-    const live = driver().live as InPlaceRestore
+    const live = driver().inPlace as InPlaceRestore
     await expect(live.check(manifest, '')).rejects.toMatchObject({ next: expect.stringContaining('pg_cron is left out') })
-    const { warnings, oid } = await live.restoreAside(contextFor(), manifest, source())
-    await live.swap(manifest, await live.fingerprint(), oid)
+    const { warnings, stagedId } = await live.stage(contextFor(), manifest, source())
+    await live.commit(manifest, await live.fingerprint(), stagedId)
     expect([warnings, await ask('select n from kept')]).toEqual([[expect.stringContaining('--table cron.job')], [{ n: 7 }]])
 
     await ask('create extension pg_cron')
@@ -46,7 +46,7 @@ describe.skipIf(!lookUpProgram('pg_cron.so'))('a database with pg_cron (needs it
 
   it('is not restored in place if a user table in the cron schema would be lost', async () => {
     await ask('create table cron.mine as select 1 as n')
-    const restoring = driver().live?.restoreAside(contextFor(), await takePoint(driver(), repository, nextRequest()), source())
+    const restoring = driver().inPlace?.stage(contextFor(), await takePoint(driver(), repository, nextRequest()), source())
     await expect(restoring).rejects.toMatchObject({ code: 'VERIFY_FAILED', message: expect.stringContaining('cron.mine') })
   })
 })

@@ -40,17 +40,19 @@ describe('restoring a dump that the server partly rejects', () => {
       'lived',
     )
     const driver = driverOf({}, cluster.connection('lived'))
-    const { assertions, rows, warnings, manifest } = await roundTrip(
+    const { checks, rows, warnings, manifest } = await roundTrip(
       driver,
       `select (select p from names) as name, (select count(*)::int from small) as small`,
     )
     expect(rows).toEqual([{ name: 'Zoe', small: 2 }])
     expect(warnings).toEqual([expect.stringContaining('few is NOT VALID, because rows of the source violate it')])
-    expect(failures(assertions)).toEqual([])
+    expect(failures(checks)).toEqual([])
 
-    const live = driver.live as InPlaceRestore
-    const { oid } = await live.restoreAside(contextFor(), manifest, source())
-    expect((await live.swap(manifest, await live.fingerprint(), oid)).warnings).toEqual(['few of public.small is NOT VALID: rows break it'])
+    const live = driver.inPlace as InPlaceRestore
+    const { stagedId } = await live.stage(contextFor(), manifest, source())
+    expect((await live.commit(manifest, await live.fingerprint(), stagedId)).warnings).toEqual([
+      'few of public.small is NOT VALID: rows break it',
+    ])
   })
 
   const BY_PATH = `create function one() returns int language sql immutable as 'select 1';
@@ -79,8 +81,8 @@ describe('restoring a dump that the server partly rejects', () => {
     )
     const columns = Object.keys(obstacles).map((name) => `(table ${name}) as ${name}`)
     const ask = `select ${columns.join(', ')}, (select count(*)::int from moods) as moods`
-    const { assertions, rows, warnings } = await roundTrip(driverOf({}, cluster.connection('obstacles')), ask)
-    expect([rows, warnings, failures(assertions)]).toEqual([[{ forced: 7, revoked: 7, shut: 7, referred: 7, child: 7, moods: 3 }], [], []])
+    const { checks, rows, warnings } = await roundTrip(driverOf({}, cluster.connection('obstacles')), ask)
+    expect([rows, warnings, failures(checks)]).toEqual([[{ forced: 7, revoked: 7, shut: 7, referred: 7, child: 7, moods: 3 }], [], []])
   })
 
   const most = (n: number) => `create or replace function most() returns int language sql immutable as 'select ${n}'`
@@ -91,8 +93,8 @@ describe('restoring a dump that the server partly rejects', () => {
       `${most(10)}; create table up (n int constraint few check (n < most())); create table kept () inherits (up);
        insert into kept values (7), (9); ${most(5)}`,
     )
-    const { assertions, rows, warnings } = await roundTrip(driverOf({}, cluster.connection('inherited')), 'select sum(n)::int from kept')
-    expect([rows, warnings, failures(assertions)]).toEqual([[{ sum: 16 }], [expect.stringMatching(/^few is NOT VALID/)], []])
+    const { checks, rows, warnings } = await roundTrip(driverOf({}, cluster.connection('inherited')), 'select sum(n)::int from kept')
+    expect([rows, warnings, failures(checks)]).toEqual([[{ sum: 16 }], [expect.stringMatching(/^few is NOT VALID/)], []])
   })
 
   it('restores rows that violate a domain constraint, or a check or foreign key of a partitioned table', async () => {
@@ -104,7 +106,7 @@ describe('restoring a dump that the server partly rejects', () => {
        create table up (n int primary key); create table orphans (n int references up) partition by list (n);
        create table orphans_rest partition of orphans default; set session_replication_role = replica; insert into orphans values (7); ${most(5)}`,
     )
-    const { assertions, rows, warnings } = await roundTrip(
+    const { checks, rows, warnings } = await roundTrip(
       driverOf({}, cluster.connection('violated')),
       `select (select sum(n)::int from parted) as parted, (select sum(n)::int from typed) as typed, (table orphans) as orphan, conname
        from pg_constraint where conrelid = 'orphans_rest'::regclass`,
@@ -114,7 +116,7 @@ describe('restoring a dump that the server partly rejects', () => {
       ['of_domain', 'of_parent', 'orphans_n_fkey'].map((name) => expect.stringMatching(new RegExp(`^${name} is NOT VALID`))),
     )
     // pg_dump prints a partition or a domain differently once its check is NOT VALID.
-    expect(failures(assertions).map(({ name }) => name)).toEqual(['definitions'])
+    expect(failures(checks).map(({ name }) => name)).toEqual(['definitions'])
   })
 
   it('recovers from errors in an SQL script too, and never runs the rows of a missing table as SQL', async () => {
@@ -130,7 +132,7 @@ describe('restoring a dump that the server partly rejects', () => {
        update pg_proc set probin = '$libdir/no_such_library' where proname = 'gone'`,
       'scripted',
     )
-    const { assertions, rows, warnings } = await roundTrip(
+    const { checks, rows, warnings } = await roundTrip(
       driverOf({ parts: ['plain', 'globals'] }, cluster.connection('scripted')),
       `select (table total) as total, (table seen) as seen, to_regclass('public.was_run') as run`,
     )
@@ -141,7 +143,7 @@ describe('restoring a dump that the server partly rejects', () => {
       expect.stringMatching(/^missing: rows of public\.a_lost/),
       expect.stringMatching(/^orphan_n_fkey is NOT VALID/),
     ])
-    expect(failures(assertions).map(({ name }) => name)).toEqual(['table public.a_lost', 'definitions'])
+    expect(failures(checks).map(({ name }) => name)).toEqual(['table public.a_lost', 'definitions'])
   })
 
   it('restores each row once for same-named tables in several schemas, even if one table is missing', async () => {
@@ -183,7 +185,7 @@ describe('restoring a dump that the server partly rejects', () => {
       'older',
     )
     const driver = driverOf({}, cluster.connection('older'))
-    const { assertions, rows, warnings, manifest } = await roundTrip(driver, 'select n from kept')
+    const { checks, rows, warnings, manifest } = await roundTrip(driver, 'select n from kept')
     expect(rows).toEqual([{ n: 7 }])
     expect(warnings).toEqual([
       expect.stringMatching(
@@ -191,10 +193,10 @@ describe('restoring a dump that the server partly rejects', () => {
       ),
       expect.stringMatching(/^also missing, because it needs something that is: .*seen/),
     ])
-    expect(failures(assertions)).not.toEqual([])
+    expect(failures(checks)).not.toEqual([])
 
-    const live = driver.live as InPlaceRestore
-    const restoring = live.restoreAside(contextFor(), manifest, source())
+    const live = driver.inPlace as InPlaceRestore
+    const restoring = live.stage(contextFor(), manifest, source())
     await expect(restoring).rejects.toMatchObject({ code: 'VERIFY_FAILED', message: expect.stringContaining('no_such_library') })
     expect(await cluster.query('select n from kept', 'older')).toEqual([{ n: 7 }])
   })
@@ -232,8 +234,8 @@ it('preflight reports unavailable extensions, unreadable large objects and refer
     'doubtful',
   )
   const connection = formatConnection(parseConnection(cluster.connection('doubtful')), { user: 'dumper' })
-  const { findings } = await driverOf({ excludeTables: ['left_out'] }, connection).preflight(contextFor())
-  const wrong = findings.filter(({ ok }) => !ok).map(({ name, required, detail, next }) => [name, required, detail, next])
+  const { checks } = await driverOf({ excludeTables: ['left_out'] }, connection).preflight(contextFor())
+  const wrong = checks.filter(({ ok }) => !ok).map(({ name, required, detail, next }) => [name, required, detail, next])
   expect(wrong).toContainEqual(['extensions', false, expect.stringContaining('no_such_extension'), expect.stringContaining('install')])
   expect(wrong).toContainEqual([
     'large objects',
@@ -265,7 +267,7 @@ it('verification compares check constraints, also if an older manifest includes 
     const failedWith = async (check: string) => {
       const sql = `drop extension if exists amcheck; alter table public.t drop constraint few, add constraint few check (${check})`
       await withClient(target.connection, {}, (client) => client.query(sql))
-      return failures(await driver.verify(contextFor(), point, target, { depth: 'full', assertions: [] })).map(({ name }) => name)
+      return failures(await driver.verify(contextFor(), point, target, { depth: 'full', checks: [] })).map(({ name }) => name)
     }
     expect(await failedWith('n < 6')).toEqual(['definitions'])
     expect(await failedWith('n < 5')).toEqual([])
@@ -310,8 +312,8 @@ it('preflight suggests only BYPASSRLS for a role that is blocked only by row sec
     'secured',
   )
   const connection = formatConnection({ ...parseConnection(cluster.connection('secured')), user: 'bound' })
-  const { findings } = await driverOf({}, connection).preflight(contextFor())
-  expect(findings.find(({ name }) => name === 'grants')).toMatchObject({
+  const { checks } = await driverOf({}, connection).preflight(contextFor())
+  expect(checks.find(({ name }) => name === 'grants')).toMatchObject({
     detail: '"bound" may not read everything in public.t (row security)',
     next: 'alter role "bound" bypassrls',
   })

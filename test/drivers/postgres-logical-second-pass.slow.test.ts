@@ -55,8 +55,8 @@ it.each(['database', 'plain'] as const)(
   'the second pass preserves owners and adds no rows, privileges or tables (part %s)',
   async (part) => {
     const ask = `select n, (select count(*)::int from pg_shdepend where deptype = 'o' and refobjid = 'keeper'::regrole) as owned from v`
-    const { assertions, warnings, rows } = await roundTrip(driverOf({ parts: [part, 'globals'] }, cluster.connection('traps')), ask)
-    expect([warnings, failures(assertions), rows]).toEqual([[], [], [{ n: 1, owned: 4 }]])
+    const { checks, warnings, rows } = await roundTrip(driverOf({ parts: [part, 'globals'] }, cluster.connection('traps')), ask)
+    expect([warnings, failures(checks), rows]).toEqual([[], [], [{ n: 1, owned: 4 }]])
   },
 )
 
@@ -69,8 +69,8 @@ it.skipIf(!lookUpProgram('postgres-18'))('a script continues after a rejected CO
      update pg_proc set probin = '$libdir/no_such_library' where proname = 'gone'`,
     'traps',
   )
-  const { assertions } = await roundTrip(driverOf({ binDir: postgresBin(18), parts: ['plain', 'globals'] }, newer.connection('traps')))
-  expect(failures(assertions).map(({ name }) => name)).toEqual(['table public.a_lost', 'definitions'])
+  const { checks } = await roundTrip(driverOf({ binDir: postgresBin(18), parts: ['plain', 'globals'] }, newer.connection('traps')))
+  expect(failures(checks).map(({ name }) => name)).toEqual(['table public.a_lost', 'definitions'])
 })
 
 it('duplicate keys cause a missing unique index but no missing rows', async () => {
@@ -142,8 +142,8 @@ it('restores everything if parallel jobs fail at the same time and their error m
      ${Array.from({ length: 12 }, (_, n) => table(n)).join('\n')}`,
     'chorus',
   )
-  const { assertions, warnings } = await roundTrip(driverOf({ jobs: 4 }, cluster.connection('chorus')))
-  expect([warnings, failures(assertions)]).toEqual([[], []])
+  const { checks, warnings } = await roundTrip(driverOf({ jobs: 4 }, cluster.connection('chorus')))
+  expect([warnings, failures(checks)]).toEqual([[], []])
 })
 
 it('does not confuse a foreign key with a same-named key that the server created for a partition', async () => {
@@ -189,8 +189,8 @@ it('the temp_file_limit and idle_session_timeout of a database do not apply to i
      alter database limited set idle_session_timeout = '1h';
      alter database limited set temp_file_limit = '64kB'`,
   )
-  const { assertions, warnings, rows } = await roundTrip(driverOf({}, cluster.connection('limited')), 'table public.v')
-  expect([warnings, failures(assertions), rows.length]).toEqual([[], [], 1])
+  const { checks, warnings, rows } = await roundTrip(driverOf({}, cluster.connection('limited')), 'table public.v')
+  expect([warnings, failures(checks), rows.length]).toEqual([[], [], 1])
 })
 
 it.each([
@@ -206,7 +206,7 @@ it.each([
       name,
     )
     const ask = `select n, setconfig from app.k, pg_db_role_setting join pg_database d on d.oid = setdatabase where datname = '${name}'`
-    const { assertions, warnings, rows } = await roundTrip(driverOf(config, cluster.connection(name)), ask)
-    expect([warnings, failures(assertions), rows]).toEqual([[], [], [{ n: 1, setconfig: ['search_path=app, public'] }]])
+    const { checks, warnings, rows } = await roundTrip(driverOf(config, cluster.connection(name)), ask)
+    expect([warnings, failures(checks), rows]).toEqual([[], [], [{ n: 1, setconfig: ['search_path=app, public'] }]])
   },
 )

@@ -29,20 +29,20 @@ afterAll(closeLogicalCases)
 
 describe('logical backup, restore and verification', () => {
   it('restores a whole database with its settings, comment and roles', async () => {
-    const { assertions, rows, keys, manifest } = await roundTrip(
+    const { checks, rows, keys, manifest } = await roundTrip(
       driverOf(),
       `select current_setting('work_mem') as memory, shobj_description((select oid from pg_database where datname = current_database()), 'pg_database') as about,
       (select rolcanlogin from pg_roles where rolname = 'clerk') as clerk`,
     )
-    expect(failures(assertions)).toEqual([])
+    expect(failures(checks)).toEqual([])
     expect(rows).toEqual([{ memory: '5MB', about: 'a shop', clerk: true }])
     expect(keys).toEqual(['database.zst.age', 'globals.zst.age'])
     expect(Object.keys(manifest.content?.tables ?? {})).toContain('sales.events_rest')
   })
 
   it('supports a parallel dump in directory format that pg_restore -Fd can read', async () => {
-    const { assertions, manifest, keys } = await roundTrip(driverOf({ format: 'directory', jobs: 2, scratchDir: root }))
-    expect(failures(assertions)).toEqual([])
+    const { checks, manifest, keys } = await roundTrip(driverOf({ format: 'directory', jobs: 2, scratchDir: root }))
+    expect(failures(checks)).toEqual([])
     expect(keys).toContain('directory/toc.dat.zst.age')
     const folder = join(root, 'by-hand')
     await run({ program: 'mkdir', args: ['-p', folder] })
@@ -55,30 +55,30 @@ describe('logical backup, restore and verification', () => {
   })
 
   it('supports separate schema and data parts, and plain SQL', async () => {
-    expect(failures((await roundTrip(driverOf({ parts: ['schema', 'data', 'globals'] }))).assertions)).toEqual([])
-    expect(failures((await roundTrip(driverOf({ parts: ['plain', 'globals'] }))).assertions)).toEqual([])
+    expect(failures((await roundTrip(driverOf({ parts: ['schema', 'data', 'globals'] }))).checks)).toEqual([])
+    expect(failures((await roundTrip(driverOf({ parts: ['plain', 'globals'] }))).checks)).toEqual([])
   })
 
   it('supports a schema-only backup, which restores empty tables', async () => {
-    const { assertions, rows } = await roundTrip(driverOf({ parts: ['schema', 'globals'] }), 'select count(*)::int as n from sales.orders')
-    expect([failures(assertions), rows]).toEqual([[], [{ n: 0 }]])
+    const { checks, rows } = await roundTrip(driverOf({ parts: ['schema', 'globals'] }), 'select count(*)::int as n from sales.orders')
+    expect([failures(checks), rows]).toEqual([[], [{ n: 0 }]])
   })
 
   const NAMES = `select string_agg(format('%I', relname), ' ' order by relname) from pg_class c join pg_namespace n on n.oid = relnamespace
     where relkind in ('r', 'S') and nspname !~ '^(pg_|information)'`
 
   it('supports excluded tables, and creates placeholder roles if globals are not backed up', async () => {
-    const { assertions, rows } = await roundTrip(
+    const { checks, rows } = await roundTrip(
       driverOf({ parts: ['database'], excludeTables: ['sales.events*', 'sales.lines'] }),
       `select rolcanlogin, (${NAMES}) as names from pg_roles where rolname = 'clerk'`,
     )
-    expect([failures(assertions), rows]).toEqual([[], [{ rolcanlogin: false, names: '"T.x" "count down" empty orders orders_id_seq' }]])
+    expect([failures(checks), rows]).toEqual([[], [{ rolcanlogin: false, names: '"T.x" "count down" empty orders orders_id_seq' }]])
   })
 
   it('supports a selection of schemas or tables', async () => {
     const names = async (more: Partial<LogicalSourceConfig>) => {
-      const { assertions, rows } = await roundTrip(driverOf(more), `select (${NAMES}) as names`)
-      expect(failures(assertions)).toEqual([])
+      const { checks, rows } = await roundTrip(driverOf(more), `select (${NAMES}) as names`)
+      expect(failures(checks)).toEqual([])
       return rows[0]?.['names']
     }
     expect(await names({ schemas: ['"Odd Name"', 'public'] })).toBe('"T.x" "count down" empty')
@@ -96,13 +96,13 @@ describe('logical backup, restore and verification', () => {
       driverOf({}, cluster.connection('latin')),
       `select w, octet_length(w) as bytes, getdatabaseencoding() as encoding from t`,
     )
-    expect([failures(latin.assertions), latin.rows]).toEqual([[], [{ w: 'gr\u00fcn', bytes: 4, encoding: 'LATIN1' }]])
+    expect([failures(latin.checks), latin.rows]).toEqual([[], [{ w: 'gr\u00fcn', bytes: 4, encoding: 'LATIN1' }]])
     expect(await readdir(space)).toEqual(files.filter((name) => !name.includes('/')))
     await cluster.query('drop database latin')
     await cluster.query('drop tablespace apart')
     await cluster.query('create table here as select 1 as x')
     const main = await roundTrip(driverOf({}, cluster.connection('postgres')), 'select x from here')
-    expect([failures(main.assertions), main.rows]).toEqual([[], [{ x: 1 }]])
+    expect([failures(main.checks), main.rows]).toEqual([[], [{ x: 1 }]])
   })
 
   it('restores rows that violate a foreign key, despite read-only settings and event triggers that block DDL', async () => {
@@ -119,18 +119,18 @@ describe('logical backup, restore and verification', () => {
       'stubborn',
     )
     const driver = driverOf({}, cluster.connection('stubborn'))
-    const { assertions, rows, warnings, manifest } = await roundTrip(
+    const { checks, rows, warnings, manifest } = await roundTrip(
       driver,
       'select n, list[1] is null as missing, (select a from b) as a from n, t',
     )
-    expect([failures(assertions), rows]).toEqual([[], [{ n: 1, missing: true, a: 7 }]])
+    expect([failures(checks), rows]).toEqual([[], [{ n: 1, missing: true, a: 7 }]])
     expect(warnings).toEqual([expect.stringContaining('b_a_fkey is NOT VALID'), expect.stringContaining('no statistics')])
 
-    const live = driver.live as InPlaceRestore
+    const live = driver.inPlace as InPlaceRestore
     const confirm = await live.fingerprint()
     await live.check(manifest, confirm)
-    await live.restoreAside(contextFor(), manifest, source())
-    expect(await live.swap(manifest, confirm)).toMatchObject({ warnings: [expect.stringContaining('b_a_fkey of public.b is NOT VALID')] })
+    await live.stage(contextFor(), manifest, source())
+    expect(await live.commit(manifest, confirm)).toMatchObject({ warnings: [expect.stringContaining('b_a_fkey of public.b is NOT VALID')] })
     expect(await cluster.query('select n from n', 'stubborn')).toEqual([{ n: 1 }])
   })
 
@@ -149,12 +149,12 @@ describe('logical backup, restore and verification', () => {
       stop = true
     })
     await Promise.all(writers)
-    const { assertions, rows } = await restoreAndAsk(
+    const { checks, rows } = await restoreAndAsk(
       driverOf(),
       manifest,
       'select sum(n)::int as whole, max(n) filter (where side = $$2$$) > 0 as moved from moved',
     )
-    expect([failures(assertions), rows]).toEqual([[], [{ whole: 1000, moved: true }]])
+    expect([failures(checks), rows]).toEqual([[], [{ whole: 1000, moved: true }]])
     await cluster.query('drop table moved; drop sequence busy', 'shop')
   })
 
@@ -197,14 +197,14 @@ describe('logical backup, restore and verification', () => {
     try {
       await replica.start()
       const driver = driverOf({}, replica.connection('shop'))
-      expect((await driver.preflight(contextFor())).findings.find(({ name }) => name === 'replica')).toMatchObject({
+      expect((await driver.preflight(contextFor())).checks.find(({ name }) => name === 'replica')).toMatchObject({
         ok: false,
         required: false,
         detail: expect.stringContaining('public.fast'),
       })
-      const { assertions, rows, manifest } = await roundTrip(driver, 'select count(*)::int as n from fast')
+      const { checks, rows, manifest } = await roundTrip(driver, 'select count(*)::int as n from fast')
       expect(manifest.omissions).toContainEqual(expect.objectContaining({ cause: 'unavailable', names: ['public.fast'] }))
-      expect([failures(assertions), rows]).toEqual([[], [{ n: 0 }]])
+      expect([failures(checks), rows]).toEqual([[], [{ n: 0 }]])
     } finally {
       await replica.destroy()
       await cluster.query('drop table fast', 'shop')
@@ -269,7 +269,7 @@ describe('a dump of a database whose name looks like a pattern or connection str
   })
 
   it('passes verification with inherited tables and timestamps in definitions', () => {
-    expect(failures(restored.assertions)).toEqual([])
+    expect(failures(restored.checks)).toEqual([])
   })
 
   it('restores the rows of partitions that are hashed on an enum', () => {

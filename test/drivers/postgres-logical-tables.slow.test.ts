@@ -74,8 +74,8 @@ async function restoreTables(manifest: Manifest, parts: string[], ask: string) {
 
 describe('a dump stored in pieces', () => {
   it('restores completely, with large tables split across objects and small tables sharing an object', async () => {
-    const { assertions, warnings, manifest, rows } = await restoreAndAsk(driver(), base, 'select count(*)::int as notes from notes')
-    expect([failures(assertions), warnings, rows]).toEqual([[], [], [{ notes: 8000 }]])
+    const { checks, warnings, manifest, rows } = await restoreAndAsk(driver(), base, 'select count(*)::int as notes from notes')
+    expect([failures(checks), warnings, rows]).toEqual([[], [], [{ notes: 8000 }]])
     const pieces = manifest.artifacts.filter(({ role }) => role === 'archive-data')
     expect(pieces.some(({ blocks = [] }) => blocks.length > 3)).toBe(true)
     expect(pieces.filter(({ blocks = [] }) => blocks[0]?.id === undefined).length).toBeGreaterThan(2)
@@ -157,8 +157,8 @@ describe('a dump stored in pieces', () => {
       database,
     )
     const large = driverOf({}, cluster.connection(database), { cutSizes: { own: 50_000, object: 1_000_000 } })
-    const { assertions, warnings, rows } = await roundTrip(large, 'select count(distinct xmin::text)::int as sessions from large')
-    expect([failures(assertions), warnings, rows]).toEqual([[], [], [{ sessions }]])
+    const { checks, warnings, rows } = await roundTrip(large, 'select count(distinct xmin::text)::int as sessions from large')
+    expect([failures(checks), warnings, rows]).toEqual([[], [], [{ sessions }]])
   })
 
   it('loads large tables with COPY FREEZE regardless of name, and loses no rows where freezing is impossible', async () => {
@@ -179,11 +179,11 @@ describe('a dump stored in pieces', () => {
        create table holds (note text references again)`,
       'frozen',
     )
-    const { assertions, warnings, rows } = await roundTrip(
+    const { checks, warnings, rows } = await roundTrip(
       driverOf({}, cluster.connection('frozen'), { cutSizes: { own: 50_000, object: 1_000_000 } }),
       `select relname from pg_class where case when oid >= 16384 and relkind = 'r' then (pg_visibility_map_summary(oid)).all_frozen > 0 end order by 1`,
     )
-    expect([failures(assertions), warnings]).toEqual([[], []])
+    expect([failures(checks), warnings]).toEqual([[], []])
     expect(rows).toEqual(['"'.repeat(63), 'größe; x', 'refers'].map((relname) => ({ relname })))
   })
 

@@ -52,7 +52,7 @@ async function restoreAndVerify(driver: ReturnType<typeof driverOf>, manifest: M
   try {
     const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const { target } = await driver.restore(contextFor(), manifest, source, { dir })
-    return await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] })
+    return await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
   } finally {
     await driver.destroy({ dir })
   }
@@ -60,19 +60,19 @@ async function restoreAndVerify(driver: ReturnType<typeof driverOf>, manifest: M
 
 /** Backs up the shop and verifies it. Returns the major version of the pg_dump that was used. */
 async function expectRoundTrip(driver: ReturnType<typeof driverOf>): Promise<number> {
-  const { findings, versions } = await driver.preflight(contextFor())
+  const { checks, versions } = await driver.preflight(contextFor())
   // The local client programs may already have the same minor release as the server.
   const isBehind = parseMinorVersion(versions['pg_dump'] ?? '') < parseMinorVersion(versions['postgresql'] ?? '')
-  expect(findings.filter(({ name }) => name === 'minor release')).toMatchObject(
+  expect(checks.filter(({ name }) => name === 'minor release')).toMatchObject(
     isBehind ? [{ ok: false, required: false, next: expect.stringContaining('--only-upgrade postgresql-client-15') }] : [],
   )
   const manifest = await takePoint(driver, repository, nextRequest())
   expect(manifest.content?.tables['sales.orders']?.rows).toBe(FEW_ORDERS)
   expect(manifest.content?.largeObjects.count).toBe(2)
-  const assertions = await restoreAndVerify(driver, manifest)
-  expect(failures(assertions)).toEqual([])
+  const verificationChecks = await restoreAndVerify(driver, manifest)
+  expect(failures(verificationChecks)).toEqual([])
   // Definitions are compared only within one version, because other versions print them differently.
-  expect(assertions.map(({ name }) => name)).not.toContain('definitions (not compared)')
+  expect(verificationChecks.map(({ name }) => name)).not.toContain('definitions (not compared)')
   return Number.parseInt(manifest.versions['pg_dump'] ?? '', 10)
 }
 
@@ -97,12 +97,12 @@ it.skipIf(!lookUpProgram('postgres-17'))('uses the client programs that match ea
 
 /** Backs up the database and restores the backup in place. */
 async function takeAndReplace(driver: ReturnType<typeof driverOf>): Promise<void> {
-  const live = driver.live as InPlaceRestore
+  const live = driver.inPlace as InPlaceRestore
   const manifest = await takePoint(driver, repository, nextRequest())
   const confirm = await live.fingerprint()
   await live.check(manifest, confirm)
-  await live.restoreAside(contextFor(), manifest, createArtifactSource({ store: repository.store, identityFile: repository.identity.file }))
-  await live.swap(manifest, confirm)
+  await live.stage(contextFor(), manifest, createArtifactSource({ store: repository.store, identityFile: repository.identity.file }))
+  await live.commit(manifest, confirm)
 }
 
 it.skipIf(!lookUpProgram('postgres-17'))('a restore in place preserves the pg_database row and the tablespaces of tables', async () => {
@@ -138,9 +138,9 @@ it.skipIf(!lookUpProgram('postgres-17'))('a restore in place preserves the pg_da
 
 it.skipIf(!lookUpProgram('postgres-18'))('a PostgreSQL 15 backup passes verification on 18, without comparing definitions', async () => {
   const manifest = await takePoint(driverOf(POSTGRES_BIN, older), repository, nextRequest())
-  const assertions = await restoreAndVerify(driverOf(postgresBin(18), older), manifest)
-  expect(failures(assertions)).toEqual([])
-  expect(assertions.map(({ name }) => name)).toContain('definitions (not compared)')
+  const checks = await restoreAndVerify(driverOf(postgresBin(18), older), manifest)
+  expect(failures(checks)).toEqual([])
+  expect(checks.map(({ name }) => name)).toContain('definitions (not compared)')
 })
 
 it.skipIf(!lookUpProgram('postgres-18'))('a dump made by newer client programs can be restored in place on an older server', async () => {

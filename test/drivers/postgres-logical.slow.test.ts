@@ -49,7 +49,7 @@ async function openHarness(): Promise<DriverHarness> {
       ),
     leftovers: () => lingeringSessions(cluster),
     alive: async (dir) => (await processesIn(dir)).length > 0,
-    assertions: {
+    checks: {
       holds: { name: 'true', sql: 'select count(*) > 0 from sales.orders' },
       red: [
         { name: 'false', sql: 'select count(*) = 0 from sales.orders' },

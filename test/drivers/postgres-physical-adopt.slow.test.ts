@@ -73,12 +73,12 @@ async function runWorkflow<T>(type: string, input: object): Promise<T> {
     return (await started.result().catch(() => awaitFailureDetails(started.result()))) as T
   })
 }
-const runImport = (more: object = {}) => runWorkflow<ImportResult & RunCompletion>('adopt', { requestedBy: 'ana', ...more })
+const runImport = (more: object = {}) => runWorkflow<ImportResult & RunCompletion>('importBackups', { requestedBy: 'ana', ...more })
 const manifestOf = async (id = '') => (await catalog.readManifest('orders', id)).manifest
 
 test('a dry run lists the backups and creates no recovery points', async () => {
   const found = await runImport({ dryRun: true })
-  expect(found.adopted.map(({ kind, from }) => [kind, from])).toEqual([
+  expect(found.imported.map(({ kind, from }) => [kind, from])).toEqual([
     ['full', expect.stringMatching(/^stanza orders, \d{8}-\d{6}F$/)],
     ['incremental', expect.stringMatching(/^stanza orders, \d{8}-\d{6}F_\d{8}-\d{6}I$/)],
   ])
@@ -87,10 +87,10 @@ test('a dry run lists the backups and creates no recovery points', async () => {
 
 test('imports each backup by reference, with its original time and its parent', async () => {
   const before = await labels()
-  const { adopted } = await runImport({ from: [STANZA] })
-  const [full, incremental] = await Promise.all(adopted.map(({ id }) => manifestOf(id)))
+  const { imported } = await runImport({ from: [STANZA] })
+  const [full, incremental] = await Promise.all(imported.map(({ id }) => manifestOf(id)))
   const { backups } = await engine().info()
-  expect(full).toMatchObject({ kind: 'full', createdAt: backups[0]?.startedAt, completedAt: backups[0]?.stoppedAt, tags: ['adopted'] })
+  expect(full).toMatchObject({ kind: 'full', createdAt: backups[0]?.startedAt, completedAt: backups[0]?.stoppedAt, tags: ['imported'] })
   expect(full?.reference).toMatchObject({ label: before[0], walStart: backups[0]?.walStart, walStop: backups[0]?.walStop, needs: [] })
   expect(incremental).toMatchObject({ kind: 'incremental', parents: [full?.id], reference: { label: before[1], needs: [before[0]] } })
   // Only the passphrase is stored, because the stanza cannot be read without it.
@@ -100,18 +100,18 @@ test('imports each backup by reference, with its original time and its parent', 
 })
 
 test('a second import finds no new backups', async () => {
-  expect(await runImport()).toMatchObject({ outcome: 'success', adopted: [], already: 2 })
+  expect(await runImport()).toMatchObject({ outcome: 'success', imported: [], already: 2 })
   expect(await catalog.listPoints('orders')).toHaveLength(2)
 })
 
 test('imported backups restore their rows, and verification reports that contents were not compared', async () => {
   const [full, incremental] = await catalog.listPoints('orders')
   for (const id of [full?.id, incremental?.id]) {
-    const proof = await runWorkflow<VerificationResult>('verifyRestore', { recoveryPoint: id, depth: 'restore' })
-    expect(proof).toMatchObject({ ok: true, failures: [] })
+    const verification = await runWorkflow<VerificationResult>('verifyRestore', { recoveryPoint: id, depth: 'restore' })
+    expect(verification).toMatchObject({ ok: true, failures: [] })
   }
-  const [proof] = await catalog.proofsOf('orders', incremental?.id ?? '')
-  expect(proof?.assertions.map(({ name }) => name)).toContain('canary (no barrier: contents not compared)')
+  const [verification] = await catalog.listVerifications('orders', incremental?.id ?? '')
+  expect(verification?.checks.map(({ name }) => name)).toContain('canary (no barrier: contents not compared)')
   const rows =
     (id = '') =>
     async () =>
@@ -127,14 +127,14 @@ test('the next incremental backup builds on the imported backups and protects th
   expect(parents).toHaveLength(2)
   expect(warnings).toEqual([])
   await expect(catalog.deletePoint('orders', parents[0] ?? '')).rejects.toMatchObject({ code: 'POINT_PROTECTED' })
-  expect(await runImport()).toMatchObject({ adopted: [], already: 3 })
+  expect(await runImport()).toMatchObject({ imported: [], already: 3 })
 })
 
 test('skips a Holdfast backup that has no recovery point, and reports backups that depend on it as broken', async () => {
   const stray = await source.take('20990101_000000_full', 'full')
   await bareBackup('incr')
-  const { adopted, left, outcome } = await runImport()
-  expect(adopted).toEqual([])
+  const { imported, left, outcome } = await runImport()
+  expect(imported).toEqual([])
   expect(left.map(({ why, broken }) => [broken, why])).toEqual([
     [true, `it needs ${stray.reference?.label}, which cannot be imported`],
     [false, expect.stringMatching(/belongs to 20990101_000000_full/)],
@@ -143,6 +143,6 @@ test('skips a Holdfast backup that has no recovery point, and reports backups th
 })
 
 test('rejects a stanza that does not belong to the source', async () => {
-  const found = source.driver.adoption?.find(quiet(), ['users'], new Set())
+  const found = source.driver.importer?.scan(quiet(), ['users'], new Set())
   await expect(found).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'users' })
 })

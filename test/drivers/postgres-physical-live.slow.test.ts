@@ -30,7 +30,7 @@ const timeline = async () => (await source.cluster.query(`select substr(pg_walfi
 const listSiblingDirs = async () =>
   (await readdir(dirname(dataDir))).filter((name) => name.startsWith('data') && !/^data(\.log)?$/.test(name)).sort()
 const liveOf = (config: object): InPlaceRestore =>
-  createPostgresPhysical({ ...source.config, ...config }, source.cluster.connection()).live as InPlaceRestore
+  createPostgresPhysical({ ...source.config, ...config }, source.cluster.connection()).inPlace as InPlaceRestore
 const service = () => source.config.service as { stop: string[]; start: string[] }
 const mismatchWith = (fingerprint: string) => ({
   code: 'CONFIRM_MISMATCH',
@@ -48,7 +48,7 @@ async function withFastClock<T>(choice: object, swap: (filling: InPlaceCommitCon
 beforeAll(async () => {
   source = await createPhysicalSource({ live: true })
   dataDir = source.cluster.dataDir
-  live = source.driver.live as InPlaceRestore
+  live = source.driver.inPlace as InPlaceRestore
   await source.cluster.query(`create table orders (note text primary key); insert into orders values ('before')`)
   await source.cluster.query(`create subscription follows connection 'host=/nowhere' publication p with (connect = false)`)
   manifest = await source.take(ID, 'full')
@@ -73,10 +73,10 @@ describe('restoring a cluster in place', () => {
     const named = /slots reporting .*subscriptions follows in postgres/
     await expect(live.check(manifest, '')).rejects.toMatchObject({ next: expect.stringMatching(named) })
     await live.check(manifest, confirm)
-    const { oid } = await live.restoreAside(quiet(), manifest, source.artifacts)
+    const { stagedId } = await live.stage(quiet(), manifest, source.artifacts)
     expect(await notes()).toEqual(['after', 'before'])
     const before = await timeline()
-    const done = await live.swap(manifest, confirm, oid, createCommitContext())
+    const done = await live.commit(manifest, confirm, stagedId, createCommitContext())
     expect(await notes()).toEqual(['before'])
     expect(done.warnings).toBeUndefined()
     expect(done.keptAs).toBe(`${dataDir}.before-${ID}`)
@@ -89,8 +89,8 @@ describe('restoring a cluster in place', () => {
     expect(await readFile(join(dataDir, 'postgresql.auto.conf'), 'utf8')).not.toMatch(/recovery|restore_command/)
     expect((await stat(dataDir)).mode & 0o077).toBe(0)
 
-    expect(await live.swap(manifest, confirm, oid, createCommitContext())).toMatchObject({ keptAs: done.keptAs })
-    await live.removeAside(manifest)
+    expect(await live.commit(manifest, confirm, stagedId, createCommitContext())).toMatchObject({ keptAs: done.keptAs })
+    await live.rollback(manifest)
     expect(await listSiblingDirs()).toEqual([basename(done.keptAs ?? '')])
   })
 
@@ -100,14 +100,14 @@ describe('restoring a cluster in place', () => {
     const choice = { to: 'latest' }
     const confirm = await live.fingerprint()
     await live.check(manifest, confirm, choice)
-    const { oid } = await live.restoreAside(quiet(), manifest, source.artifacts, { dir: source.root, choice })
-    const done = await live.swap(manifest, confirm, oid, createCommitContext(choice))
+    const { stagedId } = await live.stage(quiet(), manifest, source.artifacts, { dir: source.root, choice })
+    const done = await live.commit(manifest, confirm, stagedId, createCommitContext(choice))
     expect(done.warnings).toBeUndefined()
     expect(await notes()).toEqual(['after', 'before', 'later'])
     await source.cluster.query(`insert into orders values ('last')`)
     await source.driver.switchWal()
-    const again = await live.restoreAside(quiet(), manifest, source.artifacts, { dir: source.root, choice })
-    await live.swap(manifest, confirm, again.oid, createCommitContext(choice))
+    const again = await live.stage(quiet(), manifest, source.artifacts, { dir: source.root, choice })
+    await live.commit(manifest, confirm, again.stagedId, createCommitContext(choice))
     expect(await notes()).toEqual(['after', 'before', 'last', 'later'])
   })
 
@@ -118,11 +118,11 @@ describe('restoring a cluster in place', () => {
     await source.driver.switchWal()
     const choice = { to: 'latest' }
     const confirm = await live.fingerprint()
-    const { oid } = await live.restoreAside(quiet(), manifest, source.artifacts, { dir: source.root, choice })
+    const { stagedId } = await live.stage(quiet(), manifest, source.artifacts, { dir: source.root, choice })
     await callService(service().stop)
     const files = async () => (await run({ program: 'find', args: [space, '-printf', '%p %i %T@ %C@\\n'] })).stdout
     const before = await files()
-    const done = await live.swap(manifest, confirm, oid, createCommitContext(choice))
+    const done = await live.commit(manifest, confirm, stagedId, createCommitContext(choice))
     expect(done.warnings).toEqual([
       expect.stringMatching(/the tablespace \d+, which was created after the backup, is now inside the data directory/),
     ])
@@ -153,8 +153,8 @@ describe('restoring a cluster in place', () => {
     const { timeline: now } = (await source.driver.window()).windows.at(-1) ?? { timeline: 0 }
     expect(now).toBe(Number.parseInt(String(await timeline()), 16))
     const choice = { to: String(row?.['now']) }
-    const { oid } = await live.restoreAside(quiet(), manifest, source.artifacts, { dir: source.root, choice })
-    const done = await live.swap(manifest, await live.fingerprint(), oid, createCommitContext(choice))
+    const { stagedId } = await live.stage(quiet(), manifest, source.artifacts, { dir: source.root, choice })
+    const done = await live.commit(manifest, await live.fingerprint(), stagedId, createCommitContext(choice))
     expect(done.notes?.join()).toContain(`time ${choice.to}`)
     expect(await notes()).toContain('in time')
     expect(await notes()).not.toContain('too late')
@@ -191,8 +191,8 @@ describe('restoring a cluster in place', () => {
   it('without a configured service, replaces a stopped cluster, which finishes recovery when started', async () => {
     const own = liveOf({ service: undefined })
     await callService(service().stop)
-    const { oid } = await own.restoreAside(quiet(), manifest, source.artifacts)
-    const { warnings, notes: said } = await own.swap(manifest, await own.fingerprint(), oid, createCommitContext())
+    const { stagedId } = await own.stage(quiet(), manifest, source.artifacts)
+    const { warnings, notes: said } = await own.commit(manifest, await own.fingerprint(), stagedId, createCommitContext())
     expect(warnings?.join()).toContain('start the server on')
     expect(said?.join()).toContain('when it accepts writes: rm -r')
     await callService(service().start)
@@ -202,9 +202,9 @@ describe('restoring a cluster in place', () => {
   })
 
   it('warns and does not roll back if Holdfast cannot log in to the restored cluster', async () => {
-    const blind = createPostgresPhysical(source.config, source.cluster.connection('gone')).live as InPlaceRestore
-    const { oid } = await live.restoreAside(quiet(), manifest, source.artifacts)
-    const done = await blind.swap(manifest, await blind.fingerprint(), oid, createCommitContext())
+    const blind = createPostgresPhysical(source.config, source.cluster.connection('gone')).inPlace as InPlaceRestore
+    const { stagedId } = await live.stage(quiet(), manifest, source.artifacts)
+    const done = await blind.commit(manifest, await blind.fingerprint(), stagedId, createCommitContext())
     expect(done.warnings?.join()).toContain('database "gone" does not exist')
     expect(await notes()).toEqual(['before'])
     expect(await readFile(join(dataDir, 'postgresql.auto.conf'), 'utf8')).not.toMatch(/recovery|restore_command/)
@@ -239,7 +239,7 @@ describe('restoring a cluster in place', () => {
   it('discards a staged cluster that differs from the manifest', async () => {
     const altered = structuredClone(manifest)
     Object.assign(altered.content?.tables['public.orders'] ?? {}, { rows: 7 })
-    await expect(live.restoreAside(quiet(), altered, source.artifacts)).rejects.toMatchObject({ code: 'VERIFY_FAILED' })
+    await expect(live.stage(quiet(), altered, source.artifacts)).rejects.toMatchObject({ code: 'VERIFY_FAILED' })
     expect(await listSiblingDirs()).toEqual([])
   })
 
@@ -248,12 +248,14 @@ describe('restoring a cluster in place', () => {
       service: { ...service(), start: ['sh', '-c', `[ -e "$0/recovery.signal" ] || exec "$@"; exit 1`, dataDir, ...service().start] },
     })
     const confirm = await own.fingerprint()
-    const { oid } = await own.restoreAside(quiet(), manifest, source.artifacts)
-    await expect(own.swap(manifest, `db1:${dataDir}:absent`, oid, createCommitContext())).rejects.toMatchObject(mismatchWith(confirm))
+    const { stagedId } = await own.stage(quiet(), manifest, source.artifacts)
+    await expect(own.commit(manifest, `db1:${dataDir}:absent`, stagedId, createCommitContext())).rejects.toMatchObject(
+      mismatchWith(confirm),
+    )
     expect(await notes()).toEqual(expect.arrayContaining(['after']))
-    const swapping = withFastClock({}, (fast) => own.swap(manifest, confirm, oid, fast))
+    const swapping = withFastClock({}, (fast) => own.commit(manifest, confirm, stagedId, fast))
     await expect(swapping).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
-    await own.removeAside(manifest)
+    await own.rollback(manifest)
     expect(await listSiblingDirs()).toEqual([])
     await source.cluster.query('select 1')
     expect(await notes()).toEqual(expect.arrayContaining(['after']))
@@ -262,25 +264,25 @@ describe('restoring a cluster in place', () => {
 
 describe('a commit that was killed', () => {
   let confirm: string
-  let oid: string
+  let stagedId: string
   const kept = () => `${dataDir}.before-${ID}`
   beforeEach(async () => {
     confirm = await live.fingerprint()
-    oid = (await live.restoreAside(quiet(), manifest, source.artifacts)).oid ?? ''
+    stagedId = (await live.stage(quiet(), manifest, source.artifacts)).stagedId ?? ''
     await callService(service().stop)
-    await writeFile(`${dataDir}.restore-under-way`, JSON.stringify({ made: oid, kept: kept() }))
+    await writeFile(`${dataDir}.restore-under-way`, JSON.stringify({ made: stagedId, kept: kept() }))
     await rename(dataDir, kept())
   })
 
   it('is completed by the next attempt if it stopped between the two renames', async () => {
-    expect(await live.swap(manifest, confirm, oid, createCommitContext())).toMatchObject({ keptAs: kept() })
+    expect(await live.commit(manifest, confirm, stagedId, createCommitContext())).toMatchObject({ keptAs: kept() })
     expect(await notes()).toEqual(['before'])
     expect(await listSiblingDirs()).toEqual([basename(kept())])
   })
 
   it('only starts the server on the next attempt if both renames were done', async () => {
-    await rename(join(dirname(dataDir), oid.split('/')[0] ?? '', 'data'), dataDir)
-    expect(await live.swap(manifest, confirm, oid, createCommitContext())).toMatchObject({ keptAs: kept() })
+    await rename(join(dirname(dataDir), stagedId.split('/')[0] ?? '', 'data'), dataDir)
+    expect(await live.commit(manifest, confirm, stagedId, createCommitContext())).toMatchObject({ keptAs: kept() })
     expect(await notes()).toEqual(['before'])
     expect(await listSiblingDirs()).toEqual([basename(kept())])
   })
@@ -288,13 +290,13 @@ describe('a commit that was killed', () => {
   it('fails if a new cluster was created meanwhile, and can be rolled back once that cluster is removed', async () => {
     await mkdir(dataDir)
     await writeFile(join(dataDir, 'PG_VERSION'), 'new')
-    await expect(live.swap(manifest, confirm, oid, createCommitContext())).rejects.toMatchObject({
+    await expect(live.commit(manifest, confirm, stagedId, createCommitContext())).rejects.toMatchObject({
       code: 'STORE_CONFLICT',
       message: expect.stringContaining(kept()),
     })
     expect(await readFile(join(dataDir, 'PG_VERSION'), 'utf8')).toBe('new')
     await rm(dataDir, { recursive: true })
-    await live.removeAside(manifest)
+    await live.rollback(manifest)
     expect(await live.fingerprint()).toBe(confirm)
     expect(await notes()).toEqual(expect.arrayContaining(['after']))
     expect(await listSiblingDirs()).toEqual([])
@@ -314,8 +316,8 @@ describe('restoring in place on a host that lost its cluster', () => {
     const confirm = await live.fingerprint()
     expect(confirm).toBe(`db1:${dataDir}:absent`)
     await live.check(manifest, confirm)
-    const { oid } = await live.restoreAside(quiet(), manifest, source.artifacts)
-    const done = await live.swap(manifest, confirm, oid, createCommitContext())
+    const { stagedId } = await live.stage(quiet(), manifest, source.artifacts)
+    const done = await live.commit(manifest, confirm, stagedId, createCommitContext())
     expect(done).not.toHaveProperty('keptAs')
     expect(done.warnings).toBeUndefined()
     await source.cluster.query(`insert into orders values ('new')`)
@@ -328,13 +330,13 @@ describe('restoring in place on a host that lost its cluster', () => {
     await lose(false)
     const confirm = await live.fingerprint()
     const choice = { to: 'latest' }
-    const { oid } = await live.restoreAside(quiet(), manifest, source.artifacts, { dir: source.root, choice })
+    const { stagedId } = await live.stage(quiet(), manifest, source.artifacts, { dir: source.root, choice })
     const away = `${source.configFile}.away`
     await rename(source.configFile, away)
-    const swapping = withFastClock(choice, (fast) => live.swap(manifest, confirm, oid, fast))
+    const swapping = withFastClock(choice, (fast) => live.commit(manifest, confirm, stagedId, fast))
     await expect(swapping).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
     await rename(away, source.configFile)
-    const done = await live.swap(manifest, confirm, oid, createCommitContext(choice))
+    const done = await live.commit(manifest, confirm, stagedId, createCommitContext(choice))
     expect(done.warnings).toBeUndefined()
     expect(await notes()).toContain('after')
   })

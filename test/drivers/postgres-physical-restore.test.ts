@@ -31,8 +31,8 @@ test.for(Object.entries(SOURCES))('%s backs up a cluster, verifies the backup an
   const dir = join(root, 'instance')
   try {
     const { target } = await driver.restore(contextFor(), manifest, artifacts, { dir })
-    const assertions = [{ name: 'has all orders', sql: 'select count(*) = 100 from orders' }]
-    const checks = await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions })
+    const verificationChecks = [{ name: 'has all orders', sql: 'select count(*) = 100 from orders' }]
+    const checks = await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: verificationChecks })
     expect(checks.map(({ name }) => name)).toContain('amcheck')
     expect(failures(checks)).toEqual([])
   } finally {
@@ -40,12 +40,12 @@ test.for(Object.entries(SOURCES))('%s backs up a cluster, verifies the backup an
   }
 
   await cluster.query('drop table orders')
-  const { live } = driver
+  const { inPlace: live } = driver
   if (!live) throw new Error('the driver cannot restore in place')
   const fingerprint = await live.fingerprint()
   await live.check(manifest, fingerprint, {})
-  const staged = await live.restoreAside(contextFor(), manifest, artifacts, { dir, choice: {} })
-  await live.swap(manifest, fingerprint, staged.oid, { context: contextFor(), source: artifacts, dir, choice: {} })
+  const staged = await live.stage(contextFor(), manifest, artifacts, { dir, choice: {} })
+  await live.commit(manifest, fingerprint, staged.stagedId, { context: contextFor(), source: artifacts, dir, choice: {} })
   await cluster.query('insert into orders values (101)')
   expect(await cluster.query('select count(*)::int as count from orders')).toEqual([{ count: 101 }])
 })

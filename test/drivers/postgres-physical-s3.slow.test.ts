@@ -63,9 +63,9 @@ test('stores the passphrase encrypted with age, and puts no secret in the manife
 
 test('the backup passes verification and has a recovery window', async () => {
   await withRestoredInstance(source, point, {}, async ({ target }) => {
-    const assertions = await source.driver.verify(quiet(), point, target, { depth: 'restore', assertions: [] })
-    expect(assertions.filter(({ ok }) => !ok)).toEqual([])
-    expect(assertions.map(({ name }) => name)).toContain('table public.orders')
+    const checks = await source.driver.verify(quiet(), point, target, { depth: 'restore', checks: [] })
+    expect(checks.filter(({ ok }) => !ok)).toEqual([])
+    expect(checks.map(({ name }) => name)).toContain('table public.orders')
     expect(await readFile(join(target.dir, 'data/postgresql.auto.conf'), 'utf8')).not.toContain(cipherPass)
   })
   expect((await source.driver.window()).windows).toMatchObject([{ timeline: 1, from: { label: point.reference?.label } }])
@@ -75,8 +75,8 @@ test('another host restores the backup from the manifest, the age identity and t
   const driver = createUnconfiguredDriver({ 'repo1-s3-key': s3.accessKeyId, 'repo1-s3-key-secret': s3.secretAccessKey })
   await withRestoredInstance(source, point, { driver }, async ({ target }, rows) => {
     expect(await rows('select count(*)::int as n from orders')).toEqual([{ n: 500 }])
-    const assertions = await driver.verify(quiet(), point, target, { depth: 'restore', assertions: [] })
-    expect(assertions.filter(({ ok }) => !ok)).toEqual([])
+    const checks = await driver.verify(quiet(), point, target, { depth: 'restore', checks: [] })
+    expect(checks.filter(({ ok }) => !ok)).toEqual([])
   })
 })
 

@@ -85,16 +85,16 @@ describe('a stale attempt that resumes', () => {
   beforeEach(() => cluster(dataDir, 'old'))
 
   it('does not stop the server or rename anything if it was abandoned', async () => {
-    const stillWanted = () => Promise.reject(new HoldfastError('CANCELLED', 'try 1 of swapIn was given up'))
-    const attempt = swapDataDirectory({ ...place, service: service('true') }, manifest, { made, ...yes, stillWanted }, quiet())
+    const requireCurrent = () => Promise.reject(new HoldfastError('CANCELLED', 'try 1 of commitRestore was given up'))
+    const attempt = swapDataDirectory({ ...place, service: service('true') }, manifest, { made, ...yes, requireCurrent }, quiet())
     await expect(attempt).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await called()).toEqual([])
     expect(await nameIn(dataDir)).toBe('old')
   })
 
   it('succeeds if another attempt has committed meanwhile', async () => {
-    const stillWanted = async () => void (await swapDataDirectory(place, manifest, { made, ...yes }, quiet()))
-    expect(await swapDataDirectory(place, manifest, { made, ...yes, stillWanted }, quiet())).toEqual({ kept })
+    const requireCurrent = async () => void (await swapDataDirectory(place, manifest, { made, ...yes }, quiet()))
+    expect(await swapDataDirectory(place, manifest, { made, ...yes, requireCurrent }, quiet())).toEqual({ kept })
     expect(await nameIn(dataDir)).toBe('new')
     expect(await nameIn(kept)).toBe('old')
   })

@@ -87,9 +87,9 @@ describe.skipIf(!lookUpProgram('postgres-17') || !lookUpProgram('pgbackrest-newe
     it('an earlier recovery point is verified with the programs of its own version', async () => {
       await withRestoredInstance(source, before, { driver }, async ({ target }, rows) => {
         expect(await rows('show server_version_num')).toEqual([{ server_version_num: expect.stringMatching(/^15/) }])
-        const assertions = await driver.verify(quiet(), before, target, { depth: 'full', assertions: [] })
-        expect(assertions.filter(({ ok }) => !ok)).toEqual([])
-        expect(assertions.map(({ name }) => name)).toContain('table public.orders')
+        const checks = await driver.verify(quiet(), before, target, { depth: 'full', checks: [] })
+        expect(checks.filter(({ ok }) => !ok)).toEqual([])
+        expect(checks.map(({ name }) => name)).toContain('table public.orders')
       })
     })
 
@@ -107,7 +107,7 @@ describe.skipIf(!lookUpProgram('postgres-17') || !lookUpProgram('pgbackrest-newe
     it('the preflight check rejects restoring the old version in place of the new version', async () => {
       const service = { stop: ['true'], start: ['true'] }
       const config = { ...source.config, dataDir: upgraded.dataDir, service }
-      const live = createPostgresPhysical(config, upgraded.connection()).live as InPlaceRestore
+      const live = createPostgresPhysical(config, upgraded.connection()).inPlace as InPlaceRestore
       await expect(live.check(before, await live.fingerprint())).rejects.toMatchObject({ code: 'VERSION_UNFIT', object: upgraded.dataDir })
     })
   },

@@ -41,7 +41,7 @@ afterAll(async () => {
 
 const engine = () => createPgbackrest({ configFile: source.configFile, stanza: STANZA })
 const archived = async () => (await engine().archive()).segments.map(({ wal }) => wal).sort()
-const failures = (assertions: { ok: boolean; name: string }[]) => assertions.filter(({ ok }) => !ok).map(({ name }) => name)
+const failures = (checks: { ok: boolean; name: string }[]) => checks.filter(({ ok }) => !ok).map(({ name }) => name)
 
 const backrestSessions = () => source.cluster.query(`select 1 from pg_stat_activity where application_name like 'pgBackRest%'`)
 
@@ -112,7 +112,7 @@ describe('backup', () => {
         code: 'ARCHIVE_UNHEALTHY',
         message: expect.stringMatching(/archive_command failed \d+ times/),
       })
-      const failing = (await source.driver.preflight(quiet())).findings.find(({ name }) => name === 'archiver')
+      const failing = (await source.driver.preflight(quiet())).checks.find(({ name }) => name === 'archiver')
       expect(failing).toMatchObject({
         ok: false,
         required: true,
@@ -174,16 +174,16 @@ describe('verification', () => {
     expect(Object.keys(manifest.content?.tables ?? {})).toEqual(['public."Odd name"', 'public.orders'])
     await withRestoredInstance(source, manifest, {}, async ({ target, stoppedAt }) => {
       expect(stoppedAt).toMatchObject({ paused: true, lsn: manifest.consistency.lsn, timeline: 1 })
-      const assertions = await source.driver.verify(quiet(), manifest, target, {
+      const checks = await source.driver.verify(quiet(), manifest, target, {
         depth: 'full',
-        assertions: [
+        checks: [
           { name: 'has orders', sql: 'select count(*) > 2000 from orders' },
           { name: 'asks a library that is preloaded', sql: 'select count(*) >= 0 from pg_stat_statements' },
           { name: 'is wrong', sql: 'select false' },
         ],
       })
-      expect(failures(assertions)).toEqual(['is wrong'])
-      expect(assertions.map(({ name }) => name)).toEqual(
+      expect(failures(checks)).toEqual(['is wrong'])
+      expect(checks.map(({ name }) => name)).toEqual(
         expect.arrayContaining([
           'restore point',
           'position',
@@ -200,9 +200,9 @@ describe('verification', () => {
   test('fails if one row was changed, and names the table', async () => {
     const manifest = points.get('loaded') as Manifest
     await withRestoredInstance(source, manifest, { promote: true }, async ({ target }, rows) => {
-      expect(failures(await source.driver.verify(quiet(), manifest, target, { depth: 'restore', assertions: [] }))).toEqual([])
+      expect(failures(await source.driver.verify(quiet(), manifest, target, { depth: 'restore', checks: [] }))).toEqual([])
       await rows(`update orders set note = 'altered' where id = 77`)
-      expect(failures(await source.driver.verify(quiet(), manifest, target, { depth: 'restore', assertions: [] }))).toEqual([
+      expect(failures(await source.driver.verify(quiet(), manifest, target, { depth: 'restore', checks: [] }))).toEqual([
         'table public.orders',
       ])
     })
@@ -215,9 +215,9 @@ describe('verification', () => {
     expect(manifest.warnings.join()).toMatch(/Cannot take the lock of barrier/)
     expect(manifest.content).toBeUndefined()
     await withRestoredInstance(source, manifest, {}, async ({ target }) => {
-      const assertions = await source.driver.verify(quiet(), manifest, target, { depth: 'restore', assertions: [] })
-      expect(failures(assertions)).toEqual([])
-      expect(assertions.map(({ name }) => name).join()).toMatch(/no barrier: contents not compared/)
+      const checks = await source.driver.verify(quiet(), manifest, target, { depth: 'restore', checks: [] })
+      expect(failures(checks)).toEqual([])
+      expect(checks.map(({ name }) => name).join()).toMatch(/no barrier: contents not compared/)
     })
   })
 

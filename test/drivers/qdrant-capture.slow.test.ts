@@ -29,7 +29,7 @@ const capture = async (request: BackupRequest, snapshot: SnapshotHandle) => {
     attempt: request.attempt,
     recipients: [identity.recipient],
   })
-  const captured = await stage.driver.capture(contextFor(), { ...request, snapshot }, sink)
+  const captured = await stage.driver.backup(contextFor(), { ...request, snapshot }, sink)
   return manifestOf('qdrant', request, captured, { qdrant: '1.19.0' })
 }
 const getFirstSnapshotName = async (collection: string) => {
@@ -55,7 +55,7 @@ describe('a snapshot download that is damaged', () => {
     await expect(capture(request, made)).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE', retryable: true })
     const manifest = await capture({ ...request, attempt: 2 }, made)
     await remove(request)
-    expect(failures(await stage.proof(manifest))).toEqual([])
+    expect(failures(await stage.verification(manifest))).toEqual([])
     expect(await leftOn(stage.client)).toEqual([])
   })
 
@@ -84,11 +84,11 @@ describe('a collection that changes during the backup', () => {
     expect(manifest.inventory?.['collection docs']).toMatchObject({ points: 61, sampled: 60 })
     expect(manifest.inventory?.['collection docs']).not.toHaveProperty('payloads')
     // The snapshot was taken before the writes.
-    const assertions = await stage.proof(manifest)
-    expect(failures(assertions)).toEqual([])
-    expect(assertions.find(({ name }) => name === 'sample of docs')).toMatchObject({ expected: '60 points equal' })
-    expect(assertions.find(({ name }) => name === 'content of docs')).toBeUndefined()
-    expect(assertions.find(({ name }) => name === 'content of images')).toBeDefined()
+    const checks = await stage.verification(manifest)
+    expect(failures(checks)).toEqual([])
+    expect(checks.find(({ name }) => name === 'sample of docs')).toMatchObject({ expected: '60 points equal' })
+    expect(checks.find(({ name }) => name === 'content of docs')).toBeUndefined()
+    expect(checks.find(({ name }) => name === 'content of images')).toBeDefined()
   })
 
   it('is verified in full if points were rewritten with the same values', async () => {
@@ -97,7 +97,7 @@ describe('a collection that changes during the backup', () => {
     await stage.client.upsert('images', { wait: true, points: [{ id: 3, vector: [3, 1, 2, 3 / 7], payload: { n: 3 } }] })
     const manifest = await capture(request, made)
     expect(manifest.warnings).toEqual([])
-    expect(failures(await stage.proof(manifest))).toEqual([])
+    expect(failures(await stage.verification(manifest))).toEqual([])
   })
 
   it('is verified against a range of counts if it changed while the snapshot was created', async () => {
@@ -111,10 +111,10 @@ describe('a collection that changes during the backup', () => {
     const manifest = await capture(request, made)
     await remove(request)
     expect(manifest.inventory?.['collection images']).toMatchObject({ 'points from': 20, 'points to': 21 })
-    expect(failures(await stage.proof(manifest))).toEqual([])
+    expect(failures(await stage.verification(manifest))).toEqual([])
     const few = structuredClone(manifest)
     Object.assign(few.inventory?.['collection images'] ?? {}, { 'points from': 22, 'points to': 23 })
-    expect(failures(await stage.proof(few)).map(({ name, expected }) => [name, expected.split(',')[0]])).toEqual([
+    expect(failures(await stage.verification(few)).map(({ name, expected }) => [name, expected.split(',')[0]])).toEqual([
       ['collection images', 'points 22 to 23'],
     ])
   })
@@ -127,7 +127,7 @@ describe('a collection that changes during the backup', () => {
     await remove(request)
     expect(manifest.omissions).toMatchObject([{ cause: 'vanished', names: ['images'] }])
     expect(Object.keys(manifest.inventory ?? {}).filter((name) => name.includes('images'))).toEqual([])
-    expect(failures(await stage.proof(manifest))).toEqual([])
+    expect(failures(await stage.verification(manifest))).toEqual([])
     expect(await leftOn(stage.client)).toEqual([])
   })
 })
@@ -152,7 +152,7 @@ it('a collection larger than digestUpTo is verified by a sample', async () => {
   expect(manifest.warnings).toEqual([expect.stringContaining('docs has more than 60 points')])
   expect(manifest.inventory?.['collection docs']).toMatchObject({ points: 61, sampled: 30 })
   expect(manifest.inventory?.['export of docs']).toMatchObject({ points: 61 })
-  expect(failures(await stage.proof(manifest))).toEqual([])
+  expect(failures(await stage.verification(manifest))).toEqual([])
 })
 
 it('a failed export is recorded as an omission, or fails the backup if the export is required', async () => {
@@ -194,7 +194,7 @@ it('a snapshot that the server cannot unpack fails verification, and the upload 
   const sink = createArtifactSink({ store, prefix: 'holdfast/v1/vectors/damaged/data/', attempt: 1, recipients: [identity.recipient] })
   const artifact = await sink.storeBytes({ part: 'collections/docs/snapshot', role: 'snapshot', required: true, bytes: noise })
   const damaged = { ...manifest, artifacts: [artifact, ...manifest.artifacts.filter(({ part }) => part !== artifact.part)] }
-  const red = failures(await stage.proof(damaged))
+  const red = failures(await stage.verification(damaged))
   expect(red.map(({ name, actual }) => [name, actual])).toEqual([['load of docs', expect.stringContaining('failed to unpack')]])
   expect(await leftOn(stage.client)).toEqual([])
   expect(await stage.snapshotFiles()).toEqual([])
@@ -209,11 +209,11 @@ it('a server read error fails verification, but a busy server causes a retryable
   const manifest = await stage.initialPoint()
   const scrolled = { method: 'POST', path: '/collections/holdfast_scratch_*_images/points/scroll' } as const
   await stage.server.fail({ ...scrolled, status: 500, error: 'Service internal error: corrupted' })
-  expect(failures(await stage.proof(manifest)).map(({ name, actual }) => [name, actual])).toEqual([
+  expect(failures(await stage.verification(manifest)).map(({ name, actual }) => [name, actual])).toEqual([
     ['content of images', expect.stringContaining('corrupted')],
   ])
   await stage.server.fail({ ...scrolled, status: 503 })
-  await expect(stage.proof(manifest)).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE', retryable: true })
+  await expect(stage.verification(manifest)).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE', retryable: true })
 })
 
 it('a server without collections can be backed up, but preflight fails if an included collection is missing', async () => {
@@ -221,8 +221,8 @@ it('a server without collections can be backed up, but preflight fails if an inc
   const manifest = await stage.point()
   expect(manifest.inventory).toEqual({ aliases: { count: 0, digest: expect.any(String) } })
   await stage.configure({ collections: { include: ['docs'] } })
-  const { findings } = await stage.driver.preflight(contextFor())
-  expect(findings.filter(({ ok, required }) => required && !ok).map(({ detail }) => detail)).toEqual(['there is no collection docs'])
+  const { checks } = await stage.driver.preflight(contextFor())
+  expect(checks.filter(({ ok, required }) => required && !ok).map(({ detail }) => detail)).toEqual(['there is no collection docs'])
 })
 
 it('does not delete snapshots that Holdfast did not create', async () => {

@@ -167,7 +167,7 @@ describe('snapshots of a killed worker', () => {
 describe('a restore for verification', () => {
   it('recreates nothing if a stale attempt resumes after the instance was destroyed', async () => {
     const manifest = await stage.initialPoint()
-    const dir = join(stage.scratchRoot, 'proof-1')
+    const dir = join(stage.scratchRoot, 'verify-1')
     const frozen = withHookBeforeStreamEnd(() => stage.driver.destroy({ dir }))
     await expect(stage.driver.restore(contextFor(), manifest, frozen, { dir })).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await leftOn(stage.client)).toEqual([])
@@ -176,7 +176,7 @@ describe('a restore for verification', () => {
 
   it('is cleaned up from the record in its directory, even if it was only partly created', async () => {
     const manifest = await stage.initialPoint()
-    const dir = join(stage.scratchRoot, 'proof-2')
+    const dir = join(stage.scratchRoot, 'verify-2')
     await stage.driver.restore(contextFor(), manifest, stage.artifacts(), { dir })
     // Simulate a partial restore: the server has the uploaded snapshot, but not the collection.
     const [made = ''] = (await leftOn(stage.client)).filter((name) => name.startsWith('holdfast_scratch_') && name.endsWith('_docs'))
@@ -234,10 +234,10 @@ describe('restoring Qdrant in place', () => {
     const manifest = await stage.initialPoint()
     await stage.client.delete('docs', { wait: true, points: [1] })
     const before = await contentsOf(stage.client)
-    const { remove: removeAside } = await stage.aside(manifest)
+    const { remove: rollback } = await stage.aside(manifest)
     expect((await leftOn(stage.client)).length).toBeGreaterThan(0)
-    await removeAside()
-    await removeAside()
+    await rollback()
+    await rollback()
     expect(await leftOn(stage.client)).toEqual([])
     expect(await contentsOf(stage.client)).toBe(before)
   })
@@ -245,9 +245,9 @@ describe('restoring Qdrant in place', () => {
   it('does not remove a staged collection once an alias points to it', async () => {
     await stage.client.updateCollectionAliases({ actions: [{ create_alias: { alias_name: 'live', collection_name: 'docs' } }] })
     const manifest = await stage.point()
-    const { swap, remove: removeAside } = await stage.aside(manifest, { parts: ['docs'] })
+    const { swap, remove: rollback } = await stage.aside(manifest, { parts: ['docs'] })
     await swap()
-    await removeAside()
+    await rollback()
     expect(await stage.client.count('live', { exact: true })).toEqual({ count: 61 })
   })
 
@@ -263,7 +263,7 @@ describe('restoring Qdrant in place', () => {
 
   it('rejects a missing, outdated or wrong fingerprint', async () => {
     const manifest = await stage.initialPoint()
-    const live = stage.driver.live
+    const live = stage.driver.inPlace
     await expect(live?.check(manifest, '')).rejects.toMatchObject({
       code: 'CONFIRM_MISMATCH',
       details: { fingerprint: expect.stringMatching(/^127\.0\.0\.1:\d+\/\d+\/[0-9a-f]{12}$/) },
@@ -272,7 +272,7 @@ describe('restoring Qdrant in place', () => {
     await live?.check(manifest, confirm)
     await stage.client.createCollection('another', { vectors: { size: 2, distance: 'Dot' } })
     await expect(live?.check(manifest, confirm)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
-    const swapping = live?.swap(manifest, confirm.replace(/\/\d+\//, '/1/'), '[]', {
+    const swapping = live?.commit(manifest, confirm.replace(/\/\d+\//, '/1/'), '[]', {
       context: contextFor(),
       source: stage.artifacts(),
       dir: stage.scratchRoot,

@@ -31,7 +31,7 @@ describe('an API key', () => {
 
   it('authenticates requests and is not written to the manifest', async () => {
     const manifest = await stage.point()
-    expect(failures(await stage.proof(manifest))).toEqual([])
+    expect(failures(await stage.verification(manifest))).toEqual([])
     expect(JSON.stringify(manifest)).not.toContain(KEY)
   })
 
@@ -56,7 +56,7 @@ describe('an API key', () => {
     const { target } = await stage.driver.restore(contextFor(), manifest, stage.artifacts(), { dir })
     expect(target.connection).toBe(other.url)
     expect(await leftOn(stage.client)).toEqual([])
-    expect(failures(await stage.driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
+    expect(failures(await stage.driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
     await stage.driver.destroy({ dir })
     expect(await leftOn(clientOf(other.url, 'of the other'))).toEqual([])
   })
@@ -93,7 +93,7 @@ describe('a server with TLS', () => {
 
   it('is trusted for downloads and uploads if its CA is configured', async () => {
     await stage.configure({ tls: { caFile } }, url)
-    expect(failures(await stage.proof(await stage.point()))).toEqual([])
+    expect(failures(await stage.verification(await stage.point()))).toEqual([])
   })
 
   it('is rejected if its CA is not configured', async () => {
@@ -140,8 +140,8 @@ describe('a cluster with several nodes', () => {
 
   it('fails preflight if two addresses belong to the same node', async () => {
     await stage.configure({}, [stage.server.url, stage.server.url.replace('127.0.0.1', 'localhost')])
-    const { findings } = await stage.driver.preflight(contextFor())
-    expect(findings.filter(({ ok, required }) => required && !ok)).toEqual([
+    const { checks } = await stage.driver.preflight(contextFor())
+    expect(checks.filter(({ ok, required }) => required && !ok)).toEqual([
       expect.objectContaining({ name: 'nodes', detail: 'the source has 2 addresses, for 1 of the 2 nodes of the cluster' }),
     ])
   })
@@ -149,10 +149,10 @@ describe('a cluster with several nodes', () => {
   it('needs a scratch server to verify snapshots, but can be verified from the export', async () => {
     await stage.configure({}, [stage.server.url, second.url])
     const manifest = await stage.point()
-    await expect(stage.proof(manifest)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'scratch.url' })
+    await expect(stage.verification(manifest)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'scratch.url' })
     const dir = join(stage.scratchRoot, 'export')
     const { target } = await stage.driver.restore(contextFor(), manifest, stage.artifacts(), { dir, choice: { mode: 'upsert' } })
-    expect(failures(await stage.driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
+    expect(failures(await stage.driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
     await stage.driver.destroy({ dir })
   })
 

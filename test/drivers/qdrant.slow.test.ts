@@ -35,7 +35,7 @@ async function openHarness(given: string): Promise<DriverHarness> {
     state: () => contentsOf(client, [NAMES.rich, NAMES.plain]),
     leftovers: () => leftOn(client),
     alive: async (dir) => (await made()).length > 0 || (await readdir(dir).catch(() => [])).length > 0,
-    assertions: {
+    checks: {
       holds: {
         name: 'points of Rom',
         collection: NAMES.rich,

@@ -15,7 +15,7 @@ let source: ClusterSource
 let manifest: Manifest
 let before: string
 const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-const liveOf = async (more?: object) => (await source.driver(more)).live as InPlaceRestore
+const liveOf = async (more?: object) => (await source.driver(more)).inPlace as InPlaceRestore
 const kept = async () => (await readdir(join(source.dir, 'cluster'))).filter((name) => name.includes('.pre_restore_')).sort()
 const waitForContentsOnAllNodes = async (contents: string) => {
   for (const node of source.cluster.nodes)
@@ -52,9 +52,9 @@ describe('restoring a Raft cluster in place', () => {
     const confirm = await live.fingerprint()
     await live.check(manifest, confirm)
     const changed = await source.contents()
-    const { oid } = await live.restoreAside(contextFor(), manifest, artifacts())
+    const { stagedId } = await live.stage(contextFor(), manifest, artifacts())
     expect(await source.contents()).toBe(changed)
-    const swapped = await live.swap(manifest, confirm, oid)
+    const swapped = await live.commit(manifest, confirm, stagedId)
     for (const node of source.cluster.nodes) expect(await source.contents(node)).toBe(before)
     await put(await source.leader(), 'orders/3', 'after')
     expect((await kept()).map((name) => name.replace(/\d{8}_\d{6}$/, ''))).toEqual(
@@ -64,8 +64,8 @@ describe('restoring a Raft cluster in place', () => {
     expect(dirname(swapped.keptAs ?? '')).toBe(join(source.dir, 'cluster'))
 
     // Repeating the commit changes nothing. This happens if a worker is killed just after it finished.
-    expect(await live.swap(manifest, confirm, oid)).toEqual(swapped)
-    await live.removeAside(manifest)
+    expect(await live.commit(manifest, confirm, stagedId)).toEqual(swapped)
+    await live.rollback(manifest)
     expect(await source.contents()).toContain('orders/3=after')
     expect(await source.leftovers()).toEqual(await kept())
   })
@@ -83,13 +83,13 @@ describe('restoring a Raft cluster in place', () => {
 describe('an incomplete commit', { timeout: 240_000 }, () => {
   let live: InPlaceRestore
   let confirm: string
-  let oid: string | undefined
+  let stagedId: string | undefined
   let changed: string
   beforeEach(async () => {
     live = await liveOf()
     confirm = await live.fingerprint()
     changed = await source.contents()
-    oid = (await live.restoreAside(contextFor(), manifest, artifacts())).oid
+    stagedId = (await live.stage(contextFor(), manifest, artifacts())).stagedId
   })
   const cluster = () => join(source.dir, 'cluster')
 
@@ -99,7 +99,9 @@ describe('an incomplete commit', { timeout: 240_000 }, () => {
     const raft = join(cluster(), 'node-2', 'raft')
     const shell = ['sh', '-c', `sh -c "$0" && case "$0" in *touch*) mkdir -p ${raft}/log;; esac`]
     const spoiled = await liveOf({ nodes: { ...nodes, 'node-2': { ...nodes['node-2'], shell } } })
-    await expect(spoiled.swap(manifest, confirm, oid)).rejects.toMatchObject({ message: expect.stringContaining('Cannot clear node-2') })
+    await expect(spoiled.commit(manifest, confirm, stagedId)).rejects.toMatchObject({
+      message: expect.stringContaining('Cannot clear node-2'),
+    })
     await waitForContentsOnAllNodes(changed)
     expect(await live.fingerprint()).toBe(confirm)
     expect(await kept()).toEqual([])
@@ -115,13 +117,13 @@ describe('an incomplete commit', { timeout: 240_000 }, () => {
       },
     }
     const spoiled = await liveOf({ nodes: { ...nodes, 'node-3': broken } })
-    await expect(spoiled.swap(manifest, confirm, oid)).rejects.toMatchObject({
+    await expect(spoiled.commit(manifest, confirm, stagedId)).rejects.toMatchObject({
       code: 'VERIFY_FAILED',
       message: expect.stringContaining('the old data was put back'),
     })
     await waitForContentsOnAllNodes(changed)
     expect(await kept()).toEqual([])
-    await live.removeAside(manifest)
+    await live.rollback(manifest)
     expect(await source.leftovers()).toEqual([])
   })
 
@@ -129,7 +131,7 @@ describe('an incomplete commit', { timeout: 240_000 }, () => {
     beforeEach(async () => {
       const [first, second] = source.cluster.nodes
       const stamp = '20260101_000000'
-      await writeFile(join(cluster(), 'node-1.restore-under-way.json'), JSON.stringify({ made: oid, confirm, stamp }))
+      await writeFile(join(cluster(), 'node-1.restore-under-way.json'), JSON.stringify({ made: stagedId, confirm, stamp }))
       for (const { id } of source.cluster.nodes)
         await run({ program: source.config().nodes[`node-${id}`]?.service?.stop[0] ?? '', args: ['stop', join(cluster(), `node-${id}`)] })
       // Simulate a kill after all data of the first node and half the data of the second node were moved.
@@ -141,15 +143,15 @@ describe('an incomplete commit', { timeout: 240_000 }, () => {
     })
 
     it('is completed by the next attempt', async () => {
-      await live.swap(manifest, confirm, oid)
+      await live.commit(manifest, confirm, stagedId)
       await waitForContentsOnAllNodes(before)
       expect(await kept()).toHaveLength(3)
     })
 
     it('can be rolled back idempotently', async () => {
-      await live.removeAside(manifest)
+      await live.rollback(manifest)
       await waitForContentsOnAllNodes(changed)
-      await live.removeAside(manifest)
+      await live.rollback(manifest)
       expect(await live.fingerprint()).toBe(confirm)
       expect(await source.leftovers()).toEqual([])
     })
@@ -172,13 +174,13 @@ it('restores a lost cluster on new machines with different addresses, using only
     const log = join(dir, 'provisioned')
     const live = (
       await next.driver({ provision: ['sh', '-c', 'mkdir -p "$2" && echo "$0 $1" >> "$3"', '{node}', '{addr}', '{dataDir}', log] })
-    ).live as InPlaceRestore
+    ).inPlace as InPlaceRestore
     const confirm = await live.fingerprint()
     expect(confirm).toMatch(/:absent$/)
     await live.check(manifest, confirm)
     const artifacts = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-    const { oid } = await live.restoreAside(contextFor(), manifest, artifacts)
-    await live.swap(manifest, confirm, oid)
+    const { stagedId } = await live.stage(contextFor(), manifest, artifacts)
+    await live.commit(manifest, confirm, stagedId)
     expect((await readFile(log, 'utf8')).trim().split('\n')).toEqual(
       next.cluster.nodes.map(({ id, url }) => `node-${id} ${new URL(url).host}`),
     )

@@ -105,7 +105,7 @@ describe('a hot snapshot', () => {
     onTestFinished(() => writeFile(file, original))
     await writeFile(file, original.replace('value 7', 'valve 7'))
     const sink = { store: never, storeFile: never, storeStream: never, storeBytes: never }
-    await expect(driver.capture(context, { ...request, ...(snapshot && { snapshot }) }, sink)).rejects.toMatchObject({ code: 'INTEGRITY' })
+    await expect(driver.backup(context, { ...request, ...(snapshot && { snapshot }) }, sink)).rejects.toMatchObject({ code: 'INTEGRITY' })
     await driver.removeSnapshot?.(context, request.id)
     expect(await source.leftovers()).toEqual([])
   })
@@ -131,9 +131,9 @@ describe('a cold backup', () => {
     expect(manifest.warnings).toEqual([])
     const artifacts = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const { target } = await driver.restore(contextFor(), manifest, artifacts, { dir: join(scratch, 'cold') })
-    const proof = await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] })
-    expect(failures(proof)).toEqual([])
-    expect(proof.find(({ name }) => name === 'total_entries')).toMatchObject({ expected: `${entries}`, actual: `${entries}` })
+    const verification = await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
+    expect(failures(verification)).toEqual([])
+    expect(verification.find(({ name }) => name === 'total_entries')).toMatchObject({ expected: `${entries}`, actual: `${entries}` })
     expect(await readdir(join(target.dir, 'data', 'store'))).toEqual(['kv.db'])
     await driver.destroy({ dir: target.dir })
   })
@@ -143,16 +143,16 @@ describe('a cold backup', () => {
     const manifest = await takePoint(offline, repository, cold())
     const artifacts = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const { target } = await offline.restore(contextFor(), manifest, artifacts, { dir: join(scratch, 'offline') })
-    const asked = { depth: 'full', assertions: [{ name: 'orders', query: 'SELECT COUNT(*) FROM orders', equals: '20' }] } as const
-    const proof = await offline.verify(contextFor(), manifest, target, asked)
-    expect(proof.map(({ name, ok }) => [name, ok])).toEqual([
+    const asked = { depth: 'full', checks: [{ name: 'orders', query: 'SELECT COUNT(*) FROM orders', equals: '20' }] } as const
+    const verification = await offline.verify(contextFor(), manifest, target, asked)
+    expect(verification.map(({ name, ok }) => [name, ok])).toEqual([
       ['files', true],
       ['checksum', true],
       ['verify-checksums', true],
       ['node', true],
       ['orders', false],
     ])
-    expect(proof.find(({ name }) => name === 'node')?.actual).toContain('no scratch.start')
+    expect(verification.find(({ name }) => name === 'node')?.actual).toContain('no scratch.start')
     await offline.destroy({ dir: target.dir })
   })
 
@@ -271,7 +271,7 @@ it('a cluster of one node passes the preflight, and can be backed up online and 
   onTestFinished(() => single.remove())
   await fill(single.cluster)
   const alone = await single.driver()
-  expect((await alone.preflight(contextFor())).findings.filter(({ ok, required }) => required && !ok)).toEqual([])
+  expect((await alone.preflight(contextFor())).checks.filter(({ ok, required }) => required && !ok)).toEqual([])
   for (const request of [nextRequest(), cold()]) expect((await takePoint(alone, repository, request)).artifacts).not.toEqual([])
 })
 
@@ -362,14 +362,14 @@ describe('expiring snapshots on the nodes', () => {
     const third = await takePoint(driver, repository, nextRequest())
     const [one = '', two = '', three = ''] = [first, second, third].map(({ consistency }) => consistency.snapshot ?? '')
     expect(await names()).toEqual([one, two, three])
-    const clean = (dryRun = false) => driver.expireSnapshots?.(contextFor(), { keep: '7d', good: [first, third], dryRun })
-    expect(await clean()).toEqual({ removed: 0, unproved: 0 })
+    const clean = (dryRun = false) => driver.expireSnapshots?.(contextFor(), { keep: '7d', verified: [first, third], dryRun })
+    expect(await clean()).toEqual({ removed: 0, unverified: 0 })
     // Set modification times one second apart. With equal times, the directory order would decide which snapshot is the newest.
     for (const [age, name] of [one, two, three].entries()) await utimes(join(folder, name), age + 1, age + 1)
-    expect(await clean(true)).toEqual({ removed: 1, unproved: 1 })
+    expect(await clean(true)).toEqual({ removed: 1, unverified: 1 })
     expect(await names()).toEqual([one, two, three])
-    expect(await clean()).toEqual({ removed: 1, unproved: 1 })
+    expect(await clean()).toEqual({ removed: 1, unverified: 1 })
     expect(await names()).toEqual([two, three])
-    expect(await clean()).toEqual({ removed: 0, unproved: 1 })
+    expect(await clean()).toEqual({ removed: 0, unverified: 1 })
   })
 })

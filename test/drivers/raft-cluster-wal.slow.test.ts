@@ -164,7 +164,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     const damage = async (store: MemoryStore) => store.overwrite(key, (await readObject(store, key)).fill(0, 9, 12))
     await damage(shop.store)
     const places = async () => [shop, { ...shop, store: copy, copyIn: 'dr' }]
-    const wiring = { source: 'orders', archive: async () => ({ ...shop, places }) }
+    const wiring = { source: 'orders', archive: async () => ({ ...shop, replicas: places }) }
     const named = await createDriver(source.config({ wal: { archive: 'shop' } }), wiring)
     const { target, warnings } = await named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: { latest: true } })
     expect(warnings).toEqual([expect.stringMatching(/\.zst\.age has .*; it was read from dr$/)])
@@ -213,7 +213,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
   })
 
   it('works from replicas of the recovery point and the WAL alone, and rejects a target beyond the replica', async () => {
-    const dir = join(root, 'copies')
+    const dir = join(root, 'replicas')
     for (const folder of ['hot', 'dr', 'scratch']) await mkdir(join(dir, folder), { recursive: true })
     const { identity } = repository
     const config = configSchema.parse({
@@ -221,7 +221,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
       encryption: { recipients: [identity.recipient], identityFile: identity.file, check: false },
       signing: { keyId: SIGNING.keyId, publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
       archives: { shop: { repository: 'hot' } },
-      sources: { orders: { ...source.config({ wal: { archive: 'shop' } }), copies: ['dr'], scratchDir: join(dir, 'scratch') } },
+      sources: { orders: { ...source.config({ wal: { archive: 'shop' } }), replicas: ['dr'], scratchDir: join(dir, 'scratch') } },
     })
     const hot = await createFolderStore(join(dir, 'hot'))
     for (const { key } of manifest.artifacts) await hot.put(key, await readObject(repository.store, key), { ifAbsent: true })
@@ -239,15 +239,24 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
 
     const services = createServices(config, {} as never)
     const copies = createReplicationActivities(services)
-    await inActivity(() => copies.copyPoint({ source: 'orders', to: 'dr', id: manifest.id }))
-    expect(await inActivity(() => copies.copyLogs({ source: 'orders', to: 'dr' }))).toMatchObject([{ archive: 'shop' }])
+    await inActivity(() => copies.replicatePoint({ source: 'orders', to: 'dr', id: manifest.id }))
+    expect(await inActivity(() => copies.replicateLogs({ source: 'orders', to: 'dr' }))).toMatchObject([{ archive: 'shop' }])
     await rename(join(dir, 'hot'), join(dir, 'hot-gone'))
 
     // Create new services, like a worker that starts after the primary repository was lost.
     const later = createPitrActivities(createServices(config, {} as never))
     const recover = async (to: PitrTarget) => {
       const { repository, ...base } = await inActivity(() => later.planRecovery({ source: 'orders', target: to }))
-      const input = { source: 'orders', target: to, into: 'beside', tables: [], base, instance: 'pitr-copy', workflowId: 'w', runId: 'r' }
+      const input = {
+        source: 'orders',
+        target: to,
+        into: 'new-instance',
+        tables: [],
+        base,
+        instance: 'pitr-copy',
+        workflowId: 'w',
+        runId: 'r',
+      }
       return inActivity(() => later.recoverToPoint({ ...input, ...(repository !== undefined && { repository }) }))
     }
     const report = await recover({ time })
@@ -266,14 +275,14 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
 
   // Last, because it replaces the data and the archive of the cluster.
   it('restores the live cluster in place only after a new archive is configured for later WAL', async () => {
-    const live = driver.live as InPlaceRestore
+    const live = driver.inPlace as InPlaceRestore
     const confirm = await live.fingerprint()
     const choice = { to: wanted.time }
     await expect(live.check(manifest, confirm, choice)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: archive })
     const next = `${archive}-2`
     await mkdir(next)
     const moved = await source.driver({ wal: { dir: next } })
-    const over = moved.live as InPlaceRestore
+    const over = moved.inPlace as InPlaceRestore
     await expect(over.check(manifest, confirm, choice)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'node-1' })
     for (const { dir } of source.cluster.nodes) {
       const file = join(dir, 'etc', 'config.toml')
@@ -281,8 +290,8 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     }
     await over.check(manifest, confirm, choice)
     const held = (await readdir(archive)).sort()
-    const { oid } = await over.restoreAside(contextFor(), manifest, artifacts(), { dir: scratch(), choice })
-    await over.swap(manifest, confirm, oid, {
+    const { stagedId } = await over.stage(contextFor(), manifest, artifacts(), { dir: scratch(), choice })
+    await over.commit(manifest, confirm, stagedId, {
       context: contextFor(),
       source: artifacts(),
       dir: scratch(),

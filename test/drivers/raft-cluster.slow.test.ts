@@ -32,7 +32,7 @@ async function openHarness(): Promise<DriverHarness> {
         () => true,
         () => false,
       ),
-    assertions: {
+    checks: {
       holds: { name: 'orders', query: 'SELECT COUNT(*) FROM orders', equals: '20' },
       red: [
         { name: 'another number', query: 'SELECT COUNT(*) FROM orders', equals: '21' },

@@ -65,8 +65,8 @@ function activities(): Fakes {
     encryption: { recipients: [] },
   }
   const services = { config: config as unknown as Config, store: async () => store } as unknown as Services
-  const { writeEvidence } = failoverGroupFakes()
-  return withFailureConversion({ ...createFailoverActivities(services), ...createHostActivities(services), writeEvidence } as Fakes)
+  const { writeAuditRecord } = failoverGroupFakes()
+  return withFailureConversion({ ...createFailoverActivities(services), ...createHostActivities(services), writeAuditRecord } as Fakes)
 }
 
 let count = 0

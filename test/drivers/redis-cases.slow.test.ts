@@ -37,10 +37,10 @@ describe('redis', () => {
   const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   /** Restores and verifies the recovery point. Returns the failed checks. */
   const restoreAndVerify = async (driver: SourceDriver, manifest: Manifest, command?: string[], equals = '') => {
-    const place = join(dir, 'proof')
+    const place = join(dir, 'verification')
     const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir: place })
-    const assertions = command ? [{ name: 'asked', command, equals }] : []
-    const found = await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions })
+    const checks = command ? [{ name: 'asked', command, equals }] : []
+    const found = await driver.verify(contextFor(), manifest, target, { depth: 'full', checks })
     await driver.destroy({ dir: place })
     return failures(found)
   }
@@ -150,11 +150,11 @@ describe('redis', () => {
     const manifest = await take(driver)
     expect(Object.keys(manifest.inventory ?? {})).toEqual(['rdb'])
     expect(await restoreAndVerify(driver, manifest, ['LLEN', 'jobs'], '300')).toEqual([])
-    const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir: join(dir, 'proof') })
+    const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir: join(dir, 'verification') })
     await withRedis(target.connection, (client) =>
       client.config('SET', 'replica-read-only', 'no').then(() => client.set('user:7', 'nobody')),
     )
-    expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toMatchObject([
+    expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toMatchObject([
       { name: 'content' },
     ])
     await driver.destroy(target)
@@ -188,7 +188,7 @@ describe('redis', () => {
     await fillRedis(server.url)
     const driver = await over()
     const manifest = await take(driver)
-    const place = join(dir, 'proof')
+    const place = join(dir, 'verification')
     const source = artifacts()
     const damaged = {
       ...source,
@@ -199,7 +199,7 @@ describe('redis', () => {
       },
     }
     const { target } = await driver.restore(contextFor(), manifest, damaged, { dir: place })
-    const red = failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))
+    const red = failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))
     expect(red.map(({ name }) => name)).toEqual(['engine', 'redis-check-rdb'])
     await expect(driver.restore(contextFor(), manifest, damaged, { dir: place, promote: true })).rejects.toMatchObject({
       code: 'PROCESS_FAILED',
@@ -267,7 +267,7 @@ describe('redis', () => {
     const rights = /^ACL SETUSER holdfast (.*)$/m.exec(await readFile('src/drivers/redis/README.md', 'utf8'))?.[1]?.split(' ') ?? []
     await ask(server.url, 'ACL', 'SETUSER', 'holdfast', ...rights.map((right) => (right.startsWith('>') ? '>sesame' : right)))
     const driver = await over({ username: 'holdfast', password: 'sesame' })
-    expect((await driver.preflight(contextFor())).findings.filter(({ ok }) => !ok)).toEqual([])
+    expect((await driver.preflight(contextFor())).checks.filter(({ ok }) => !ok)).toEqual([])
     expect(await restoreAndVerify(driver, await take(driver))).toEqual([])
     await ask(server.url, 'ACL', 'SETUSER', 'holdfast', '-acl|list', '-info')
     await expect(driver.preflight(contextFor())).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('info') })
@@ -279,10 +279,10 @@ describe('redis', () => {
     const manifest = await take(driver)
     await ask(server.url, 'ACL', 'DELUSER', 'reader')
     const place = { dir: join(dir, 'restore-1'), choice: { parts: ['acl'] } }
-    const confirm = (await driver.live?.fingerprint()) ?? ''
-    await driver.live?.check(manifest, confirm, place.choice)
-    await driver.live?.restoreAside(contextFor(), manifest, artifacts(), place)
-    const swapped = await driver.live?.swap(manifest, confirm, undefined, { context: contextFor(), source: artifacts(), ...place })
+    const confirm = (await driver.inPlace?.fingerprint()) ?? ''
+    await driver.inPlace?.check(manifest, confirm, place.choice)
+    await driver.inPlace?.stage(contextFor(), manifest, artifacts(), place)
+    const swapped = await driver.inPlace?.commit(manifest, confirm, undefined, { context: contextFor(), source: artifacts(), ...place })
     expect(swapped?.notes?.join()).toContain('default, reader')
     expect(String(await ask(server.url, 'ACL', 'LIST'))).toMatch(/user reader on .*#[0-9a-f]{64} ~read:\* .*\+@read \(~more:\* .*\+get\)/)
     await withRedis(`redis://reader:offen%20sesam@127.0.0.1:${server.port}`, async (client) => {
@@ -294,7 +294,7 @@ describe('redis', () => {
   it('preflight rejects a disconnected replica, outdated programs and cluster mode', async () => {
     await ask(server.url, 'REPLICAOF', '127.0.0.1', '1')
     const red = async (driver: SourceDriver) =>
-      (await driver.preflight(contextFor())).findings.filter(({ ok, required }) => required && !ok).map(({ name }) => name)
+      (await driver.preflight(contextFor())).checks.filter(({ ok, required }) => required && !ok).map(({ name }) => name)
     expect(await red(await over())).toEqual(['replica'])
     await ask(server.url, 'REPLICAOF', 'NO', 'ONE')
     const script = join(dir, 'old')

@@ -45,12 +45,12 @@ describe('restoring Redis in place', () => {
     await rm(scratchDir, { recursive: true, force: true })
   })
 
-  const live = (): InPlaceRestore => driver.live as InPlaceRestore
+  const live = (): InPlaceRestore => driver.inPlace as InPlaceRestore
   const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   const place = (choice: DriverRestoreOptions = {}) => ({ dir: join(scratchDir, 'restore-1'), choice })
-  const aside = async () => (await live().restoreAside(contextFor(), manifest, artifacts(), place())).oid ?? ''
-  const swap = (confirm: string, oid: string, context: DriverContext = contextFor()) =>
-    live().swap(manifest, confirm, oid, { context, source: artifacts(), ...place() })
+  const aside = async () => (await live().stage(contextFor(), manifest, artifacts(), place())).stagedId ?? ''
+  const swap = (confirm: string, stagedId: string, context: DriverContext = contextFor()) =>
+    live().commit(manifest, confirm, stagedId, { context, source: artifacts(), ...place() })
   const replication = async () => String(await ask(server.url, 'INFO', 'replication'))
   const setting = async (name: string) => ((await ask(server.url, 'CONFIG', 'GET', name)) as string[])[1]
   const running = async () => (await processesIn(scratchDir)).filter(({ cwd }) => !cwd.endsWith('/server'))
@@ -72,9 +72,9 @@ describe('restoring Redis in place', () => {
   it('restores all data without a restart, and the data survives a restart through the append-only file', async () => {
     const confirm = await live().fingerprint()
     await live().check(manifest, confirm)
-    const oid = await aside()
+    const stagedId = await aside()
     expect(await ask(server.url, 'GET', 'later')).toBe('goes')
-    expect(await swap(confirm, oid)).toMatchObject({ database: `127.0.0.1:${server.port}` })
+    expect(await swap(confirm, stagedId)).toMatchObject({ database: `127.0.0.1:${server.port}` })
     expect(await contentsOf(server.url)).toBe(before)
     expect(await ask(server.url, 'FUNCTION', 'LIST')).toHaveLength(1)
     expect(await setting('masterauth')).toBe('')
@@ -86,11 +86,11 @@ describe('restoring Redis in place', () => {
 
   it('keeps later writes if the commit is repeated', async () => {
     const confirm = await live().fingerprint()
-    const oid = await aside()
-    await swap(confirm, oid)
+    const stagedId = await aside()
+    await swap(confirm, stagedId)
     await ask(server.url, 'SET', 'after', 'stays')
-    await swap(confirm, oid)
-    await live().removeAside(manifest, place())
+    await swap(confirm, stagedId)
+    await live().rollback(manifest, place())
     expect(await ask(server.url, 'GET', 'after')).toBe('stays')
     expect(await replication()).toContain('role:master')
   })
@@ -117,27 +117,27 @@ describe('restoring Redis in place', () => {
     for (const phase of ['replicate', 'fetch', 'compare']) {
       await ask(server.url, 'SET', 'later', phase)
       const confirm = await live().fingerprint()
-      const oid = await aside()
+      const stagedId = await aside()
       await expect(
         swap(
           confirm,
-          oid,
+          stagedId,
           contextFor((progress) => progress.phase === phase),
         ),
         phase,
       ).rejects.toMatchObject({ code: 'CANCELLED' })
-      await swap(confirm, oid)
+      await swap(confirm, stagedId)
       expect(await contentsOf(server.url), phase).toBe(before)
     }
   })
 
   it('makes the server writable again and clears masterauth on rollback', async () => {
-    const oid = await aside()
+    const stagedId = await aside()
     const context = contextFor(({ phase }) => phase === 'replicate')
-    await expect(swap(await live().fingerprint(), oid, context)).rejects.toMatchObject({ code: 'CANCELLED' })
+    await expect(swap(await live().fingerprint(), stagedId, context)).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await replication()).toContain('role:slave')
-    await live().removeAside(manifest, place())
-    await live().removeAside(manifest, place())
+    await live().rollback(manifest, place())
+    await live().rollback(manifest, place())
     expect(await ask(server.url, 'SET', 'open', '1')).toBe('OK')
     expect(await setting('masterauth')).toBe('')
     expect(await running()).toEqual([])
@@ -145,14 +145,14 @@ describe('restoring Redis in place', () => {
 
   it('leaves the server read-only if its data differs from the manifest', async () => {
     const confirm = await live().fingerprint()
-    const oid = await aside()
+    const stagedId = await aside()
     const wrong = {
       ...manifest,
       inventory: { ...manifest.inventory, content: { digest: '0'.repeat(40), engine: manifest.versions['redis'] ?? '' } },
     }
     const filling = { context: contextFor(), source: artifacts(), ...place() }
-    await expect(live().swap(wrong, confirm, oid, filling)).rejects.toMatchObject({ code: 'VERIFY_FAILED' })
-    await live().removeAside(manifest, place())
+    await expect(live().commit(wrong, confirm, stagedId, filling)).rejects.toMatchObject({ code: 'VERIFY_FAILED' })
+    await live().rollback(manifest, place())
     await expect(ask(server.url, 'SET', 'x', '1')).rejects.toThrow(/READONLY/)
     // A later restore can still overwrite the read-only server.
     const again = await live().fingerprint()
@@ -164,7 +164,7 @@ describe('restoring Redis in place', () => {
   it('warns and makes the server writable if the data cannot be compared', async () => {
     const without = await redisDriver(redisConfig(server.url, scratchDir, { programs: { cli: '/bin/false' } }))
     const filling = { context: contextFor(), source: artifacts(), ...place() }
-    const swapped = await without.live?.swap(manifest, await live().fingerprint(), await aside(), filling)
+    const swapped = await without.inPlace?.commit(manifest, await live().fingerprint(), await aside(), filling)
     expect(swapped?.warnings).toEqual([
       expect.stringContaining(`holds recovery point ${manifest.id} and accepts writes, but could not be compared`),
     ])
@@ -182,9 +182,9 @@ describe('restoring Redis in place', () => {
 
   it('does not commit staged data that another attempt has recreated', async () => {
     const confirm = await live().fingerprint()
-    const oid = await aside()
+    const stagedId = await aside()
     await aside()
-    await expect(swap(confirm, oid)).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
+    await expect(swap(confirm, stagedId)).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
     expect(await ask(server.url, 'GET', 'later')).toBe('goes')
   })
 

@@ -155,7 +155,7 @@ describe('a Redis server monitored by Sentinel', () => {
     const manifest = await takePoint(driver, repository, nextRequest())
     const before = await contentsOf(master.url)
     await ask(master.url, 'FLUSHALL')
-    const live = driver.live as InPlaceRestore
+    const live = driver.inPlace as InPlaceRestore
     const confirm = await live.fingerprint()
     const refusal = await live.check(manifest, confirm).catch((error: unknown) => error as HoldfastError)
     expect(refusal).toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('Sentinel watches the live server as shop') })
@@ -165,8 +165,8 @@ describe('a Redis server monitored by Sentinel', () => {
     await live.check(manifest, confirm)
     const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const place = { dir: join(dir, 'restore-1'), choice: {} }
-    const { oid } = await live.restoreAside(contextFor(), manifest, source, place)
-    const swapped = await live.swap(manifest, confirm, oid, { context: contextFor(), source, ...place })
+    const { stagedId } = await live.stage(contextFor(), manifest, source, place)
+    const swapped = await live.commit(manifest, confirm, stagedId, { context: contextFor(), source, ...place })
     expect(swapped.notes?.join()).toContain('Sentinel is still paused')
     expect(await roles()).toEqual(['master', 'slave'])
     await expect.poll(() => contentsOf(replica.url), { timeout: 120_000, interval: 500 }).toBe(before)

@@ -139,14 +139,14 @@ describe('a RocksDB checkpoint', () => {
 
 describe('RocksDB preflight', () => {
   const preflight = async (more: object = {}) => store.driver(more).preflight(contextFor())
-  const findings = async (more: object) => (await preflight(more)).findings.filter(({ ok }) => !ok)
+  const checks = async (more: object) => (await preflight(more)).checks.filter(({ ok }) => !ok)
 
   it('fails if the store does not exist', async () => {
     await expect(preflight({ path: join(store.dir, 'nope') })).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE' })
   })
 
   it('names a missing column family and lists the existing ones', async () => {
-    const [found] = await findings({ columnFamilies: ['users', 'orders'] })
+    const [found] = await checks({ columnFamilies: ['users', 'orders'] })
     expect(found).toMatchObject({ name: 'column families', required: true, detail: 'there is no orders; there is default, users' })
   })
 
@@ -154,14 +154,14 @@ describe('RocksDB preflight', () => {
     const here = (await stat(store.path)).dev
     const elsewhere = async (folder: string) => ((await stat(folder).catch(() => undefined))?.dev ?? here) !== here
     const other = (await elsewhere('/dev/shm')) ? '/dev/shm' : '/var/tmp'
-    if (await elsewhere(other)) expect(await findings({ checkpointDir: other })).toMatchObject([{ name: 'hard links', required: false }])
-    expect(await findings({ checkpointDir: join(store.dir, 'nope') })).toMatchObject([{ name: 'checkpoint folder', required: true }])
+    if (await elsewhere(other)) expect(await checks({ checkpointDir: other })).toMatchObject([{ name: 'hard links', required: false }])
+    expect(await checks({ checkpointDir: join(store.dir, 'nope') })).toMatchObject([{ name: 'checkpoint folder', required: true }])
   })
 
   it('only warns if ldb cannot read the store', async () => {
     await cp(store.path, join(store.dir, 'broken'), { recursive: true })
     await writeFile(join(store.dir, 'broken', 'CURRENT'), 'MANIFEST-999999\n')
-    expect(await findings({ path: join(store.dir, 'broken') })).toMatchObject([{ name: 'column families', required: false }])
+    expect(await checks({ path: join(store.dir, 'broken') })).toMatchObject([{ name: 'column families', required: false }])
   })
 })
 
@@ -223,8 +223,8 @@ describe('RocksDB import', () => {
       expect(manifest).toMatchObject({
         kind: 'manual',
         createdAt: '2025-10-18T21:45:30.000Z',
-        tags: ['adopted', 'deployment', 'production'],
-        adopted: { from: folder },
+        tags: ['imported', 'deployment', 'production'],
+        imported: { from: folder },
         versions: { meridian: '0.1.0' },
         warnings: [],
       })
@@ -232,7 +232,7 @@ describe('RocksDB import', () => {
       const dir = join(store.dir, 'copy')
       const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
       const { target } = await on.restore(contextFor(), manifest, source, { dir })
-      expect(failures(await on.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
+      expect(failures(await on.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
       expect(await store.contents(target.connection)).toBe(contents)
       await on.destroy({ dir })
     })
@@ -251,7 +251,7 @@ describe('RocksDB import', () => {
       const { backups: found } = await findIn(store.driver(), [backups])
       expect(found).toMatchObject([
         {
-          kind: 'adopted',
+          kind: 'imported',
           createdAt: '2025-10-17T02:00:00.000Z',
           schemaVersion: 'v1',
           description: expect.stringMatching(/^Pre-deployment backup; imported from /),
@@ -265,10 +265,10 @@ describe('RocksDB import', () => {
       ])
     })
 
-    it('of type pre_restore is imported with kind adopted, so that it is not pruned as a safety backup', async () => {
+    it('of type pre_restore is imported with kind imported, so that it is not pruned as a safety backup', async () => {
       await writeLegacyBackup('20251018_214530_pre_restore', { backup_type: 'pre_restore' })
       const { backups: found } = await findIn(store.driver(), [backups])
-      expect(found).toMatchObject([{ kind: 'adopted' }])
+      expect(found).toMatchObject([{ kind: 'imported' }])
     })
 
     it('counts as imported even after its metadata is rewritten, unlike identical data with another date', async () => {
@@ -302,7 +302,7 @@ describe('RocksDB import', () => {
       if (!backup) throw new Error('nothing was found')
       await writeFile(join(folder, 'data', 'added'), 'by somebody')
       const sink = createArtifactSink({ store: createMemoryStore(), prefix: 'holdfast/v1/orders/x/data/', attempt: 1, recipients: [] })
-      await expect(on.adoption?.take(contextFor(), backup, 'x', sink)).rejects.toMatchObject({ code: 'INTEGRITY' })
+      await expect(on.importer?.import(contextFor(), backup, 'x', sink)).rejects.toMatchObject({ code: 'INTEGRITY' })
     })
 
     it('is reported as broken if it is invalid, while an unrelated directory is only listed as skipped', async () => {

@@ -14,7 +14,7 @@ let live: InPlaceRestore
 let before: string
 const source = (signal?: AbortSignal) =>
   createArtifactSource({ store: repository.store, identityFile: repository.identity.file, ...(signal ? { signal } : {}) })
-const liveOf = async (more: object = {}) => store.driver(more).live as InPlaceRestore
+const liveOf = async (more: object = {}) => store.driver(more).inPlace as InPlaceRestore
 const listSiblings = async () => (await readdir(store.dir)).filter((name) => name !== 'store').sort()
 
 beforeAll(async () => {
@@ -42,7 +42,7 @@ describe('a RocksDB restore in place', () => {
       next: expect.stringContaining(`holdfast restore orders ${manifest.id} --in-place --confirm ${fingerprint}`),
     }
     await expect(live.check(manifest, '')).rejects.toMatchObject(refused)
-    await expect(live.swap(manifest, `${store.path}:1`, 'x/1')).rejects.toMatchObject(refused)
+    await expect(live.commit(manifest, `${store.path}:1`, 'x/1')).rejects.toMatchObject(refused)
     await live.check(manifest, fingerprint)
   })
 
@@ -59,11 +59,11 @@ describe('a RocksDB restore in place', () => {
       code: 'SOURCE_LOCKED',
       message: expect.stringMatching(/ldb \(pid \d+\) has it open$/),
     })
-    const { oid } = await live.restoreAside(contextFor(), manifest, source())
+    const { stagedId } = await live.stage(contextFor(), manifest, source())
     const opened = await store.contents()
     await close()
     const again = await holdOpen(store.path)
-    await expect(live.swap(manifest, fingerprint, oid)).rejects.toMatchObject({ code: 'SOURCE_LOCKED' })
+    await expect(live.commit(manifest, fingerprint, stagedId)).rejects.toMatchObject({ code: 'SOURCE_LOCKED' })
     await again()
     expect(await store.contents()).toBe(opened)
   })
@@ -78,10 +78,10 @@ describe('a RocksDB restore in place', () => {
   it('stages the restore, commits it idempotently with mode 0700, and keeps the old store', async () => {
     const confirm = await live.fingerprint()
     const changed = await store.contents()
-    const { oid, bytes } = await live.restoreAside(contextFor(), manifest, source())
+    const { stagedId, bytes } = await live.stage(contextFor(), manifest, source())
     expect(bytes).toBe(manifest.sizeBytes)
     expect(await store.contents()).toBe(changed)
-    const { keptAs = '', notes } = await live.swap(manifest, confirm, oid)
+    const { keptAs = '', notes } = await live.commit(manifest, confirm, stagedId)
     expect(keptAs).toMatch(/store_pre_restore_\d{8}_\d{6}$/)
     expect(notes?.join()).toContain(`rm -r ${keptAs}`)
     expect(await store.contents()).toBe(before)
@@ -89,8 +89,8 @@ describe('a RocksDB restore in place', () => {
     expect((await stat(store.path)).mode & 0o777).toBe(0o700)
     await store.put('after', 'the restore')
 
-    expect(await live.swap(manifest, confirm, oid)).toMatchObject({ keptAs })
-    await live.removeAside(manifest)
+    expect(await live.commit(manifest, confirm, stagedId)).toMatchObject({ keptAs })
+    await live.rollback(manifest)
     expect(await ldb(store.path, 'get', 'after')).toContain('the restore')
     expect(await listSiblings()).toEqual([basename(keptAs)])
   })
@@ -98,8 +98,8 @@ describe('a RocksDB restore in place', () => {
   it.runIf(process.getuid?.() === 0)('preserves the owner of the old store', async () => {
     for (const name of ['.', ...(await readdir(store.path))]) await chown(join(store.path, name), 65534, 65534)
     const confirm = await live.fingerprint()
-    const { oid } = await live.restoreAside(contextFor(), manifest, source())
-    await live.swap(manifest, confirm, oid)
+    const { stagedId } = await live.stage(contextFor(), manifest, source())
+    await live.commit(manifest, confirm, stagedId)
     for (const name of ['.', 'CURRENT']) expect(await stat(join(store.path, name))).toMatchObject({ uid: 65534, gid: 65534 })
   })
 
@@ -108,8 +108,8 @@ describe('a RocksDB restore in place', () => {
     const confirm = await live.fingerprint()
     expect(confirm).toBe(`${store.path}:absent`)
     await live.check(manifest, confirm)
-    const { oid } = await live.restoreAside(contextFor(), manifest, source())
-    expect(await live.swap(manifest, confirm, oid)).not.toHaveProperty('keptAs')
+    const { stagedId } = await live.stage(contextFor(), manifest, source())
+    expect(await live.commit(manifest, confirm, stagedId)).not.toHaveProperty('keptAs')
     expect(await store.contents()).toBe(before)
     expect(await listSiblings()).toEqual([])
   })
@@ -117,7 +117,7 @@ describe('a RocksDB restore in place', () => {
   it('fails with a checksum mismatch and removes the staged files if they differ from the manifest', async () => {
     const altered = structuredClone(manifest)
     Object.assign(altered.inventory?.['folder'] ?? {}, { checksum: '0'.repeat(64) })
-    await expect(live.restoreAside(contextFor(), altered, source())).rejects.toMatchObject({
+    await expect(live.stage(contextFor(), altered, source())).rejects.toMatchObject({
       code: 'VERIFY_FAILED',
       message: expect.stringMatching(new RegExp(`Checksum mismatch for backup ${manifest.id}: expected 0{64}, got [0-9a-f]{64}`)),
     })
@@ -126,40 +126,40 @@ describe('a RocksDB restore in place', () => {
 
   it('leaves no staging directory if it is cancelled', async () => {
     const context = contextFor((_, count) => count === 3)
-    await expect(live.restoreAside(context, manifest, source(context.signal))).rejects.toMatchObject({ code: 'CANCELLED' })
+    await expect(live.stage(context, manifest, source(context.signal))).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await listSiblings()).toEqual([])
   })
 
   it('does not commit the staging directory of a stale attempt', async () => {
     const confirm = await live.fingerprint()
-    const first = await live.restoreAside(contextFor(), manifest, source())
-    const second = await live.restoreAside(contextFor(), manifest, source())
-    await expect(live.swap(manifest, confirm, first.oid)).rejects.toMatchObject({ code: 'NOT_FOUND' })
-    await live.swap(manifest, confirm, second.oid)
+    const first = await live.stage(contextFor(), manifest, source())
+    const second = await live.stage(contextFor(), manifest, source())
+    await expect(live.commit(manifest, confirm, first.stagedId)).rejects.toMatchObject({ code: 'NOT_FOUND' })
+    await live.commit(manifest, confirm, second.stagedId)
     expect(await store.contents()).toBe(before)
   })
 })
 
 describe('a commit that was killed between its two renames', () => {
   let confirm: string
-  let oid: string
+  let stagedId: string
   let kept: string
   beforeEach(async () => {
     confirm = await live.fingerprint()
-    oid = (await live.restoreAside(contextFor(), manifest, source())).oid ?? ''
+    stagedId = (await live.stage(contextFor(), manifest, source())).stagedId ?? ''
     kept = `${store.path}_pre_restore_20260101_000000`
     await writeFile(`${store.path}.restore-under-way`, JSON.stringify({ kept }))
     await rename(store.path, kept)
   })
 
   it('is completed by the next attempt', async () => {
-    expect(await live.swap(manifest, confirm, oid)).toMatchObject({ keptAs: kept })
+    expect(await live.commit(manifest, confirm, stagedId)).toMatchObject({ keptAs: kept })
     expect(await store.contents()).toBe(before)
     expect(await listSiblings()).toEqual([basename(kept)])
   })
 
   it('can be rolled back to the old store', async () => {
-    await live.removeAside(manifest)
+    await live.rollback(manifest)
     expect(await live.fingerprint()).toBe(confirm)
     expect(await ldb(store.path, 'get', 'k1')).toContain('changed')
     expect(await listSiblings()).toEqual([])
@@ -168,7 +168,7 @@ describe('a commit that was killed between its two renames', () => {
   it('is refused if a new store was created meanwhile, and keeps both stores', async () => {
     await mkdir(store.path)
     await writeFile(join(store.path, 'CURRENT'), 'new')
-    await expect(live.swap(manifest, confirm, oid)).rejects.toMatchObject({
+    await expect(live.commit(manifest, confirm, stagedId)).rejects.toMatchObject({
       code: 'STORE_CONFLICT',
       message: expect.stringContaining(kept),
     })
@@ -185,8 +185,8 @@ describe('a RocksDB restore in place with service commands', () => {
     const own = await liveOf({ service })
     const confirm = await own.fingerprint()
     await own.check(manifest, confirm)
-    const { oid } = await own.restoreAside(contextFor(), manifest, source())
-    return own.swap(manifest, confirm, oid)
+    const { stagedId } = await own.stage(contextFor(), manifest, source())
+    return own.commit(manifest, confirm, stagedId)
   }
 
   it('stops the service, replaces the store and starts the service', async () => {
@@ -204,7 +204,7 @@ describe('a RocksDB restore in place with service commands', () => {
     expect(await said()).toBe('stop\nstart')
     expect(await store.contents()).toBe(changed)
     const own = await liveOf({ service: { stop: says('stop'), start: says('start') } })
-    await own.removeAside(manifest)
+    await own.rollback(manifest)
     expect(await listSiblings()).toEqual(['log'])
     expect(await said()).toBe('stop\nstart')
   })

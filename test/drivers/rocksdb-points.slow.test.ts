@@ -44,10 +44,10 @@ const restoreAndVerify = async (
   manifest: Manifest,
   more: object = {},
   depth: 'restore' | 'full' = 'full',
-  assertions: { name: string }[] = [],
+  checks: { name: string }[] = [],
 ) => {
   const { driver, target } = await restored(manifest, more)
-  return driver.verify(contextFor(), manifest, target, { depth, assertions })
+  return driver.verify(contextFor(), manifest, target, { depth, checks })
 }
 const uploadedParts = ({ id, artifacts }: Manifest) => artifacts.filter(({ key }) => key.includes(`/${id}/`)).map(({ part }) => part)
 
@@ -104,7 +104,7 @@ describe('RocksDB verification', () => {
     const bytes = await readFile(join(target.connection, big))
     bytes[50_000] = (bytes[50_000] ?? 0) ^ 0xff
     await writeFile(join(target.connection, big), bytes)
-    const red = failures(await driver.verify(contextFor(), full, target, { depth: 'restore', assertions: [] }))
+    const red = failures(await driver.verify(contextFor(), full, target, { depth: 'restore', checks: [] }))
     expect(red).toMatchObject([{ name: 'all of default', actual: expect.stringContaining('Corruption') }])
   })
 
@@ -116,7 +116,7 @@ describe('RocksDB verification', () => {
 
   it('reports a restored store that does not open or is missing', async () => {
     const { driver, target } = await restored(full)
-    const ask = () => driver.verify(contextFor(), full, target, { depth: 'restore', assertions: [] })
+    const ask = () => driver.verify(contextFor(), full, target, { depth: 'restore', checks: [] })
     const [lost = ''] = (await readdir(target.connection)).filter((name) => name.startsWith('MANIFEST'))
     await rm(join(target.connection, lost))
     expect(failures(await ask()).map(({ actual }) => actual)).toContainEqual(
@@ -129,7 +129,7 @@ describe('RocksDB verification', () => {
   it('names a modified file and a file that is not in the backup', async () => {
     const { driver, target } = await restored(full)
     const files = async (depth: 'restore' | 'full') =>
-      (await driver.verify(contextFor(), full, target, { depth, assertions: [] })).find(({ name }) => name === 'files')
+      (await driver.verify(contextFor(), full, target, { depth, checks: [] })).find(({ name }) => name === 'files')
     const log = full.artifacts.find(({ role }) => role === 'current')?.part ?? ''
     const text = await readFile(join(target.connection, log), 'utf8')
     await writeFile(join(target.connection, log), text.toLowerCase())
@@ -142,12 +142,12 @@ describe('RocksDB verification', () => {
   it('runs a user-defined command on a temporary writable copy, and removes that copy', async () => {
     const { driver, target } = await restored(full)
     const write = ['sh', '-c', '"$0" --db="$1" put written by-the-user && "$0" --db="$1" get written', LDB, '{path}']
-    const assertions = [
+    const checks = [
       { name: 'writes', run: write },
       { name: 'binary', get: '0x6B31', equals: '0x7631' },
     ]
     for (let round = 1; round <= 2; round += 1)
-      expect(failures(await driver.verify(contextFor(), full, target, { depth: 'full', assertions }))).toEqual([])
+      expect(failures(await driver.verify(contextFor(), full, target, { depth: 'full', checks }))).toEqual([])
     expect((await readdir(join(scratch, 'copy'))).sort()).toEqual(['.holdfast-scratch', 'data'])
   })
 
@@ -173,7 +173,7 @@ describe('a RocksDB restore to a new path', () => {
     const before = await store.contents()
     await store.put('k1', 'changed')
     const { target } = await restoreInto(full)
-    expect(target).toMatchObject({ kind: 'beside', connection: into() })
+    expect(target).toMatchObject({ kind: 'new-instance', connection: into() })
     await store.driver().destroy({ dir: join(scratch, 'restore-1') })
     expect(await store.contents(into())).toBe(before)
     expect((await stat(into())).mode & 0o777).toBe(0o700)
@@ -310,9 +310,9 @@ describe('storeVersion', () => {
     ['says nothing', ['true']],
     ['is not there', ['/no/such/program']],
   ])('only causes a preflight warning if its command %s', async (_, command) => {
-    const { versions, findings } = await preflightWithVersionCommand(...command)
+    const { versions, checks } = await preflightWithVersionCommand(...command)
     expect(Object.keys(versions)).toEqual(['ldb'])
-    expect(findings.filter(({ ok }) => !ok)).toEqual([
+    expect(checks.filter(({ ok }) => !ok)).toEqual([
       expect.objectContaining({ name: 'version of meridian', required: false, next: expect.stringContaining('storeVersion.command') }),
     ])
   })

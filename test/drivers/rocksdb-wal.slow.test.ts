@@ -39,7 +39,7 @@ describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with 
     const manifest = await takePoint(driver(), repository, nextRequest())
     const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const { target } = await driver().restore(contextFor(), manifest, source, { dir: join(dir, 'scratch') })
-    expect(failures(await driver().verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
+    expect(failures(await driver().verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
     return { manifest, copy: target.connection }
   }
   async function setOption(option: string, value: string): Promise<void> {
@@ -82,12 +82,12 @@ describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with 
     expect(await readdir(walDir)).toEqual(logs)
 
     const refusal = { code: 'SOURCE_UNFIT', message: expect.stringContaining(walDir) }
-    await expect(driver().live?.check(manifest, '')).rejects.toMatchObject(refusal)
+    await expect(driver().inPlace?.check(manifest, '')).rejects.toMatchObject(refusal)
     for (const file of await readdir(path)) if (file.endsWith('.log')) await rm(join(path, file))
     await rename(walDir, `${walDir}-unmounted`)
     await expect(takePoint(driver(), repository, nextRequest())).rejects.toMatchObject(refusal)
     await rm(path, { recursive: true })
-    await expect(driver().live?.check(manifest, '')).rejects.toMatchObject(refusal)
+    await expect(driver().inPlace?.check(manifest, '')).rejects.toMatchObject(refusal)
   })
 
   it('fails if the checkpoint from checkpoint.command lacks unflushed writes', async () => {
@@ -99,9 +99,9 @@ describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with 
   })
 
   it('reports an ldb that is older than the store', async () => {
-    const finding = async () => (await driver().preflight(contextFor())).findings.find((one) => one.name === 'ldb version')
-    expect(await finding()).toMatchObject({ ok: true })
+    const check = async () => (await driver().preflight(contextFor())).checks.find((one) => one.name === 'ldb version')
+    expect(await check()).toMatchObject({ ok: true })
     await setOption('rocksdb_version', '30.1.0')
-    expect(await finding()).toMatchObject({ ok: false, next: expect.stringContaining('RocksDB 30.1 or later') })
+    expect(await check()).toMatchObject({ ok: false, next: expect.stringContaining('RocksDB 30.1 or later') })
   })
 })

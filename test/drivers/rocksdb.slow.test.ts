@@ -43,7 +43,7 @@ async function openHarness(): Promise<DriverHarness> {
         () => true,
         () => false,
       ),
-    assertions: {
+    checks: {
       holds: { name: 'known', get: 'k1', equals: 'v1' },
       red: [
         { name: 'other value', get: 'k1', equals: 'v2' },

@@ -26,10 +26,10 @@ beforeAll(async () => {
 afterAll(() => bench?.close())
 
 const restoreAndVerify = async (manifest: Manifest) => {
-  const dir = join(bench.scratch, 'proof')
+  const dir = join(bench.scratch, 'verification')
   const driver = bench.driver()
   const { target } = await driver.restore(contextFor(), manifest, bench.source, { dir })
-  return driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }).finally(() => driver.destroy({ dir }))
+  return driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }).finally(() => driver.destroy({ dir }))
 }
 const order = async (workflowId: string): Promise<void> => {
   const { client } = bench.sample
@@ -180,7 +180,7 @@ describe('replay during verification', () => {
     ])
     return () => bench.driver().destroy({ dir })
   })
-  const verify = (assertions: UserDefinedCheck[]) => bench.driver().verify(contextFor(), first, target, { depth: 'full', assertions })
+  const verify = (checks: UserDefinedCheck[]) => bench.driver().verify(contextFor(), first, target, { depth: 'full', checks })
   const ask = async (path: string, more: object = {}) =>
     (await verify([{ name: 'replay', replay: { workflowsPath: path, ...more } }])).find(({ name }) => name === 'replay')
 

@@ -114,7 +114,7 @@ async function openHarness(): Promise<DriverHarness> {
     leftovers: () => sample.leftovers(),
     alive: async (folder) => (await processesIn(folder)).length > 0,
     leaks,
-    assertions: {
+    checks: {
       holds: { name: 'orders', runs: 'order', status: 'Completed', atLeast: 20 },
       red: [
         { name: 'too few', runs: 'order', atLeast: 21 },
@@ -210,7 +210,7 @@ beforeEach(() => {
 })
 
 const targetDriver = (): SourceDriver => bench.driver({ address: other.address, namespace })
-const liveOf = (driver = targetDriver()): InPlaceRestore => driver.live as InPlaceRestore
+const liveOf = (driver = targetDriver()): InPlaceRestore => driver.inPlace as InPlaceRestore
 const checkContext = () => ({ context: contextFor(), source: bench.source })
 const commitContext = (choice: DriverRestoreOptions, dir = 'aside') => ({ ...checkContext(), dir: join(bench.scratch, dir), choice })
 
@@ -219,8 +219,8 @@ async function restore(choice: DriverRestoreOptions = {}, { staged = false } = {
   const live = liveOf()
   const confirm = await live.fingerprint()
   await live.check(point, confirm, choice, checkContext())
-  if (staged) await live.restoreAside(contextFor(), point, bench.source, { dir: join(bench.scratch, 'aside'), choice })
-  return { confirm, ...(await live.swap(point, confirm, undefined, commitContext(choice))) }
+  if (staged) await live.stage(contextFor(), point, bench.source, { dir: join(bench.scratch, 'aside'), choice })
+  return { confirm, ...(await live.commit(point, confirm, undefined, commitContext(choice))) }
 }
 
 const register = async (): Promise<void> => {
@@ -246,7 +246,7 @@ describe('a restore into a live namespace', () => {
     const refused = { code: 'SOURCE_UNFIT', message: expect.stringContaining('it runs this restore') }
     const confirm = await live.fingerprint()
     await expect(live.check(point, confirm, { mode: 'replace' }, checkContext())).rejects.toMatchObject(refused)
-    await expect(live.swap(point, confirm, undefined, commitContext({ mode: 'replace' }))).rejects.toMatchObject(refused)
+    await expect(live.commit(point, confirm, undefined, commitContext({ mode: 'replace' }))).rejects.toMatchObject(refused)
     expect(await bench.sample.contents()).toBe(before)
   })
 
@@ -260,7 +260,7 @@ describe('a restore into a live namespace', () => {
       code: 'CONFIRM_MISMATCH',
       details: { fingerprint: elsewhere },
     })
-    await expect(liveOf().swap(point, here, undefined, commitContext({}))).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+    await expect(liveOf().commit(point, here, undefined, commitContext({}))).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
     expect(await describeSampleSchedules(client, namespace)).toEqual({})
   })
 
@@ -287,7 +287,7 @@ describe('a restore into a live namespace', () => {
       '4 runs were open at the time of the backup, and are not restarted. Their histories are in the recovery point. ' +
         `To get them as files: holdfast restore orders ${point.id} --part histories`,
     )
-    await liveOf().swap(point, confirm, undefined, commitContext({}))
+    await liveOf().commit(point, confirm, undefined, commitContext({}))
     expect(await describeSampleSchedules(client, namespace)).toEqual(found)
     expect(await runs('')).toEqual([])
   })
@@ -296,7 +296,7 @@ describe('a restore into a live namespace', () => {
     const choice: DriverRestoreOptions = { parts: ['schedules'], mode: 'upsert' }
     await restore(choice, { staged: true })
     await client.schedule.getHandle('campaign').delete()
-    await liveOf().swap(point, await liveOf().fingerprint(), undefined, commitContext(choice, 'again'))
+    await liveOf().commit(point, await liveOf().fingerprint(), undefined, commitContext(choice, 'again'))
     expect(await client.schedule.getHandle('campaign').describe()).toMatchObject({ scheduleId: 'campaign' })
   })
 
@@ -358,8 +358,8 @@ describe('a Temporal source', () => {
   })
 
   it('only gets a preflight warning if the temporal program for verification is missing', async () => {
-    const { findings } = await bench.driver({ programs: { temporal: '/nowhere/temporal' } }).preflight(contextFor())
-    expect(findings).toContainEqual(expect.objectContaining({ name: 'scratch server', ok: false, required: false }))
+    const { checks } = await bench.driver({ programs: { temporal: '/nowhere/temporal' } }).preflight(contextFor())
+    expect(checks).toContainEqual(expect.objectContaining({ name: 'scratch server', ok: false, required: false }))
   })
 
   it('resolves its TLS and API key secrets lazily, and enables TLS if it has an API key', async () => {

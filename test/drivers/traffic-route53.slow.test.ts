@@ -311,8 +311,8 @@ describe('Route 53 errors', () => {
     })
     const oneZone = await trafficFor(name, { recordType: 'ALIAS', aliasZone: { east: 'Z35SXDOTRQ7X7K' }, ...VALUES })
     expect((await failureOf(oneZone.move(WEST, { signal }))).message).toContain('site west')
-    const [finding] = await (await trafficFor(name, { zone: 'Z000000NONE' })).precheck({ signal })
-    expect(finding).toMatchObject({ ok: false })
+    const [check] = await (await trafficFor(name, { zone: 'Z000000NONE' })).precheck({ signal })
+    expect(check).toMatchObject({ ok: false })
     expect(await served(name)).toMatchObject([{ ResourceRecords: [{ Value: '10.0.0.2' }] }])
   })
 

@@ -249,8 +249,8 @@ describe('dynamic DNS errors', () => {
     expect(`${wrong.error.message} ${wrong.error.next}`).toContain(dns.key.name)
     const unknown = await refusal({ key: key({ name: 'stranger' }) })
     expect(unknown.error).toMatchObject({ code: 'TRAFFIC_DENIED' })
-    const findings = await wrong.traffic.precheck({ signal })
-    expect(findings.map(({ ok }) => ok)).toEqual([true, false])
+    const checks = await wrong.traffic.precheck({ signal })
+    expect(checks.map(({ ok }) => ok)).toEqual([true, false])
   })
 
   test('rejects a secret that is not base64, without including it in the error', async () => {
@@ -288,10 +288,10 @@ describe('dynamic DNS errors', () => {
 test('precheck passes for a valid configuration and does not change the record', async () => {
   const name = await record(a(['127.0.0.2']))
   const traffic = await trafficFor(name)
-  const findings = await traffic.precheck({ signal })
+  const checks = await traffic.precheck({ signal })
   expect(
-    findings.every(({ ok }) => ok),
-    JSON.stringify(findings),
+    checks.every(({ ok }) => ok),
+    JSON.stringify(checks),
   ).toBe(true)
   expect(await traffic.current({ signal })).toEqual(state(name, a(['127.0.0.2'])))
 })

@@ -30,10 +30,10 @@ describe.each(PROGRAMS)('%s', (program) => {
 
   it('doctor accepts its programs and rejects a checkRdb program that always fails', async () => {
     const failed = async (checkRdb: string) => {
-      const findings = createDoctorRecorder('tools')
+      const checks = createDoctorRecorder('tools')
       const sources = { cache: redisConfig('redis://127.0.0.1', tmpdir(), { programs: { ...programs, checkRdb } }) }
-      await checkTools({ sources, repositories: {}, failoverGroups: {}, applications: {} } as unknown as Config, findings)
-      return findings.all.filter(({ ok }) => !ok).map(({ object }) => object)
+      await checkTools({ sources, repositories: {}, failoverGroups: {}, applications: {} } as unknown as Config, checks)
+      return checks.all.filter(({ ok }) => !ok).map(({ object }) => object)
     }
     expect([await failed(programs.checkRdb), await failed('false')]).toEqual([[], ['false']])
   })
@@ -49,15 +49,15 @@ describe.each(PROGRAMS)('%s', (program) => {
       const manifest = await takePoint(driver, repository, nextRequest())
       expect(manifest.versions).toMatchObject({ valkey: expect.stringMatching(/^(8\.1|9\.)/) })
       await ask(server.url, 'FLUSHALL')
-      const live = driver.live as InPlaceRestore
+      const live = driver.inPlace as InPlaceRestore
       const confirm = await live.fingerprint()
       const redis = await redisDriver(redisConfig(server.url, dir))
-      await expect(redis.live?.check(manifest, confirm)).rejects.toThrow(/the live server is valkey .* is redis/)
+      await expect(redis.inPlace?.check(manifest, confirm)).rejects.toThrow(/the live server is valkey .* is redis/)
       await live.check(manifest, confirm)
       const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
       const place = { dir: join(dir, 'restore-1'), choice: {} }
-      const { oid } = await live.restoreAside(contextFor(), manifest, source, place)
-      const swapped = await live.swap(manifest, confirm, oid, { context: contextFor(), source, ...place })
+      const { stagedId } = await live.stage(contextFor(), manifest, source, place)
+      const swapped = await live.commit(manifest, confirm, stagedId, { context: contextFor(), source, ...place })
       expect(swapped.warnings).toBeUndefined()
       expect(await contentsOf(server.url)).toBe(before)
       if (program === 'valkey-8') return
@@ -67,7 +67,7 @@ describe.each(PROGRAMS)('%s', (program) => {
       const fromFolder = await redisDriver(redisConfig(server.url, dir, { programs, fetch: 'folder', host: 'here', dataDir: server.dir }))
       const whole = await takePoint(fromFolder, repository, nextRequest())
       const { target } = await fromFolder.restore(contextFor(), whole, source, { dir: join(dir, 'aside') })
-      expect(failures(await fromFolder.verify(contextFor(), whole, target, { depth: 'full', assertions: [] }))).toEqual([])
+      expect(failures(await fromFolder.verify(contextFor(), whole, target, { depth: 'full', checks: [] }))).toEqual([])
       await fromFolder.destroy({ dir: join(dir, 'aside') })
     } finally {
       await server.stop()

@@ -66,12 +66,12 @@ describe.each(VAULTS)('a restore in place of %s', (program) => {
   }
 
   async function stage(url: string, more: Record<string, unknown> = {}) {
-    const live = (await vaultDriver(vaultConfig(url, token, more))).live as InPlaceRestore
+    const live = (await vaultDriver(vaultConfig(url, token, more))).inPlace as InPlaceRestore
     const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const place = { dir: join(dir, crypto.randomUUID()), choice: {} }
     const confirm = await live.fingerprint()
-    const { oid } = await live.restoreAside(contextFor(), manifest, source, place)
-    return { dir: place.dir, commit: () => live.swap(manifest, confirm, oid, { context: contextFor(), source, ...place }) }
+    const { stagedId } = await live.stage(contextFor(), manifest, source, place)
+    return { dir: place.dir, commit: () => live.commit(manifest, confirm, stagedId, { context: contextFor(), source, ...place }) }
   }
 
   it('sends the snapshot to the active node when url is a standby', async () => {

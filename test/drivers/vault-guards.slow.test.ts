@@ -59,11 +59,14 @@ describe('the Vault driver', () => {
   const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   const over = async (on: SourceDriver, mode?: 'replace') => {
     const place = { dir: join(dir, crypto.randomUUID()), choice: mode ? { mode } : {} }
-    const confirm = (await on.live?.fingerprint()) ?? ''
-    await on.live?.check(manifest, confirm, place.choice)
-    const { oid } = (await on.live?.restoreAside(contextFor(), manifest, artifacts(), place)) ?? {}
+    const confirm = (await on.inPlace?.fingerprint()) ?? ''
+    await on.inPlace?.check(manifest, confirm, place.choice)
+    const { stagedId } = (await on.inPlace?.stage(contextFor(), manifest, artifacts(), place)) ?? {}
     const filling = { context: contextFor(), source: artifacts(), ...place }
-    return { again: () => on.live?.swap(manifest, confirm, oid, filling), swapped: await on.live?.swap(manifest, confirm, oid, filling) }
+    return {
+      again: () => on.inPlace?.commit(manifest, confirm, stagedId, filling),
+      swapped: await on.inPlace?.commit(manifest, confirm, stagedId, filling),
+    }
   }
 
   it('records the seal and the snapshot index in the manifest, but no tokens, unseal keys or secret paths', () => {
@@ -87,11 +90,9 @@ describe('the Vault driver', () => {
   it('fails verification if no scratch server is configured, although the archive is valid', async () => {
     const place = join(dir, 'offline')
     const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir: place })
-    const assertions = await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] })
-    expect(assertions.find(({ name }) => name === 'archive')).toMatchObject({ ok: true })
-    expect(failures(assertions)).toEqual([
-      expect.objectContaining({ name: 'restored on a server', actual: expect.stringMatching(/scratch/) }),
-    ])
+    const checks = await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
+    expect(checks.find(({ name }) => name === 'archive')).toMatchObject({ ok: true })
+    expect(failures(checks)).toEqual([expect.objectContaining({ name: 'restored on a server', actual: expect.stringMatching(/scratch/) })])
     await driver.destroy({ dir: place })
   })
 
@@ -110,8 +111,8 @@ describe('the Vault driver', () => {
     const wrong = await vaultDriver(vaultConfig(source.url, token, { scratch: { ...scratchFor(source, scratch), unsealKeys: other.keys } }))
     const place = join(dir, 'wrong')
     const { target } = await wrong.restore(contextFor(), manifest, artifacts(), { dir: place })
-    const assertions = await wrong.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] })
-    expect(failures(assertions)).toEqual([
+    const checks = await wrong.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
+    expect(failures(checks)).toEqual([
       expect.objectContaining({ name: 'restored on a server', actual: expect.stringMatching(/Cannot unseal the scratch server/) }),
     ])
     expect(await isSealed(scratch.url)).toBe(true)
@@ -126,7 +127,7 @@ describe('the Vault driver', () => {
     expect(swapped?.warnings).toBeUndefined()
     await again()
     expect(await contentsOfVault(source)).toBe(before)
-    await expect(driver.live?.check(manifest, 'another')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+    await expect(driver.inPlace?.check(manifest, 'another')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
   })
 
   it('restores to another cluster only with mode replace, names the required keys and leaves it sealed', async () => {
@@ -144,11 +145,11 @@ describe('the Vault driver', () => {
   it('prints the required policy if the token lacks permissions', async () => {
     const { body } = await requestVault(source.url, source.rootToken, 'POST', 'auth/token/create', { policies: ['none'] })
     const poor = await vaultDriver(vaultConfig(source.url, String((body['auth'] as { client_token: string }).client_token)))
-    const { findings } = await poor.preflight(contextFor())
-    expect(findings.filter(({ ok, required }) => required && !ok)).toEqual([
+    const { checks } = await poor.preflight(contextFor())
+    expect(checks.filter(({ ok, required }) => required && !ok)).toEqual([
       expect.objectContaining({ next: expect.stringContaining('path "sys/storage/raft/snapshot" { capabilities = ["read"] }') }),
     ])
-    expect(findings.map(({ next }) => next).join()).toContain('snapshot-force" { capabilities = ["create", "update"] }')
+    expect(checks.map(({ next }) => next).join()).toContain('snapshot-force" { capabilities = ["create", "update"] }')
   })
 })
 

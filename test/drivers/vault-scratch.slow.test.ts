@@ -52,7 +52,7 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
   const verified = async (driver: SourceDriver, manifest: Manifest) => {
     const place = join(dir, crypto.randomUUID())
     const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir: place })
-    const found = await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] })
+    const found = await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
     await driver.destroy({ dir: place })
     return failures(found)
   }
@@ -103,10 +103,10 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
 
     const over = async (choice: { mode?: 'replace' }) => {
       const place = { dir: join(dir, crypto.randomUUID()), choice }
-      const confirm = (await driver.live?.fingerprint()) ?? ''
-      await driver.live?.check(older, confirm, choice)
-      const { oid } = (await driver.live?.restoreAside(contextFor(), older, artifacts(), place)) ?? {}
-      return driver.live?.swap(older, confirm, oid, { context: contextFor(), source: artifacts(), ...place })
+      const confirm = (await driver.inPlace?.fingerprint()) ?? ''
+      await driver.inPlace?.check(older, confirm, choice)
+      const { stagedId } = (await driver.inPlace?.stage(contextFor(), older, artifacts(), place)) ?? {}
+      return driver.inPlace?.commit(older, confirm, stagedId, { context: contextFor(), source: artifacts(), ...place })
     }
     await expect(over({})).rejects.toThrow(/unseal keys of the server were changed.*only 2 of the 3 ORIGINAL unseal keys/)
     expect(await contentsOfVault(source)).not.toBe(before)

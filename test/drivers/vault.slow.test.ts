@@ -36,7 +36,7 @@ async function openHarness(program: VaultProgram): Promise<DriverHarness> {
     // If left unsealed, the scratch server would be a second Vault that serves the secrets of the source.
     alive: async (dir) => (await readdir(dir).catch(() => [])).length > 0 || !(await isSealed(scratch.url)),
     leaks: async () => ((await isSealed(scratch.url)) ? [] : ['open']),
-    assertions: {
+    checks: {
       holds: { name: 'the password of orders', read: 'secret/data/db/orders', exists: true },
       red: [
         { name: 'no such secret', read: 'secret/data/nope', exists: true },

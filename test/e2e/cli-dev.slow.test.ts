@@ -44,8 +44,8 @@ describe('holdfast dev', { timeout: 400_000 }, () => {
         expect(await (await fetch(`${pageUrl}/healthz`)).json()).toEqual({ ok: true })
         const failing = async () => {
           const args = ['doctor', '--only', 'temporal', '--config', config]
-          const { findings } = await answer<{ findings: { name: string; ok: boolean }[] }>(args, 3)
-          return findings.filter(({ ok }) => !ok).map(({ name }) => name)
+          const { checks } = await answer<{ checks: { name: string; ok: boolean }[] }>(args, 3)
+          return checks.filter(({ ok }) => !ok).map(({ name }) => name)
         }
         // Temporal lists a worker only after its first poll, which may happen after dev reports that it is ready.
         await expect.poll(failing, { timeout: 60_000, interval: 1_000 }).toEqual(['schedules'])

@@ -68,20 +68,20 @@ describe('holdfast init', () => {
     expect(await readFile(config, 'utf8')).not.toContain('secret"')
     expect((await stat(done.passwordFile)).mode & 0o777).toBe(0o600)
     const checked = ['secrets', 'sources', 'servers'].flatMap((area) => ['--only', area])
-    const { findings } = await answer<{ findings: DoctorCheck[] }>(['doctor', ...checked, '--config', config], 3)
+    const { checks } = await answer<{ checks: DoctorCheck[] }>(['doctor', ...checked, '--config', config], 3)
     // The role is deliberately not a superuser.
-    expect(findings.filter(({ ok }) => !ok).map(({ name }) => name)).toEqual(['role passwords', 'role passwords'])
-    expect(findings.find(({ area, name }) => area === 'servers' && name === 'versions')?.detail).toMatch(
+    expect(checks.filter(({ ok }) => !ok).map(({ name }) => name)).toEqual(['role passwords', 'role passwords'])
+    expect(checks.find(({ area, name }) => area === 'servers' && name === 'versions')?.detail).toMatch(
       /^the server is PostgreSQL 15\.\d+; the programs are 15\.\d+ in \/\S+, found by the server's version$/,
     )
   })
 
   it('doctor reports a later database without a source, unless it is in ignoreDatabases', async () => {
     await answer(['init', '--connection', url('backup', PASSWORD), '--config', config])
-    const doctor = (code: number) => answer<{ findings: DoctorCheck[] }>(['doctor', '--only', 'servers', '--config', config], code)
+    const doctor = (code: number) => answer<{ checks: DoctorCheck[] }>(['doctor', '--only', 'servers', '--config', config], code)
     await cluster.query('create database later')
     try {
-      expect((await doctor(3)).findings.filter(({ ok }) => !ok)).toMatchObject([{ detail: 'no source backs up later' }])
+      expect((await doctor(3)).checks.filter(({ ok }) => !ok)).toMatchObject([{ detail: 'no source backs up later' }])
       await writeFile(config, (await readFile(config, 'utf8')).replace(/^( +)driver: postgres-logical/m, '$1ignoreDatabases: [later]\n$&'))
       await doctor(0)
     } finally {

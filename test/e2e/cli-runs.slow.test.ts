@@ -52,11 +52,11 @@ describe('a missing Temporal namespace', () => {
   })
 
   it('is reported by doctor', async () => {
-    const { findings } = await answer<{ findings: { ok: boolean; detail: string; next: string }[] }>(
+    const { checks } = await answer<{ checks: { ok: boolean; detail: string; next: string }[] }>(
       ['--config', fileOf('defalt'), 'doctor', '--only', 'temporal'],
       3,
     )
-    expect(findings.filter(({ ok }) => !ok)).toMatchObject([
+    expect(checks.filter(({ ok }) => !ok)).toMatchObject([
       { detail: expect.stringContaining('no namespace "defalt"'), next: expect.stringContaining(made) },
     ])
   })

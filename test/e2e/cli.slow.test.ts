@@ -35,7 +35,7 @@ interface Finding {
   detail: string
   next?: string
 }
-const doctor = async (code: number, ...args: string[]) => (await ask<{ findings: Finding[] }>(code, 'doctor', ...args)).findings
+const doctor = async (code: number, ...args: string[]) => (await ask<{ checks: Finding[] }>(code, 'doctor', ...args)).checks
 
 /** Moves every time of day twelve hours ahead, so that no scheduled backup or verification starts during the tests. */
 function postponeSchedules(config: AdjustableConfig): void {
@@ -62,8 +62,8 @@ afterAll(async () => {
 
 describe('doctor and apply', { timeout: 300_000 }, () => {
   it('doctor reports what apply has not created yet, with a next step for each failed check', async () => {
-    const findings = await doctor(3)
-    expect([...new Set(findings.map(({ area }) => area))]).toEqual([
+    const checks = await doctor(3)
+    expect([...new Set(checks.map(({ area }) => area))]).toEqual([
       'config',
       'secrets',
       'tools',
@@ -72,8 +72,8 @@ describe('doctor and apply', { timeout: 300_000 }, () => {
       'sources',
       'servers',
     ])
-    const ill = findings.filter(({ ok }) => !ok)
-    for (const finding of ill) expect(finding.next, `${finding.object} ${finding.name}`).toMatch(/\S/)
+    const ill = checks.filter(({ ok }) => !ok)
+    for (const check of ill) expect(check.next, `${check.object} ${check.name}`).toMatch(/\S/)
     expect(ill.filter(({ area }) => area === 'temporal').map(({ name, next }) => [name, next])).toEqual([
       ['search attributes', 'holdfast apply'],
       ['schedules', 'holdfast apply --dry-run, then holdfast apply'],
@@ -101,28 +101,28 @@ describe('doctor and apply', { timeout: 300_000 }, () => {
   it('after apply, doctor passes the Temporal checks and reports the guarantees of the repository', async () => {
     // Without versitygw the tests use SeaweedFS, which accepts uploads with a wrong checksum.
     const strict = lookUpProgram('versitygw') !== undefined
-    const findings = await doctor(strict ? 0 : 3, '--only', 'temporal', '--only', 'repositories')
-    const lacking = findings.filter(({ ok }) => !ok)
+    const checks = await doctor(strict ? 0 : 3, '--only', 'temporal', '--only', 'repositories')
+    const lacking = checks.filter(({ ok }) => !ok)
     expect(lacking.map(({ area }) => area)).toEqual(lacking.map(() => 'repositories'))
     expect(lacking.map(({ name }) => name).includes('damaged uploads are refused')).toBe(!strict)
-    expect(findings.filter(({ name }) => name === 'worker').map(({ object }) => object)).toEqual([
+    expect(checks.filter(({ name }) => name === 'worker').map(({ object }) => object)).toEqual([
       'holdfast',
       'holdfast-data',
       'holdfast-host-east',
       'holdfast-host-west',
     ])
-    expect(findings.filter(({ area }) => area === 'repositories').map(({ name }) => name)).toContain('nothing is overwritten')
+    expect(checks.filter(({ area }) => area === 'repositories').map(({ name }) => name)).toContain('nothing is overwritten')
   })
 
   it('doctor checks clock, TLS, versions and grants, and passes after its advice is followed', async () => {
     const local = ['servers', 'secrets', 'tools', 'config'].flatMap((area) => ['--only', area])
-    const findings = await doctor(3, ...local)
-    const names = new Set(findings.filter(({ area }) => area === 'servers').map(({ name }) => name))
+    const checks = await doctor(3, ...local)
+    const names = new Set(checks.filter(({ area }) => area === 'servers').map(({ name }) => name))
     for (const name of ['clock', 'TLS', 'versions', 'grants: backup', 'grants: verify', 'grants: fence', 'grants: rewind'])
       expect(names).toContain(name)
-    const [finding, ...others] = findings.filter(({ ok }) => !ok)
-    expect([finding?.name, others]).toEqual(['slots', []])
-    for (const statement of (finding?.next ?? '').replace('<what the disk can spare>', '1GB').split(';'))
+    const [check, ...others] = checks.filter(({ ok }) => !ok)
+    expect([check?.name, others]).toEqual(['slots', []])
+    for (const statement of (check?.next ?? '').replace('<what the disk can spare>', '1GB').split(';'))
       await stack.pair.primary.query(statement)
     await until(async () => (await runCli('doctor', ...local)).code === 0, {
       timeoutMs: 120_000,
@@ -174,13 +174,13 @@ describe('backup and verify', { timeout: 300_000 }, () => {
     expect((await ask<{ points: { id: string }[] }>(0, 'list', LOGICAL, '--tag', 'first')).points.map(({ id }) => id)).toEqual(
       taken.slice(0, 1),
     )
-    const { manifest, proofs } = await ask<{ manifest: { description: string; artifacts: unknown[] }; proofs: unknown[] }>(
+    const { manifest, verifications } = await ask<{ manifest: { description: string; artifacts: unknown[] }; verifications: unknown[] }>(
       0,
       'show',
       LOGICAL,
       taken[0] ?? '',
     )
-    expect([manifest.description, manifest.artifacts.length, proofs.length]).toEqual(['by hand', 2, 0])
+    expect([manifest.description, manifest.artifacts.length, verifications.length]).toEqual(['by hand', 2, 0])
   })
 
   it('status exits with 3 while no recovery point is verified', async () => {
@@ -386,7 +386,7 @@ describe('without Temporal', { timeout: 400_000 }, () => {
     expect(status.reasons.map(({ code }) => code)).toContain('temporalUnreachable')
     expect(status.sources).toMatchObject([
       { source: PHYSICAL, newest: taken.at(-1) },
-      { source: LOGICAL, newestGood: taken[0] },
+      { source: LOGICAL, newestVerified: taken[0] },
     ])
     expect(await ask(0, 'status', '--repo-only')).toMatchObject({ sources: status.sources.map(({ source }) => ({ source })), running: [] })
   })

@@ -81,9 +81,9 @@ test('PostgreSQL starts with the documented settings, and they pass the archive 
   await appendFile(conf, block('ini', 'archive_command').replace("listen_addresses = '*'", ''))
   await cluster.stop()
   await cluster.start()
-  const findings = checkArchiveHealth(await fetchArchiveHealth(cluster.connection('shop')), { command: 'unused', rpoSeconds: 300 })
+  const checks = checkArchiveHealth(await fetchArchiveHealth(cluster.connection('shop')), { command: 'unused', rpoSeconds: 300 })
   await writeFile(conf, before)
-  const ofSettings = findings.filter(({ name }) => ['wal_level', 'archive_mode', 'archive_command', 'archive_timeout'].includes(name))
+  const ofSettings = checks.filter(({ name }) => ['wal_level', 'archive_mode', 'archive_command', 'archive_timeout'].includes(name))
   expect(ofSettings.map(({ ok }) => ok)).toEqual([true, true, true, true])
 })
 

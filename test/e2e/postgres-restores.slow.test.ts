@@ -16,7 +16,7 @@ let sample: SampleSource
 let id: string
 const connection = () => sample.env['EVENTS_DSN'] ?? ''
 const count = async (what: string, from = connection()) => Number((await askSql(from, `select count(*) as n from ${what}`))[0]?.['n'])
-const LIVE = { source: 'events', target: 'live', requestedBy: 'ana' } as const
+const LIVE = { source: 'events', target: 'in-place', requestedBy: 'ana' } as const
 
 const openShop: OpenSample = async () => {
   const cluster = await createCluster({ dbname: 'shop' })

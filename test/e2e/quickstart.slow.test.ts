@@ -54,7 +54,7 @@ test('the quickstart verifies two backups, runs a PITR, reports the failover los
   expect(report.steps.every((step) => step.ok)).toBe(true)
   // The last step checks for leftover directories, processes and shared memory.
   expect(report.steps.at(-1)).toMatchObject({ name: 'clean', detail: 'nothing is left' })
-  expect(report.proofs.map((proof) => [proof.depth, proof.ok])).toEqual([
+  expect(report.verifications.map((verification) => [verification.depth, verification.ok])).toEqual([
     ['full', true],
     ['full', true],
   ])

@@ -64,27 +64,27 @@ describe('holdfast import', { timeout: 300_000 }, () => {
 
   it('creates recovery points whose IDs and timestamps reflect the original backup time', async () => {
     const done = await cli<ImportResult>('import', 'legacy', backups())
-    expect(done.adopted.map(({ id }) => id)).toEqual(['20251017_020000_adopted', '20251018_020000_adopted'])
+    expect(done.imported.map(({ id }) => id)).toEqual(['20251017_020000_imported', '20251018_020000_imported'])
     expect(done).toMatchObject({ already: 0, leftCount: 1, left: [{ from: join(backups(), 'half'), broken: false }] })
-    const { manifest } = await cli<{ manifest: Manifest }>('show', 'legacy', '20251018_020000_adopted')
+    const { manifest } = await cli<{ manifest: Manifest }>('show', 'legacy', '20251018_020000_imported')
     expect(manifest).toMatchObject({
       createdAt: '2025-10-18T02:00:00.000Z',
       completedAt: '2025-10-18T02:00:00.000Z',
-      tags: ['adopted', 'production'],
+      tags: ['imported', 'production'],
       schemaVersion: 2,
-      adopted: { from: join(backups(), '20251018_020000_nightly') },
+      imported: { from: join(backups(), '20251018_020000_nightly') },
     })
     expect(manifest.warnings.join()).toMatch(/no checksum/)
   })
 
   it('imports nothing when it is repeated', async () => {
-    expect(await cli('import', 'legacy', backups())).toMatchObject({ adopted: [], already: 2 })
-    const { points } = await cli<{ points: unknown[] }>('list', 'legacy', '--tag', 'adopted')
+    expect(await cli('import', 'legacy', backups())).toMatchObject({ imported: [], already: 2 })
+    const { points } = await cli<{ points: unknown[] }>('list', 'legacy', '--tag', 'imported')
     expect(points).toHaveLength(2)
   })
 
   it('creates recovery points that can be verified, and that are pruned after a newer backup', async () => {
-    expect(await cli('verify', 'legacy', '20251018_020000_adopted')).toMatchObject({ ok: true, depth: 'full' })
+    expect(await cli('verify', 'legacy', '20251018_020000_imported')).toMatchObject({ ok: true, depth: 'full' })
     await cli('backup', 'legacy', '--kind', 'manual')
     const { points } = await cli<{ points: { id: string }[] }>('list', 'legacy')
     // With keepLast: 1, only the newest verified recovery point is kept, so the imported ones are pruned.
@@ -93,7 +93,7 @@ describe('holdfast import', { timeout: 300_000 }, () => {
 
   it('with --dry-run, prints the backups that it would import and skip', async () => {
     const { stdout } = await holdfast(['--config', stack.configFile, 'import', 'legacy', backups(), '--dry-run'])
-    expect(stdout).toMatch(/^legacy: 2 would be imported, 0 imported before, 1 skipped\n {2}adopted of 2025-10-17T02:00:00.000Z/)
+    expect(stdout).toMatch(/^legacy: 2 would be imported, 0 imported before, 1 skipped\n {2}imported of 2025-10-17T02:00:00.000Z/)
     expect(stdout).toMatch(/skipped \S+half {2}it has no metadata.json/)
   })
 })
@@ -106,7 +106,7 @@ describe('a RocksDB source', { timeout: 300_000 }, () => {
   it('is backed up manually with a description, tags and a schema version, and verified immediately', async () => {
     const words = ['-d', 'Pre-deployment backup', '-t', 'deployment', '-t', 'production', '--schema-version', '2']
     const done = await cli<BackupResult>('backup', 'store', ...words)
-    expect(done).toMatchObject({ kind: 'manual', proof: { ok: true, depth: 'full' } })
+    expect(done).toMatchObject({ kind: 'manual', verification: { ok: true, depth: 'full' } })
     first = done.id
     const manifest = await manifestOf(first)
     expect(manifest).toMatchObject({ description: 'Pre-deployment backup', tags: ['deployment', 'production'], schemaVersion: '2' })
@@ -143,7 +143,7 @@ describe('a RocksDB source', { timeout: 300_000 }, () => {
       alerts: [],
     })
     const listed = await cli<{ points: { id: string }[]; total: number }>('list', 'store', '--kind', 'manual', '--verified')
-    expect(listed).toMatchObject({ total: 1, points: [{ id: first, good: true }] })
+    expect(listed).toMatchObject({ total: 1, points: [{ id: first, verified: true }] })
   })
 
   it('shows the changes between two recovery points with diff', async () => {
@@ -168,7 +168,7 @@ describe('a RocksDB source', { timeout: 300_000 }, () => {
 
   it('is migrated after a verified pre-migration backup', async () => {
     const done = await cli<{ recoveryPoint: string }>('migrate', 'store', '--to', '3', '--run', 'good', '--from', '2')
-    expect(done).toMatchObject({ outcome: 'success', schemaVersion: '3', run: 'good', proof: { ok: true } })
+    expect(done).toMatchObject({ outcome: 'success', schemaVersion: '3', run: 'good', verification: { ok: true } })
     expect(await manifestOf(done.recoveryPoint)).toMatchObject({
       kind: 'pre_migration',
       schemaVersion: '2',

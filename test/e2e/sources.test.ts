@@ -29,7 +29,12 @@ describe.concurrent('with all sources running concurrently', { timeout: 600_000 
     const sample = stack.samples[name]
     if (!sample) throw new Error(`no sample ${name}`)
     const { driver } = sample
-    expect(await runRestoreScenario(stack.run, name, sample)).toMatchObject({ source: name, driver, proof: true, restoredEqual: true })
+    expect(await runRestoreScenario(stack.run, name, sample)).toMatchObject({
+      source: name,
+      driver,
+      verification: true,
+      restoredEqual: true,
+    })
     expect(await sample.leftovers()).toEqual([])
   })
 })

@@ -18,7 +18,7 @@ export function notification(): Scenario {
     type: 'notify',
     input: {},
     fakes: {
-      lookForIncidents: async () => ({ watch, messages, pings: [{ source: 'orders', signal: 'fail', state: 'x ended' }], heartbeat: true }),
+      detectIncidents: async () => ({ watch, messages, pings: [{ source: 'orders', signal: 'fail', state: 'x ended' }], heartbeat: true }),
       sendMessage: async ({ channel }) => {
         if (channel === 'mail') throw nonRetryableFailure('MESSAGE_REFUSED', 'the mail server refuses the sender')
         return {}

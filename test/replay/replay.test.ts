@@ -63,7 +63,7 @@ describe('a backup of 200 tables', () => {
       'dump',
       'checksum',
       'publish',
-      'writeEvidence',
+      'writeAuditRecord',
     ])
   })
 

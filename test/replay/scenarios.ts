@@ -65,8 +65,8 @@ function manyTables(): Fakes {
   const driver: Partial<SourceDriver> = {
     kind: 'postgres-logical',
     capabilities: { pointInTime: false, incremental: false, hostBound: false, parts: true },
-    preflight: async () => ({ versions: { server: '15' }, estimateBytes: 1000, findings: [] }),
-    capture: async (_, { id }) => ({
+    preflight: async () => ({ versions: { server: '15' }, estimateBytes: 1000, checks: [] }),
+    backup: async (_, { id }) => ({
       artifacts: await Promise.all(names.map((name) => putArtifact(store, 'orders', id, name))),
       consistency: { time: '2026-01-15T12:00:00Z' },
       sizeBytes: 1000,
@@ -105,7 +105,7 @@ function backups(): Scenario[] {
       type: 'rebuildProjection',
       input: { projection: 'graph', parameters: { from_sequence: 0 }, requestedBy: 'ana' },
       fakes: sourceFakes({
-        placeProjection: async () => ({ name: 'graph' }),
+        locateProjection: async () => ({ name: 'graph' }),
         rebuildProjection: async () => ({ projection: 'graph', said: {} }),
       }),
     },
@@ -120,7 +120,7 @@ function backups(): Scenario[] {
         }),
         planSet: async () => ({ members: [{ name: 'orders', required: true, after: [] }], parallel: 1 }),
         fingerprintOf: async () => FINGERPRINT,
-        confirmationOf: async () => ({ digest: 'ab' }),
+        computeConfirmationDigest: async () => ({ digest: 'ab' }),
       }),
     },
     {
@@ -155,22 +155,22 @@ function backups(): Scenario[] {
       },
     },
     {
-      name: 'backup-unproved',
+      name: 'backup-unverified',
       type: 'backup',
       input: { ...source, verify: 'full' },
-      fakes: sourceFakes({ proveRestore: async () => ({ ok: false, failures: ['digest'] }), planRetention: fail }),
+      fakes: sourceFakes({ verifyPoint: async () => ({ ok: false, failures: ['digest'] }), planRetention: fail }),
     },
   ]
 }
 
 function recoveries(): Scenario[] {
   const restore = { ...source, recoveryPoint: 'latest', requestedBy: 'ana' }
-  const live = { ...restore, target: 'live', confirm: FINGERPRINT }
+  const live = { ...restore, target: 'in-place', confirm: FINGERPRINT }
   return [
     { name: 'verifyRestore', type: 'verifyRestore', input: source, fakes: sourceFakes() },
     { name: 'restore', type: 'restore', input: live, fakes: sourceFakes() },
-    { name: 'restore-beside', type: 'restore', input: restore, fakes: sourceFakes() },
-    { name: 'restore-failed', ends: 'FAILED', type: 'restore', input: live, fakes: sourceFakes({ swapIn: fail }) },
+    { name: 'restore-new-instance', type: 'restore', input: restore, fakes: sourceFakes() },
+    { name: 'restore-failed', ends: 'FAILED', type: 'restore', input: live, fakes: sourceFakes({ commitRestore: fail }) },
     { name: 'pointInTimeRecovery', type: 'pointInTimeRecovery', input: pitr, fakes: sourceFakes() },
     {
       name: 'pointInTimeRecovery-failed',
@@ -199,66 +199,66 @@ function migrations(): Scenario[] {
       ends: 'FAILED',
       type: 'migrate',
       input,
-      fakes: sourceFakes({ checkMigration: fail, restoreAside: fail }),
+      fakes: sourceFakes({ checkMigration: fail, stageRestore: fail }),
     },
   ]
 }
 
 /** Imports two backups. A third is already imported, and one file is not a backup. */
-function adoption(): Scenario {
+function importer(): Scenario {
   const found = (day: string) => ({
     origin: day.repeat(32),
     from: `/var/backups/orders_202501${day}.dump`,
-    kind: 'adopted',
+    kind: 'imported',
     createdAt: `2025-01-${day}T02:00:00.000Z`,
     completedAt: `2025-01-${day}T02:00:00.000Z`,
-    description: 'adopted',
-    tags: ['adopted'],
+    description: 'imported',
+    tags: ['imported'],
     sizeBytes: 1000,
     warnings: [],
   })
   const left = [{ from: '/var/backups/README', why: 'it is no dump', broken: false }]
   return {
-    name: 'adopt',
-    type: 'adopt',
+    name: 'import',
+    type: 'importBackups',
     input: { ...source, from: ['/var/backups'], requestedBy: 'ana' },
     fakes: sourceFakes({
       findBackups: async () => ({ backups: [found('11'), found('12')], already: 1, more: 0, left, leftCount: 1, brokenCount: 0 }),
-      adoptBackup: async () => ({ attempt: 1, digest: 'd'.repeat(64), sizeBytes: 1000, storedBytes: 400, fileCount: 1, warnings: [] }),
+      importBackup: async () => ({ attempt: 1, digest: 'd'.repeat(64), sizeBytes: 1000, storedBytes: 400, fileCount: 1, warnings: [] }),
     }),
   }
 }
 
 /** Scenarios for replicas: standalone replication, replication after a backup, and fallback from a corrupt recovery point. */
-function copies(): Scenario[] {
-  const copied: Fakes = { resolveSource: async () => ({ driver: 'postgres-logical', copies: ['dr'] }) }
+function replicas(): Scenario[] {
+  const copied: Fakes = { resolveSource: async () => ({ driver: 'postgres-logical', replicas: ['dr'] }) }
   const whole = (place: object) => 'repository' in place
   const recovered = sourceFakes()['recoverToPoint'] as Fakes[string]
   const damaged: Fakes = {
-    otherPlace: async () => ({ repository: 'dr' }),
-    proveRestore: async (asked) => ({
+    findNextReplica: async () => ({ repository: 'dr' }),
+    verifyPoint: async (asked) => ({
       ...asked,
       ok: whole(asked),
       seconds: 1,
-      assertions: 3,
+      checks: 3,
       passed: 3,
       failures: whole(asked) ? [] : ['damaged'],
     }),
   }
   return [
     {
-      name: 'copyPoints',
-      type: 'copyPoints',
+      name: 'replicate',
+      type: 'replicate',
       input: source,
-      fakes: sourceFakes({ ...prunes, bringNotes: async () => ({ problems: ['altered'] }) }),
+      fakes: sourceFakes({ ...prunes, replicateAnnotations: async () => ({ problems: ['altered'] }) }),
     },
     {
-      name: 'copyPoints-log',
-      type: 'copyPoints',
+      name: 'replicate-log',
+      type: 'replicate',
       input: source,
       fakes: sourceFakes({
-        copyTargets: async () => ({ targets: [{ to: 'dr', verify: 'read', log: true }] }),
-        copyLogs: async () => [{ archive: 'log', segments: 2, bytes: 80 }],
+        listReplicaTargets: async () => ({ targets: [{ to: 'dr', verify: 'read', log: true }] }),
+        replicateLogs: async () => [{ archive: 'log', segments: 2, bytes: 80 }],
       }),
     },
     { name: 'backup-copied', type: 'backup', input: source, fakes: sourceFakes(copied) },
@@ -281,25 +281,25 @@ function copies(): Scenario[] {
 
 function archived(): Scenario[] {
   const resolvePoint = async () => ({ id: POINT, archived: 'GLACIER' })
-  const thaws = (): Fakes => {
+  const retrievalFakes = (): Fakes => {
     let looks = 0
-    return { resolvePoint, thawPoint: async () => ({ archived: 3, left: looks++ < 3 ? 3 : 0, tier: 'Standard', lookSeconds: 1 }) }
+    return { resolvePoint, retrievePoint: async () => ({ archived: 3, left: looks++ < 3 ? 3 : 0, tier: 'Standard', lookSeconds: 1 }) }
   }
   const copiedLater = (): Fakes => {
     let plans = 0
     const frozen = [{ id: POINT, archived: 'GLACIER' }]
-    const planned = { unproved: [], passedOver: [], left: 0 }
+    const planned = { unverified: [], skipped: [], left: 0 }
     return {
-      ...thaws(),
-      planCopies: async () => (plans++ === 0 ? { ...planned, points: [], frozen } : { ...planned, points: [{ id: POINT }] }),
+      ...retrievalFakes(),
+      planReplication: async () => (plans++ === 0 ? { ...planned, points: [], frozen } : { ...planned, points: [{ id: POINT }] }),
     }
   }
   const rotatedLater = (): Fakes => {
     const frozen = [{ id: POINT, archived: 'GLACIER' }]
     const report = { ...source, recipients: ['age1new'], points: 1, former: {}, problems: [] }
-    const rotateKeys = async ({ thaw = false }) =>
-      thaw ? { ...report, rotated: 0, ids: [], frozen } : { ...report, rotated: 1, ids: [POINT] }
-    return { ...thaws(), rotateKeys }
+    const rotateKeys = async ({ retrieve = false }) =>
+      retrieve ? { ...report, rotated: 0, ids: [], frozen } : { ...report, rotated: 1, ids: [POINT] }
+    return { ...retrievalFakes(), rotateKeys }
   }
   const move = [{ id: POINT, storageClass: 'GLACIER' }]
   const moving: Fakes = {
@@ -313,34 +313,34 @@ function archived(): Scenario[] {
     removeLog: async () => ({}),
   }
   return [
-    { name: 'copyPoints-archived', type: 'copyPoints', input: { ...source, thaw: true }, fakes: sourceFakes(copiedLater()) },
-    { name: 'rotateKeys-archived', type: 'rotateKeys', input: { ...source, thaw: true }, fakes: sourceFakes(rotatedLater()) },
+    { name: 'replicate-archived', type: 'replicate', input: { ...source, retrieve: true }, fakes: sourceFakes(copiedLater()) },
+    { name: 'rotateKeys-archived', type: 'rotateKeys', input: { ...source, retrieve: true }, fakes: sourceFakes(rotatedLater()) },
     { name: 'retention-moves', type: 'retention', input: source, fakes: sourceFakes(moving) },
     { name: 'retention-logs', type: 'retention', input: source, fakes: sourceFakes(logging) },
     {
       name: 'restore-archived',
       type: 'restore',
       input: { ...source, recoveryPoint: POINT, requestedBy: 'ana' },
-      fakes: sourceFakes(thaws()),
+      fakes: sourceFakes(retrievalFakes()),
     },
     {
       name: 'pointInTimeRecovery-archived',
       type: 'pointInTimeRecovery',
       input: pitr,
       fakes: sourceFakes({
-        ...thaws(),
+        ...retrievalFakes(),
         planRecovery: async () => ({ id: POINT, timeline: 1, walSwitched: true, warnings: [], archived: 'GLACIER' }),
       }),
     },
-    { name: 'verifyRestore-archived', ends: 'FAILED', type: 'verifyRestore', input: source, fakes: sourceFakes(thaws()) },
+    { name: 'verifyRestore-archived', ends: 'FAILED', type: 'verifyRestore', input: source, fakes: sourceFakes(retrievalFakes()) },
   ]
 }
 
 function points(): Scenario[] {
   const point = { ...source, recoveryPoint: POINT }
   return [
-    adoption(),
-    ...copies(),
+    importer(),
+    ...replicas(),
     { name: 'retention', type: 'retention', input: {}, fakes: sourceFakes(prunes) },
     ...archived(),
     { name: 'deleteRecoveryPoint', type: 'deleteRecoveryPoint', input: { ...point, confirm: POINT }, fakes: sourceFakes() },
@@ -429,9 +429,9 @@ function failovers(): Scenario[] {
 function rebuilds(): Scenario[] {
   const away = { name: 'standby streams', ok: false, blocks: true, detail: 'west does not stream from east' }
   const input = { group: 'shop', requestedBy: 'ana' }
-  const fakes = (findings: object[], had = 'standby') => ({
+  const fakes = (checks: object[], had = 'standby') => ({
     ...homeFakes({ retireStandby: async () => undefined, lookAtRetired: async () => ({ had }), removeKept: async () => ({}) }),
-    planSwitch: async () => ({ ...PLAN, findings }),
+    planSwitch: async () => ({ ...PLAN, checks }),
   })
   return [
     ...['restore-pair', 'restore-pair-failed'].map((name): Scenario => {
@@ -440,9 +440,9 @@ function rebuilds(): Scenario[] {
         resolveSource: async () => ({ driver: 'postgres-physical', host: 'db1', pair: 'shop' }),
         inspect: async ({ site }: { site: string }) => ({ ...FACTS, role: site === 'east' ? 'primary' : 'standby' }),
         isApart: async () => ({ apart: false }),
-        ...(ends && { swapIn: fail }),
+        ...(ends && { commitRestore: fail }),
       }
-      const asked = { source: 'shop', recoveryPoint: POINT, requestedBy: 'ana', target: 'live', confirm: FINGERPRINT }
+      const asked = { source: 'shop', recoveryPoint: POINT, requestedBy: 'ana', target: 'in-place', confirm: FINGERPRINT }
       return { name, type: 'restore', input: asked, fakes: { ...fakes([away]), ...own }, ...(ends && { ends }) }
     }),
     { name: 'rebuildStandby', type: 'rebuildStandby', input, fakes: fakes([away], 'own') },

@@ -8,8 +8,8 @@ import { manifestOf } from './manifest.ts'
 const NOTHING: ReadonlySet<string> = new Set()
 
 export async function findIn(driver: SourceDriver, from: string[], known = NOTHING): Promise<ImportScanResult> {
-  if (!driver.adoption) throw new Error(`${driver.kind} adopts nothing`)
-  return driver.adoption.find(contextFor(), from, known)
+  if (!driver.importer) throw new Error(`${driver.kind} imports nothing`)
+  return driver.importer.scan(contextFor(), from, known)
 }
 
 let points = 0
@@ -21,13 +21,13 @@ export async function importWithDriver(
 ): Promise<Manifest[]> {
   const manifests: Manifest[] = []
   for (const backup of (await findIn(driver, from)).backups) {
-    const id = `20250101_000000_adopted_${++points + 1}`
+    const id = `20250101_000000_imported_${++points + 1}`
     const sink = createArtifactSink({ store, prefix: `holdfast/v1/orders/${id}/data/`, attempt: 1, recipients: [identity.recipient] })
-    const captured = await driver.adoption?.take(contextFor(), backup, id, sink)
-    if (!captured) throw new Error(`${driver.kind} adopts nothing`)
+    const captured = await driver.importer?.import(contextFor(), backup, id, sink)
+    if (!captured) throw new Error(`${driver.kind} imports nothing`)
     const { kind, createdAt, completedAt, origin, tags } = backup
     const manifest = manifestOf(driver.kind, { id, kind, attempt: 1 }, captured, captured.versions)
-    manifests.push({ ...manifest, createdAt, completedAt, tags, adopted: { from: backup.from, origin } })
+    manifests.push({ ...manifest, createdAt, completedAt, tags, imported: { from: backup.from, origin } })
   }
   return manifests
 }

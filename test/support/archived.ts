@@ -16,7 +16,7 @@ export interface ArchivingS3 {
   createBucket(name: string, options?: { versions?: boolean; locks?: boolean }): Promise<void>
   open(bucket: string, more?: Partial<S3Options>): Store
   /** Makes later retrievals complete after this number of status checks. */
-  thawAfter(looks: number): Promise<void>
+  retrieveAfter(looks: number): Promise<void>
   /** Reports all retrievals as pending until `release` is called. */
   hold(): void
   release(): void
@@ -33,7 +33,7 @@ export async function startArchivingS3(): Promise<ArchivingS3> {
     ...store,
     async head(key) {
       const info = await store.head(key)
-      return info?.thaw === 'readable' && held ? { ...info, thaw: 'asked' } : info
+      return info?.retrieve === 'readable' && held ? { ...info, retrieve: 'asked' } : info
     },
   })
   return {
@@ -50,7 +50,7 @@ export async function startArchivingS3(): Promise<ArchivingS3> {
           attempts: 2,
         }),
       ),
-    async thawAfter(times) {
+    async retrieveAfter(times) {
       const body = JSON.stringify({ model_name: 's3::keyrestore', transition: { progression: 'manual', times } })
       const reply = await fetch(`${endpoint}/moto-api/state-manager/set-transition`, { method: 'POST', body })
       if (!reply.ok) throw new Error(`${reply.status} ${await reply.text()}`)

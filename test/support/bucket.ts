@@ -112,12 +112,12 @@ export async function openBench(photos?: number) {
     source,
     place,
     /** Restores in place with the same steps as the workflow: check, stage, commit. */
-    async restoreLive({ live }: SourceDriver, manifest: Manifest, choice: DriverRestoreOptions = {}) {
+    async restoreLive({ inPlace: live }: SourceDriver, manifest: Manifest, choice: DriverRestoreOptions = {}) {
       if (!live) throw new Error('no live restore')
       const confirm = await live.fingerprint(choice)
       await live.check(manifest, confirm, choice)
-      await live.restoreAside(contextFor(), manifest, source(), place('aside', choice))
-      return live.swap(manifest, confirm, undefined, { context: contextFor(), source: source(), ...place('swap', choice) })
+      await live.stage(contextFor(), manifest, source(), place('aside', choice))
+      return live.commit(manifest, confirm, undefined, { context: contextFor(), source: source(), ...place('swap', choice) })
     },
     async close() {
       await shop.close()

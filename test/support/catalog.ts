@@ -87,7 +87,7 @@ export function buildTestVerificationRecord(
   const at = '2026-01-02T03:04:05.678Z'
   return {
     format: 'holdfast/v1',
-    type: 'proof',
+    type: 'verification',
     source: manifest.source,
     id: manifest.id,
     depth: 'full',
@@ -97,7 +97,7 @@ export function buildTestVerificationRecord(
     seconds: 1.5,
     where: 'here',
     manifestDigest: digest,
-    assertions: [{ name: 'rows', ok: true, expected: '1', actual: '1' }],
+    checks: [{ name: 'rows', ok: true, expected: '1', actual: '1' }],
     workflowId: 'verify',
     runId: 'run',
     ...more,

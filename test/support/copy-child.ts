@@ -31,5 +31,5 @@ await replicatePoint(
   { store: here, verifier: createVerifier(publicKeys) },
   halting,
   { source, id },
-  { stillWanted: async () => (standsAt === 'manifest' ? stand() : undefined) },
+  { requireCurrent: async () => (standsAt === 'manifest' ? stand() : undefined) },
 )

@@ -6,7 +6,7 @@ import type { KeepRules, RetentionRules } from '../../src/core/retention.ts'
 import { failed, NOW, point, verified } from './retention.ts'
 
 export const SOURCES = ['orders', 'users'] as const
-type Proof = NonNullable<PointSummary['proof']>
+type Verification = NonNullable<PointSummary['verification']>
 
 /** Generates unordered histories with backup chains, holds, failed verifications and safety backups. */
 export const histories = fc
@@ -34,7 +34,7 @@ export const histories = fc
           : draft.verdict === 'failed'
             ? failed
             : draft.verdict === 'listed'
-              ? { proof: { depth: 'list', at: NOW.toISOString(), ok: true } as Proof }
+              ? { verification: { depth: 'list', at: NOW.toISOString(), ok: true } as Verification }
               : {}),
       }),
     )

@@ -80,9 +80,9 @@ export async function restoreAndAsk(driver: SourceDriver, manifest: Manifest, as
   const dir = join(root, manifest.id)
   try {
     const { target, warnings = [] } = await driver.restore(contextFor(), manifest, source(), { dir })
-    const assertions = verify ? await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }) : []
+    const checks = verify ? await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }) : []
     const { rows } = await withClient(target.connection, {}, (client) => client.query<Record<string, unknown>>(ask))
-    return { manifest, assertions, warnings, rows, keys: await stored(manifest.id) }
+    return { manifest, checks, warnings, rows, keys: await stored(manifest.id) }
   } finally {
     await driver.destroy({ dir })
   }

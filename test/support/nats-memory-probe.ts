@@ -21,5 +21,5 @@ const sink = createArtifactSink({ store, prefix: 'probe/', attempt: 1, recipient
 const config = natsSource.parse({ driver: 'nats', repository: 'hot', servers: [url], streams: { include: [stream] }, digestUpTo: '1TB' })
 const driver = await createDriver(config, { source: 'probe', secret: async (reference) => reference })
 const context = { signal: new AbortController().signal, onProgress: () => {} }
-await driver.capture(context, { id: 'probe', kind: 'manual', attempt: 1 }, sink)
+await driver.backup(context, { id: 'probe', kind: 'manual', attempt: 1 }, sink)
 process.stdout.write(String(Math.round(process.resourceUsage().maxRSS / 1024)))

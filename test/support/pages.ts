@@ -19,29 +19,29 @@ export interface PagesLog {
   wal: { archive: string; earlier?: string[] }
 }
 
-export const pagesSource = (wal: PagesLog['wal'], copies: readonly unknown[] = []) => ({
+export const pagesSource = (wal: PagesLog['wal'], replicas: readonly unknown[] = []) => ({
   driver: 'raft-cluster',
   host: 'here',
   repository: 'hot',
-  copies,
+  replicas,
   nodes: { one: { url: 'http://127.0.0.1:1', dataDir: '/var/lib/pages' } },
   wal,
 })
 
-export function pagesServices(dir: string, { archives, wal }: PagesLog, copies: readonly unknown[]): Services {
+export function pagesServices(dir: string, { archives, wal }: PagesLog, replicas: readonly unknown[]): Services {
   const config = configSchema.parse({
     repositories: Object.fromEntries(REPOSITORIES.map((name) => [name, { type: 'folder', path: join(dir, name) }])),
     encryption: { recipients: ['age1x'], check: false },
     signing: { keyId: SIGNING.keyId, publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
     archives,
-    sources: { pages: pagesSource(wal, copies) },
+    sources: { pages: pagesSource(wal, replicas) },
   })
   const store = (repository: string) => createFolderStore(join(dir, repository))
   return {
     config,
     store,
     catalog: async (repository: string) => catalogOn(await store(repository)),
-    driver: async () => ({ preflight: async () => ({ findings: [] }) }),
+    driver: async () => ({ preflight: async () => ({ checks: [] }) }),
     repositoryDriver: async (name: string) =>
       createDriver(config.sources[name] as never, {
         source: name,

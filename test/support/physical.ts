@@ -99,7 +99,7 @@ export async function createPhysicalSource(
     ...options.config,
   })
   const driver = createPostgresPhysical(config, cluster.connection())
-  let copies = 0
+  let replicas = 0
   const scratches: string[] = []
   const prepare = async () => {
     await createStanza(configFile, STANZA)
@@ -124,11 +124,11 @@ export async function createPhysicalSource(
       const sink = createArtifactSink({ store, prefix: `holdfast/v1/orders/${id}/data/`, attempt, recipients: [identity.recipient] })
       const context = { ...quiet(given.signal), ...(given.onProgress && { onProgress: given.onProgress }) }
       const startedAt = new Date().toISOString()
-      const captured = await (given.driver ?? driver).capture(context, { id, kind, attempt }, sink)
+      const captured = await (given.driver ?? driver).backup(context, { id, kind, attempt }, sink)
       return manifestOf(id, kind, startedAt, captured)
     },
     scratch() {
-      const scratch = join(root, `copy-${++copies}`)
+      const scratch = join(root, `copy-${++replicas}`)
       scratches.push(scratch)
       return scratch
     },
@@ -149,7 +149,7 @@ export async function dropTemplates(cluster: Cluster): Promise<void> {
   }
 }
 
-type Captured = Awaited<ReturnType<PhysicalDriver['capture']>>
+type Captured = Awaited<ReturnType<PhysicalDriver['backup']>>
 
 function manifestOf(id: string, kind: PointKind, createdAt: string, captured: Captured): Manifest {
   const { artifacts, reference, consistency, content, sizeBytes, storedBytes = 0, fileCount, warnings } = captured

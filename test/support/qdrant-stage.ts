@@ -25,7 +25,7 @@ export interface Stage {
   initialPoint(): Promise<Manifest>
   artifacts(): ReturnType<typeof createArtifactSource>
   /** Restores a recovery point, verifies it in full, and destroys the instance. */
-  proof(manifest: Manifest): Promise<VerificationCheck[]>
+  verification(manifest: Manifest): Promise<VerificationCheck[]>
   /** Stages a restore in place. The returned `swap` commits it and may be called repeatedly. */
   aside(manifest: Manifest, choice?: DriverRestoreOptions): Promise<{ swap(): Promise<InPlaceCommitResult>; remove(): Promise<void> }>
   /** Lists the files in the snapshot directory, including those of deleted collections. */
@@ -84,22 +84,22 @@ async function openStage(server: QdrantStandIn, repository: Repository, options:
     point: () => takePoint(stage.driver, repository, nextRequest()),
     initialPoint: () => (cache.initialPoint ??= stage.point()),
     artifacts: () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file }),
-    async proof(manifest) {
-      const dir = join(scratchRoot, `proof-${++runs}`)
+    async verification(manifest) {
+      const dir = join(scratchRoot, `verify-${++runs}`)
       const { target } = await stage.driver.restore(contextFor(), manifest, stage.artifacts(), { dir })
-      const assertions = await stage.driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] })
+      const checks = await stage.driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
       await stage.driver.destroy({ dir })
-      return assertions
+      return checks
     },
     async aside(manifest, choice = {}) {
-      const live = stage.driver.live as InPlaceRestore
+      const live = stage.driver.inPlace as InPlaceRestore
       const confirm = await live.fingerprint()
       await live.check(manifest, confirm, choice)
       const place = { dir: join(scratchRoot, `restore-${++runs}`), choice }
-      const { oid } = await live.restoreAside(contextFor(), manifest, stage.artifacts(), place)
+      const { stagedId } = await live.stage(contextFor(), manifest, stage.artifacts(), place)
       return {
-        swap: () => live.swap(manifest, confirm, oid, { context: contextFor(), source: stage.artifacts(), ...place }),
-        remove: () => live.removeAside(manifest, place),
+        swap: () => live.commit(manifest, confirm, stagedId, { context: contextFor(), source: stage.artifacts(), ...place }),
+        remove: () => live.rollback(manifest, place),
       }
     },
     async snapshotFiles() {

@@ -39,7 +39,7 @@ export async function openHarness({ start, programs }: Engine): Promise<DriverHa
         .filter(Boolean),
     ],
     alive: async (dir) => (await processesIn(dir)).length > 0,
-    assertions: {
+    checks: {
       holds: { name: 'three hundred jobs', command: ['LLEN', 'jobs'], equals: '300' },
       red: [
         { name: 'false', command: ['LLEN', 'jobs'], equals: '1' },

@@ -6,7 +6,7 @@ import type { RetentionRules } from '../../src/core/retention.ts'
 export const NOW = new Date('2026-03-31T12:00:00Z')
 const DAY = 86_400_000
 export const NONE: RetentionRules = { keepLast: 1, daily: 0, weekly: 0, monthly: 0, yearly: 0 }
-type Proof = NonNullable<PointSummary['proof']>
+type Verification = NonNullable<PointSummary['verification']>
 
 export function point(daysAgo: number, more: Partial<PointSummary> = {}): PointSummary {
   const at = new Date(NOW.getTime() - daysAgo * DAY)
@@ -24,9 +24,9 @@ export function point(daysAgo: number, more: Partial<PointSummary> = {}): PointS
     tags: [],
     parents: [],
     held: false,
-    good: false,
+    verified: false,
     ...more,
   }
 }
-export const verified = { good: true, proof: { depth: 'full', at: NOW.toISOString(), ok: true } as Proof }
-export const failed = { good: false, proof: { depth: 'full', at: NOW.toISOString(), ok: false } as Proof }
+export const verified = { verified: true, verification: { depth: 'full', at: NOW.toISOString(), ok: true } as Verification }
+export const failed = { verified: false, verification: { depth: 'full', at: NOW.toISOString(), ok: false } as Verification }

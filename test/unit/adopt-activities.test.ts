@@ -10,11 +10,11 @@ import { addPoint, catalogOn } from '../support/catalog.ts'
 const backup = (number: number): ImportableBackup => ({
   origin: `digest ${number}`,
   from: `/var/backups/${number}.dump`,
-  kind: 'adopted',
+  kind: 'imported',
   createdAt: new Date(Date.UTC(2025, 0, 1) + number * 1000).toISOString(),
   completedAt: new Date(Date.UTC(2025, 0, 1) + number * 1000).toISOString(),
-  description: 'adopted',
-  tags: ['adopted'],
+  description: 'imported',
+  tags: ['imported'],
   sizeBytes: 2 * 1024 ** 2,
   warnings: [],
 })
@@ -32,12 +32,12 @@ function activities(
   const driver: Partial<SourceDriver> = {
     kind: found ? 'postgres-logical' : 'redis',
     ...(found && {
-      adoption: {
-        async find(_context, _from, origins, own) {
+      importer: {
+        async scan(_context, _from, origins, own) {
           known?.(origins, own)
           return { backups: [], already: 0, left: [], ...found }
         },
-        take: async () => {
+        import: async () => {
           throw new Error('nothing is stored in this test')
         },
       },
@@ -80,7 +80,7 @@ describe('findBackups', () => {
   it('passes the origins of already imported backups to the driver', async () => {
     const told: string[] = []
     const { findBackups, store } = activities({}, { known: (origins) => told.push(...origins) })
-    await addPoint(store, '20250101_000000_adopted', { tags: ['adopted'], adopted: { from: '/var/backups/1.dump', origin: 'digest 1' } })
+    await addPoint(store, '20250101_000000_imported', { tags: ['imported'], imported: { from: '/var/backups/1.dump', origin: 'digest 1' } })
     await addPoint(store, '20250102_000000_manual')
     await inActivity(() => findBackups(input))
     expect(told).toEqual(['digest 1'])
@@ -105,10 +105,10 @@ describe('findBackups', () => {
   })
 })
 
-describe('adoptBackup', () => {
+describe('importBackup', () => {
   it('fails with REPOSITORY_FULL if the backup would exceed the repository cap', async () => {
-    const { adoptBackup } = activities({}, { cap: 1 })
-    const full = inActivity(() => adoptBackup({ source: 'orders', id: '20250101_000000_adopted', backup: backup(1) }))
+    const { importBackup } = activities({}, { cap: 1 })
+    const full = inActivity(() => importBackup({ source: 'orders', id: '20250101_000000_imported', backup: backup(1) }))
     await expect(full).rejects.toMatchObject({ code: 'REPOSITORY_FULL' })
   })
 })

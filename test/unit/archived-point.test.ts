@@ -12,7 +12,7 @@ const config = parseConfig(
 repositories: { hot: { type: folder, path: /hot }, dr: { type: folder, path: /dr }, far: { type: folder, path: /far } }
 encryption: { recipients: [age1abc] }
 signing: { keyId: a, publicKeys: { a: QQ== } }
-sources: { orders: { driver: files, root: /srv, repository: hot, copies: [dr, far] } }
+sources: { orders: { driver: files, root: /srv, repository: hot, replicas: [dr, far] } }
 `,
   'holdfast.yaml',
 )

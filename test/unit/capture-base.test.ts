@@ -36,7 +36,7 @@ function daily({ incremental = false, info = {} as Partial<ObjectInfo> } = {}) {
   const memory = createMemoryStore()
   const store: Store = { ...memory, head: (key) => memory.head(key).then((found) => found && { ...found, ...info }) }
   const catalog = catalogOn(store)
-  const preflight = vi.fn(async () => ({ versions: {}, findings: [] }))
+  const preflight = vi.fn(async () => ({ versions: {}, checks: [] }))
   const backUp = async (kind: PointKind, tables = ['same']): Promise<Manifest> => {
     vi.setSystemTime(Date.now() + 86_400_000)
     const services = {
@@ -47,7 +47,7 @@ function daily({ incremental = false, info = {} as Partial<ObjectInfo> } = {}) {
       driver: async () => ({
         capabilities: { sharesObjects: true, incremental },
         preflight,
-        capture: (_: unknown, request: BackupRequest) => storeTables(store, tables, request),
+        backup: (_: unknown, request: BackupRequest) => storeTables(store, tables, request),
       }),
     } as unknown as Services
     const place = { source, kind, versions: {}, id: await catalog.reserveId(source, kind, new Date()) }
@@ -56,7 +56,9 @@ function daily({ incremental = false, info = {} as Partial<ObjectInfo> } = {}) {
     return (await catalog.readManifest(source, place.id)).manifest
   }
   const failVerification = async (manifest: Manifest) =>
-    catalog.appendProof(buildTestVerificationRecord(manifest, (await catalog.readManifest(source, manifest.id)).digest, { ok: false }))
+    catalog.appendVerification(
+      buildTestVerificationRecord(manifest, (await catalog.readManifest(source, manifest.id)).digest, { ok: false }),
+    )
   return { store, catalog, backUp, failVerification, preflight }
 }
 

@@ -40,9 +40,9 @@ const point = async (repository: string, id: string) =>
 const lose = (repository: string) => rename(join(dir, repository), join(dir, `${repository}-gone`))
 
 const LOG: PagesLog = { archives: { pages: { repository: 'logs' } }, wal: { archive: 'pages' } }
-const services = (copies: unknown[]) => pagesServices(dir, LOG, copies)
-const find = (copies: unknown[] = ['dr'], target: object = BETWEEN) =>
-  findBaseBackup(services(copies), { source: 'pages', target }, undefined)
+const services = (replicas: unknown[]) => pagesServices(dir, LOG, replicas)
+const find = (replicas: unknown[] = ['dr'], target: object = BETWEEN) =>
+  findBaseBackup(services(replicas), { source: 'pages', target }, undefined)
 
 describe('base backup selection for a Raft cluster', () => {
   it('uses the primary repository if possible', async () => {
@@ -50,7 +50,7 @@ describe('base backup selection for a Raft cluster', () => {
   })
 
   it('uses the replica if the primary and WAL repositories are both lost', async () => {
-    await inActivity(() => createReplicationActivities(services(['dr'])).copyLogs({ source: 'pages', to: 'dr' }))
+    await inActivity(() => createReplicationActivities(services(['dr'])).replicateLogs({ source: 'pages', to: 'dr' }))
     for (const repository of ['hot', 'logs']) await lose(repository)
     expect(await find()).toMatchObject({ id: OLD, repository: 'dr', instead: expect.stringContaining('the copy in dr is used') })
   })
@@ -77,7 +77,7 @@ describe('base backup selection for a Raft cluster', () => {
   })
 
   it('uses replicated WAL if older WAL was pruned from the WAL repository', async () => {
-    await inActivity(() => createReplicationActivities(services(['dr'])).copyLogs({ source: 'pages', to: 'dr' }))
+    await inActivity(() => createReplicationActivities(services(['dr'])).replicateLogs({ source: 'pages', to: 'dr' }))
     await catalogOn(await store('hot')).deletePoint('pages', OLD)
     const logs = { archive: 'pages', store: await store('logs') }
     await pushWal(under.on(logs.store, 'pages'), await under.file('21-30.wal', 'new'))

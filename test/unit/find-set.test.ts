@@ -17,7 +17,7 @@ const silent: Listing = () => new Promise(() => {})
 function findSet(repositories: Record<string, Listing>, recoverySet?: string) {
   const services = {
     config: {
-      sources: { orders: { repository: 'hot', copies: ['dr'] } },
+      sources: { orders: { repository: 'hot', replicas: ['dr'] } },
       sets: { all: { sources: ['orders'], order: 'dependency' } },
     },
     catalog: async (name: string) => ({ listSets: repositories[name] }),

@@ -57,7 +57,7 @@ function archiving(store: Store): Store {
         if (isArchiveClass(storageClass)) archived.add(key.split('/')[3] ?? '')
         return 'moved'
       },
-      thaw: async () => {},
+      retrieve: async () => {},
     },
   }
 }
@@ -77,7 +77,7 @@ function worker(recipient: Identity, identity: Identity) {
 repositories: { hot: { type: folder, path: /hot }, dr: { type: folder, path: /dr } }
 encryption: { recipients: [${recipient.recipient}], identityFile: ${identity.file} }
 signing: { keyId: a, publicKeys: { a: QQ== } }
-sources: { orders: { driver: files, root: /srv, repository: hot, copies: [dr] } }
+sources: { orders: { driver: files, root: /srv, repository: hot, replicas: [dr] } }
 `,
     'holdfast.yaml',
   )
@@ -86,7 +86,7 @@ sources: { orders: { driver: files, root: /srv, repository: hot, copies: [dr] } 
   const keys = createKeyActivities(services as unknown as Services)
   const moves = createStorageClassActivities(services as unknown as Services)
   return {
-    rotate: (dryRun = false, thaw = false) => inActivity(() => keys.rotateKeys({ source: 'orders', dryRun, thaw })),
+    rotate: (dryRun = false, retrieve = false) => inActivity(() => keys.rotateKeys({ source: 'orders', dryRun, retrieve })),
     move: (id: string, storageClass: StorageClass) =>
       inActivity(() => moves.movePoints({ source: 'orders', repository: 'dr', move: [{ id, storageClass }] })),
     check: () => inActivity(() => keys.checkKeys({ source: 'orders' })),
@@ -108,10 +108,10 @@ describe('a recovery point that exists only as a replica', () => {
   it('is decrypted by the key check, which names the repository if decryption fails', async () => {
     await take(OLD, 'dr')
     await take(YOUNG, 'hot')
-    const copies = [{ repository: 'dr', point: OLD, part: 'database', looked: 'whole' }]
-    expect(await worker(old, old).check()).toEqual({ source: 'orders', point: YOUNG, part: 'database', looked: 'whole', copies })
+    const replicas = [{ repository: 'dr', point: OLD, part: 'database', looked: 'whole' }]
+    expect(await worker(old, old).check()).toEqual({ source: 'orders', point: YOUNG, part: 'database', looked: 'whole', replicas })
     await worker(next, old).rotate()
-    expect(await worker(next, next).check()).toMatchObject({ point: YOUNG, copies })
+    expect(await worker(next, next).check()).toMatchObject({ point: YOUNG, replicas })
     await take(MIDDLE, 'dr')
     await catalogOn(stores.dr).deletePoint('orders', OLD)
     await expect(worker(next, next).check()).rejects.toMatchObject({
@@ -167,17 +167,17 @@ describe('a recovery point in an archive class', () => {
       [next.recipient],
     ])
     archived.clear()
-    expect(await worker(next, next).check()).toMatchObject({ copies: [{ point: OLD }] })
+    expect(await worker(next, next).check()).toMatchObject({ replicas: [{ point: OLD }] })
     await catalogOn(stores.dr).deletePoint('orders', OLD)
-    expect(await worker(next, next).check()).toMatchObject({ copies: [{ point: MIDDLE, looked: 'whole' }] })
+    expect(await worker(next, next).check()).toMatchObject({ replicas: [{ point: MIDDLE, looked: 'whole' }] })
   })
 
   it('is skipped and counted by the key check, which decrypts the oldest readable recovery point', async () => {
     await take(OLD, 'dr')
     await take(MIDDLE, 'dr')
     archived.add(OLD)
-    expect(await worker(old, old).check()).toMatchObject({ copies: [{ repository: 'dr', point: MIDDLE, archived: 1 }] })
+    expect(await worker(old, old).check()).toMatchObject({ replicas: [{ repository: 'dr', point: MIDDLE, archived: 1 }] })
     archived.add(MIDDLE)
-    expect(await worker(old, old).check()).toEqual({ source: 'orders', copies: [{ repository: 'dr', archived: 2 }] })
+    expect(await worker(old, old).check()).toEqual({ source: 'orders', replicas: [{ repository: 'dr', archived: 2 }] })
   })
 })

@@ -26,6 +26,6 @@ it('shares concurrency and bandwidth limits within a repository, but not across 
     dr: { type: 'folder', path: '/b' },
   })
   expect(limits('hot')).toBe(limits('hot'))
-  expect(Object.keys(limits('hot')).sort()).toEqual(['bandwidth', 'turns'])
+  expect(Object.keys(limits('hot')).sort()).toEqual(['bandwidth', 'slots'])
   expect(limits('dr')).toEqual({})
 })

@@ -28,7 +28,7 @@ const activities = (live: object | undefined = { fingerprint: async () => 'it' }
         },
       },
     },
-    driver: async () => ({ kind: 'demo', live }),
+    driver: async () => ({ kind: 'demo', inPlace: live }),
   } as unknown as Services)
 const migration = (run: string, schemaVersion: string | number = 3) => ({ source: 'orders', run, schemaVersion })
 
@@ -52,7 +52,7 @@ describe('a migration', () => {
   it('is rejected for the persistence database of the Temporal server that runs it', async () => {
     const own = createMigrateActivities({
       config: { sources: { orders: { temporalPersistence: true, migrations: { good: { run: ['true'] } } } } },
-      driver: async () => ({ kind: 'demo', live: { fingerprint: async () => 'it' } }),
+      driver: async () => ({ kind: 'demo', inPlace: { fingerprint: async () => 'it' } }),
     } as unknown as Services)
     await expect(own.planMigration(migration('good'))).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',

@@ -65,9 +65,9 @@ class Cluster {
     this.write(false)
   }
 
-  prove(pick: number, ok: boolean): void {
+  verify(pick: number, ok: boolean): void {
     const one = this.taken[pick % Math.max(1, this.taken.length)]
-    if (one) one.summary = { ...one.summary, good: ok, proof: { depth: 'full', at: at(this.minute).toISOString(), ok } }
+    if (one) one.summary = { ...one.summary, verified: ok, verification: { depth: 'full', at: at(this.minute).toISOString(), ok } }
   }
 
   /** Simulates a restore in place to `back` minutes ago. */
@@ -147,7 +147,7 @@ it.each([
         if (act === 'full' || act === 'incremental') cluster.take(act)
         else if (act === 'recover') cluster.recover(pick)
         else cluster.write(act === 'lose')
-        if (act === 'passed' || act === 'failed') cluster.prove(pick, act === 'passed')
+        if (act === 'passed' || act === 'failed') cluster.verify(pick, act === 'passed')
         const before = cluster.reachable()
         deleted += cluster.prune(keepLast, asksArchive)
         expect(cluster.reachable()).toEqual(expect.arrayContaining(before))

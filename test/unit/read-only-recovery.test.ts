@@ -45,7 +45,7 @@ function servicesWith(privateKeyFile?: string): Services {
 
 const verify = (services: Services) =>
   inActivity(() =>
-    createVerifyActivities(services).proveRestore({ source: 'orders', id: ID, depth: 'list', keep: false, workflowId: 'w', runId: 'r' }),
+    createVerifyActivities(services).verifyPoint({ source: 'orders', id: ID, depth: 'list', keep: false, workflowId: 'w', runId: 'r' }),
   )
 
 it.each(['SPACE_SHORT', 'STORE_DENIED', 'STORE_UNREACHABLE'] as const)('lists and verifies if every write fails with %s', async (code) => {
@@ -86,5 +86,5 @@ it('records verifications again without a restart once the signing key exists', 
   expect(await verify(services)).toHaveProperty('notRecorded')
   await writeFile(file, SIGNING.privateKeyPem)
   expect(await verify(services)).not.toHaveProperty('notRecorded')
-  expect(await catalogOn(store).proofsOf('orders', ID)).toHaveLength(1)
+  expect(await catalogOn(store).listVerifications('orders', ID)).toHaveLength(1)
 })

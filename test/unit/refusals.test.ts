@@ -45,7 +45,7 @@ describe('request validation', () => {
   })
 
   it('rejects an unsupported physical restore in place, and suggests a new instance instead of a failover', async () => {
-    const check = () => inActivity(() => createRestoreActivities(services).checkRestore({ source: 'shop', id: 'x', target: 'live' }))
+    const check = () => inActivity(() => createRestoreActivities(services).checkRestore({ source: 'shop', id: 'x', target: 'in-place' }))
     const { code, next } = await refusalOf(check)
     expect(code).toBe('INPUT_INVALID')
     expect(next).toContain('to a new instance')
@@ -57,12 +57,12 @@ describe('request validation', () => {
     const touched: string[] = []
     const driver = async () => ({
       kind: 'postgres-logical',
-      live: { check: async () => touched.push('check'), swap: async () => touched.push('swap') },
+      inPlace: { check: async () => touched.push('check'), commit: async () => touched.push('swap') },
     })
     const { checkRestore } = createRestoreActivities({ ...services, config: own, driver } as unknown as Services)
-    const over = await refusalOf(() => inActivity(() => checkRestore({ source: 'temporal', id: 'x', target: 'live', confirm: 'y' })))
+    const over = await refusalOf(() => inActivity(() => checkRestore({ source: 'temporal', id: 'x', target: 'in-place', confirm: 'y' })))
     expect([over.code, over.next]).toEqual(['SOURCE_UNFIT', expect.stringContaining('--offline')])
-    expect(await checkRestore({ source: 'temporal', id: 'x', target: 'beside' })).toEqual({ fingerprint: '' })
+    expect(await checkRestore({ source: 'temporal', id: 'x', target: 'new-instance' })).toEqual({ fingerprint: '' })
     expect(touched).toEqual([])
   })
 
@@ -70,17 +70,17 @@ describe('request validation', () => {
     const asked: string[] = []
     const driver = async () => ({
       kind: 'postgres-physical',
-      capabilities: { choices: ['to'] },
+      capabilities: { restoreOptions: ['to'] },
       switchWal: async () => asked.push('switchWal'),
-      live: { check: async () => asked.push('check'), fingerprint: async () => 'east/1' },
+      inPlace: { check: async () => asked.push('check'), fingerprint: async () => 'east/1' },
     })
     const { checkRestore } = createRestoreActivities({ ...services, driver, repositoryDriver: driver } as unknown as Services)
     const choice = { to: '2026-12-22T10:00:00Z' }
-    await inActivity(() => checkRestore({ source: 'shop', id: 'x', target: 'live', confirm: 'east/1', choice }))
+    await inActivity(() => checkRestore({ source: 'shop', id: 'x', target: 'in-place', confirm: 'east/1', choice }))
     expect(asked).toEqual(['switchWal', 'check'])
   })
 
-  it.each(['beside', 'live'] as const)(
+  it.each(['new-instance', 'in-place'] as const)(
     'rejects a bucket restore to a time, and lists the supported options (target: %s)',
     async (target) => {
       const photos = bucketSource.parse({

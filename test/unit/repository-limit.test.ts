@@ -33,7 +33,7 @@ beforeAll(async () => {
   // Two recovery points of 2 MB each. Only the first is verified.
   for (const id of [GOOD, NEWEST]) await addPoint(store, id, { storedBytes: 2 * 1024 ** 2 })
   const { manifest, digest } = await catalogOn(store).readManifest('orders', GOOD)
-  await catalogOn(store).appendProof(buildTestVerificationRecord(manifest, digest))
+  await catalogOn(store).appendVerification(buildTestVerificationRecord(manifest, digest))
 })
 afterAll(() => rm(dir, { recursive: true, force: true }))
 
@@ -41,7 +41,7 @@ async function preflight(limit: { warn?: string; cap?: string } | undefined, kin
   const services = {
     config: parseConfig(configOf(limit), 'holdfast.yaml'),
     catalog: async () => catalogOn(await createFolderStore(join(dir, 'repository'))),
-    driver: async () => ({ preflight: async () => ({ versions: {}, estimateBytes: 1, findings: [] }) }),
+    driver: async () => ({ preflight: async () => ({ versions: {}, estimateBytes: 1, checks: [] }) }),
   } as unknown as Services
   return inActivity(() => createBackupActivities(services).preflight({ source: 'orders', ...(kind && { kind }) }))
 }

@@ -7,28 +7,28 @@ import type { InPlaceCommitContext } from '../../src/drivers/driver.ts'
 import { inActivity } from '../support/activity.ts'
 
 const live = {
-  swap: async (_manifest: unknown, _confirm: string, _oid: unknown, filling: InPlaceCommitContext) => {
-    await filling.stillWanted?.()
+  commit: async (_manifest: unknown, _confirm: string, _oid: unknown, filling: InPlaceCommitContext) => {
+    await filling.requireCurrent?.()
     return { database: 'orders' }
   },
 }
 const services = {
   config: { sources: { orders: {} }, encryption: {} },
   scratchRoot: () => '/scratch',
-  driver: async () => ({ live }),
+  driver: async () => ({ inPlace: live }),
   store: async () => ({}),
   catalog: async () => ({ readManifest: async () => ({ manifest: {} }), headers: () => undefined }),
 } as unknown as Services
 /** Runs the commit activity as `attempt`, while Temporal reports attempt 2 as current. */
-const swapIn = (attempt: number) =>
+const commitRestore = (attempt: number) =>
   inActivity(() => {
     const describeWorkflowExecution = async () => ({ pendingActivities: [{ activityId: 'swap', attempt: 2 }] })
     Object.assign(Context.current(), { client: { workflowService: { describeWorkflowExecution } } })
     Object.assign(Context.current().info, { activityId: 'swap' })
-    return createRestoreActivities(services).swapIn({ source: 'orders', id: 'x', instance: 'restore-1', confirm: '' })
+    return createRestoreActivities(services).commitRestore({ source: 'orders', id: 'x', instance: 'restore-1', confirm: '' })
   }, attempt)
 
 it('the current attempt commits the restore, and a stale attempt fails with CANCELLED', async () => {
-  expect(await swapIn(2)).toEqual({ database: 'orders' })
-  await expect(swapIn(1)).rejects.toMatchObject({ code: 'CANCELLED' })
+  expect(await commitRestore(2)).toEqual({ database: 'orders' })
+  await expect(commitRestore(1)).rejects.toMatchObject({ code: 'CANCELLED' })
 })

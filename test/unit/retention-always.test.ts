@@ -33,7 +33,7 @@ describe('for any history and rules, retention', () => {
     always((points, rules) => {
       const gone = new Set(planned(points, rules).delete.map(({ id }) => id))
       for (const source of SOURCES) {
-        const good = points.filter((one) => one.source === source && one.good)
+        const good = points.filter((one) => one.source === source && one.verified)
         if (good.length > 0) expect(good.some(({ id }) => !gone.has(id))).toBe(true)
         const newest = good.filter(({ kind }) => kind !== 'pre_restore').sort((a, b) => (a.createdAt < b.createdAt ? 1 : -1))[0]
         if (newest && good.filter(({ createdAt }) => createdAt === newest.createdAt).length === 1) expect(gone.has(newest.id)).toBe(false)
@@ -66,7 +66,7 @@ describe('for any history and rules, retention', () => {
       ]
       for (const source of SOURCES)
         for (const { keepLast, has } of groups) {
-          const good = points.filter((one) => one.source === source && one.good && has(one.kind))
+          const good = points.filter((one) => one.source === source && one.verified && has(one.kind))
           expect(good.filter(({ id }) => !gone.has(id)).length).toBeGreaterThanOrEqual(Math.min(keepLast, good.length))
         }
     }))
@@ -99,7 +99,7 @@ describe('for any history and rules, retention', () => {
       for (const source of SOURCES) {
         const own = points.filter((one) => one.source === source && one.kind !== 'pre_restore')
         const older = own.filter(({ completedAt }) => Date.parse(completedAt) <= begins)
-        const sound = older.filter(({ proof }) => proof?.ok !== false)
+        const sound = older.filter(({ verification }) => verification?.ok !== false)
         const bases = sound.length > 0 ? sound : older
         const newest = Math.max(...bases.map(({ completedAt }) => Date.parse(completedAt)))
         if (bases.length > 0) expect(bases.some(({ id, completedAt }) => Date.parse(completedAt) === newest && kept.has(id))).toBe(true)

@@ -31,7 +31,7 @@ function keptByDocs(points: PointSummary[], { keepLast, daily, monthly, withinHo
     ...lastOfPeriods(some, 7, monthly),
   ]
   const young = points.filter((one) => now - timeOf(one) < withinHours * HOUR)
-  return [...young, ...byCounts(points), ...byCounts(points.filter(({ good }) => good))]
+  return [...young, ...byCounts(points), ...byCounts(points.filter(({ verified }) => verified))]
 }
 
 /** Applies the shrink rule of docs/retention.md: returns the reference backups that are more than twice as large as the newest. */

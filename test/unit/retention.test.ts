@@ -103,10 +103,10 @@ describe('retention keeps', () => {
   })
 
   it('safety backups for seven days, regardless of the rules', () => {
-    const copies = [6, 8].map((days) => point(days, { kind: 'pre_restore' }))
-    const points = [point(9), point(10), ...copies]
+    const replicas = [6, 8].map((days) => point(days, { kind: 'pre_restore' }))
+    const points = [point(9), point(10), ...replicas]
     expect(plan(points, { keepLast: 2 }).delete).toEqual([
-      { source: 'orders', id: copies[1]?.id, reason: 'safety backup older than 7 days' },
+      { source: 'orders', id: replicas[1]?.id, reason: 'safety backup older than 7 days' },
     ])
   })
 

@@ -11,7 +11,7 @@ const fingerprintOf = (driver: object) =>
   )
 
 it('returns the fingerprint of the live system for a driver that restores in place', async () => {
-  expect(await fingerprintOf({ kind: 'redis', live: { fingerprint: async () => 'cache:6379/7' } })).toBe('cache:6379/7')
+  expect(await fingerprintOf({ kind: 'redis', inPlace: { fingerprint: async () => 'cache:6379/7' } })).toBe('cache:6379/7')
 })
 
 it('returns the new-instance fingerprint for a driver that cannot restore in place', async () => {

@@ -77,9 +77,9 @@ describe('with a simulated clock', () => {
 
   test('does not treat waiting for a slot as a stall, and frees the slot of a stalled attempt', async () => {
     vi.useFakeTimers()
-    const turns = createSemaphore(1)
-    void turns.run(() => pause(30 * MINUTE))
-    const outcomes = Promise.all([attempt(() => turns.run(never)), attempt(() => turns.run(async () => 'done'))])
+    const slots = createSemaphore(1)
+    void slots.run(() => pause(30 * MINUTE))
+    const outcomes = Promise.all([attempt(() => slots.run(never)), attempt(() => slots.run(async () => 'done'))])
     await vi.advanceTimersByTimeAsync(60 * MINUTE)
     expect(await Promise.race([outcomes, pause(0), vi.advanceTimersByTimeAsync(1)])).toMatchObject([{ code: 'STALLED' }, 'done'])
   })

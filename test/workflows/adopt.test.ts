@@ -12,11 +12,11 @@ afterAll(() => stage?.close())
 const old = (day: number) => ({
   origin: `digest ${day}`,
   from: `/var/backups/2025010${day}.dump`,
-  kind: 'adopted',
+  kind: 'imported',
   createdAt: `2025-01-0${day}T02:00:00.000Z`,
   completedAt: `2025-01-0${day}T02:10:00.000Z`,
-  description: 'adopted',
-  tags: ['adopted'],
+  description: 'imported',
+  tags: ['imported'],
   sizeBytes: 1000,
   warnings: [],
 })
@@ -25,10 +25,10 @@ const captured = { attempt: 1, digest: 'd'.repeat(64), sizeBytes: 1000, storedBy
 
 let serial = 0
 async function runImport(fakes: Fakes, input: object = {}) {
-  const own = sourceFakes({ findBackups: async () => found, adoptBackup: async () => captured, ...fakes })
+  const own = sourceFakes({ findBackups: async () => found, importBackup: async () => captured, ...fakes })
   return stage.play(own, async () => {
     const args = [{ source: 'orders', from: ['/var/backups'], requestedBy: 'ana', ...input }]
-    const run = await stage.client.workflow.start('adopt', { taskQueue: 'holdfast', workflowId: `adopt-${++serial}`, args })
+    const run = await stage.client.workflow.start('importBackups', { taskQueue: 'holdfast', workflowId: `import-${++serial}`, args })
     return (await run.result().catch(() => awaitFailureDetails(run.result()))) as ImportResult & {
       outcome: string
       code?: string
@@ -45,24 +45,24 @@ describe('import workflow', () => {
       reserveId: async (input) => ({ id: `point-${reserved.push(input)}` }),
       publish: async (input) => void published.push(input),
     })
-    expect(done).toMatchObject({ outcome: 'success', adopted: [{ id: 'point-1' }, { id: 'point-2' }] })
-    expect(reserved).toMatchObject([{ at: '2025-01-01T02:00:00.000Z', kind: 'adopted' }, { at: '2025-01-02T02:00:00.000Z' }])
+    expect(done).toMatchObject({ outcome: 'success', imported: [{ id: 'point-1' }, { id: 'point-2' }] })
+    expect(reserved).toMatchObject([{ at: '2025-01-01T02:00:00.000Z', kind: 'imported' }, { at: '2025-01-02T02:00:00.000Z' }])
     expect(published).toMatchObject([
-      { id: 'point-1', description: 'adopted', tags: ['adopted'] },
+      { id: 'point-1', description: 'imported', tags: ['imported'] },
       { id: 'point-2', digest: captured.digest },
     ])
     expect(stage.ran.filter((name) => name !== 'acquireLock')).toEqual([
       'resolveSource',
       'findBackups',
-      ...['reserveId', 'adoptBackup', 'checksum', 'publish'],
-      ...['reserveId', 'adoptBackup', 'checksum', 'publish'],
-      'writeEvidence',
+      ...['reserveId', 'importBackup', 'checksum', 'publish'],
+      ...['reserveId', 'importBackup', 'checksum', 'publish'],
+      'writeAuditRecord',
     ])
   })
 
   it('a dry run lists the backups without reserving IDs', async () => {
     const done = await runImport({}, { dryRun: true })
-    expect(done.adopted.map(({ from, id }) => [from, id])).toEqual([
+    expect(done.imported.map(({ from, id }) => [from, id])).toEqual([
       ['/var/backups/20250101.dump', undefined],
       ['/var/backups/20250102.dump', undefined],
     ])
@@ -73,7 +73,7 @@ describe('import workflow', () => {
     const discarded: unknown[] = []
     const done = await runImport({
       reserveId: async ({ at }) => ({ id: at }),
-      adoptBackup: async ({ id }) => {
+      importBackup: async ({ id }) => {
         if (id === old(2).createdAt) throw nonRetryableFailure('INTEGRITY', 'it is not what it was')
         return captured
       },

@@ -96,7 +96,7 @@ test.each(['preflight', 'dump', 'checksum', 'publish'])('fails and discards the 
     const run = await start({})
     expect(await awaitFailureDetails(run.result())).toMatchObject({ code: 'INTEGRITY', object: 'shop', next: 'look' })
     const ran = steps()
-    expect(ran.slice(-2)).toEqual(['discard', 'writeEvidence'])
+    expect(ran.slice(-2)).toEqual(['discard', 'writeAuditRecord'])
     expect(ran.filter((step) => step === 'publish')).toHaveLength(name === 'publish' ? 1 : 0)
     expect(ran).not.toContain('planRetention')
     expect(await outcomeOf(run)).toBe('failed')
@@ -120,7 +120,7 @@ test('creates, uploads and removes an engine snapshot in separate activities', a
   await stage.play(fakes, async () => {
     expect(await (await start({})).result()).toMatchObject({ outcome: 'success', storedBytes: 400 })
     const own = ['snapshot', 'upload', 'checksum', 'publish', 'removeSnapshot']
-    expect(steps()).toEqual(['reserveId', 'preflight', ...own, 'planRetention', 'writeEvidence'])
+    expect(steps()).toEqual(['reserveId', 'preflight', ...own, 'planRetention', 'writeAuditRecord'])
     expect(uploaded).toEqual([{ source: 'orders', id: POINT, kind: 'manual', snapshot: { name: 'left' } }])
   })
 })
@@ -131,7 +131,7 @@ test.each(['snapshot', 'upload', 'publish'])('removes the engine snapshot if %s 
   }
   await stage.play(staged({ [name]: fail }), async () => {
     expect((await awaitFailureDetails((await start({})).result())).code).toBe('INTEGRITY')
-    expect(steps().slice(-3)).toEqual(['removeSnapshot', 'discard', 'writeEvidence'])
+    expect(steps().slice(-3)).toEqual(['removeSnapshot', 'discard', 'writeAuditRecord'])
   })
 })
 
@@ -178,8 +178,11 @@ test('retries a failed discard until it succeeds', async () => {
 
 test('includes a successful verification in the result', async () => {
   await stage.play(sourceFakes(), async () => {
-    expect(await (await start({ verify: 'restore' })).result()).toMatchObject({ outcome: 'success', proof: { ok: true, depth: 'restore' } })
-    expect(stage.ran.indexOf('publish')).toBeLessThan(stage.ran.indexOf('proveRestore'))
+    expect(await (await start({ verify: 'restore' })).result()).toMatchObject({
+      outcome: 'success',
+      verification: { ok: true, depth: 'restore' },
+    })
+    expect(stage.ran.indexOf('publish')).toBeLessThan(stage.ran.indexOf('verifyPoint'))
   })
 })
 
@@ -199,10 +202,10 @@ test('ends as degraded if the dump returns warnings', async () => {
 
 test('does not warn if retention is blocked by another run', async () => {
   const gate = createGate()
-  await stage.play(sourceFakes({ proveRestore: gate.wait(sourceFakes()['proveRestore'] as never) }), async () => {
-    const proof = await stage.client.workflow.start('verifyRestore', {
+  await stage.play(sourceFakes({ verifyPoint: gate.wait(sourceFakes()['verifyPoint'] as never) }), async () => {
+    const verification = await stage.client.workflow.start('verifyRestore', {
       taskQueue: 'holdfast',
-      workflowId: 'proof',
+      workflowId: 'verification',
       args: [{ source: 'orders' }],
     })
     await gate.reached()
@@ -210,7 +213,7 @@ test('does not warn if retention is blocked by another run', async () => {
     expect(await run.result()).toMatchObject({ outcome: 'success', warnings: [] })
     expect((await awaitFailureDetails(stage.client.workflow.getHandle(`${run.workflowId}/retention`).result())).code).toBe('BUSY')
     gate.open()
-    await proof.result()
+    await verification.result()
   })
 })
 
@@ -304,15 +307,15 @@ describe('publishing', () => {
   /** Pauses the first call for the key. Calls from later attempts pass through. */
   function pauseFirstCall(key: string) {
     const reached = Promise.withResolvers<void>()
-    const thaw = Promise.withResolvers<void>()
+    const retrieve = Promise.withResolvers<void>()
     let first = true
     const hold = async (asked: string) => {
       if (asked !== key || !first) return
       first = false
       reached.resolve()
-      await thaw.promise
+      await retrieve.promise
     }
-    return { hold, reached: reached.promise, thaw: thaw.resolve }
+    return { hold, reached: reached.promise, retrieve: retrieve.resolve }
   }
   /** Wraps an activity to expose the result or error of its first attempt. Retries call `later`. */
   function observeFirstAttempt<I, T>(step: (input: I) => Promise<T>, later: (input: I) => Promise<T> = step) {
@@ -348,7 +351,7 @@ describe('publishing', () => {
       const run = await start('publish-given-up')
       await frozen.reached
       await run.terminate('given up')
-      frozen.thaw()
+      frozen.retrieve()
       expect(await first.ended).toMatchObject({ code: 'CANCELLED', message: expect.stringContaining('is stale') })
     })
     expect(puts).not.toContain(KEY)
@@ -366,7 +369,7 @@ describe('publishing', () => {
         const run = await start(`publish-discarded-${reference?.engine}`)
         await frozen.reached
         expect(await awaitFailureDetails(run.result())).toMatchObject({ code: 'INTEGRITY' })
-        frozen.thaw()
+        frozen.retrieve()
         expect(await first.ended).toMatchObject({ code: 'INTEGRITY', message: expect.stringContaining('it was withdrawn') })
       })
       expect(await listed(store)).toEqual([])
@@ -382,7 +385,7 @@ describe('publishing', () => {
       await frozen.reached
       expect(await store.head(KEY)).toBeDefined()
       await run.result()
-      frozen.thaw()
+      frozen.retrieve()
       expect(await first.ended).toEqual({ id: POINT })
     })
     expect(await listed(store)).toEqual([POINT])
@@ -391,7 +394,7 @@ describe('publishing', () => {
 
 // Uses a real folder repository and a fake verification activity.
 describe('verify --unverified', () => {
-  const PROVED = '20260101_030000_scheduled'
+  const VERIFIED = '20260101_030000_scheduled'
   const READ = '20260102_030000_scheduled'
   const NEW = '20260103_030000_scheduled'
   const NEWEST = '20260104_030000_scheduled'
@@ -400,18 +403,18 @@ describe('verify --unverified', () => {
   let dir: string
 
   beforeEach(async () => {
-    dir = await mkdtemp(join(tmpdir(), 'holdfast-unproved-'))
+    dir = await mkdtemp(join(tmpdir(), 'holdfast-unverified-'))
     await mkdir(join(dir, 'repository'))
     const store = await createFolderStore(join(dir, 'repository'))
     const catalog = catalogOn(store)
-    for (const id of [PROVED, READ, NEW, NEWEST, FAILED]) await addPoint(store, id)
-    const prove = async (id: string, more: object) => {
+    for (const id of [VERIFIED, READ, NEW, NEWEST, FAILED]) await addPoint(store, id)
+    const verify = async (id: string, more: object) => {
       const { manifest, digest } = await catalog.readManifest('orders', id)
-      await catalog.appendProof(buildTestVerificationRecord(manifest, digest, more))
+      await catalog.appendVerification(buildTestVerificationRecord(manifest, digest, more))
     }
-    await prove(PROVED, { depth: 'restore' })
-    await prove(READ, { depth: 'read' })
-    await prove(FAILED, { depth: 'full', ok: false })
+    await verify(VERIFIED, { depth: 'restore' })
+    await verify(READ, { depth: 'read' })
+    await verify(FAILED, { depth: 'full', ok: false })
     await writeFile(
       join(dir, 'holdfast.yaml'),
       `temporal: ${JSON.stringify(stage.temporal)}
@@ -438,11 +441,11 @@ sources: { orders: { driver: postgres-logical, connection: "host=127.0.0.1", rep
     const asked: string[] = []
     const fakes = sourceFakes({
       resolvePoint: async ({ recoveryPoint }) => ({ id: recoveryPoint }),
-      proveRestore: async ({ source, id, depth }) => {
+      verifyPoint: async ({ source, id, depth }) => {
         asked.push(`${id} ${depth}`)
         if (outcomes[id] === 'no key') throw nonRetryableFailure('KEY_MISSING', 'no identity here')
         const ok = outcomes[id] !== 'fails'
-        return { ok, source, id, depth, seconds: 1, assertions: 3, passed: ok ? 3 : 2, failures: ok ? [] : ['rows: expected 2, found 1'] }
+        return { ok, source, id, depth, seconds: 1, checks: 3, passed: ok ? 3 : 2, failures: ok ? [] : ['rows: expected 2, found 1'] }
       },
     })
     return { asked, fakes }
@@ -475,7 +478,7 @@ sources: { orders: { driver: postgres-logical, connection: "host=127.0.0.1", rep
       expect(asked).toHaveLength(4)
       expect(code).toBe(EXIT.integrity)
       expect(JSON.parse(stdout)).toMatchObject({
-        proved: [{ id: READ }],
+        verified: [{ id: READ }],
         failed: [
           { id: FAILED, code: 'KEY_MISSING' },
           { id: NEWEST, code: 'VERIFY_FAILED', message: expect.stringContaining('expected 2, found 1') },

@@ -16,7 +16,7 @@ const start = (input: object): Promise<WorkflowHandle> =>
 const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const steps = () => stage.ran.filter((name) => !['acquireLock', 'isRunOpen', 'resolveSource'].includes(name))
 
-test('publishes the recovery point after the checksum step, and writes evidence last', async () => {
+test('publishes the recovery point after the checksum step, and writes an audit record last', async () => {
   await stage.play(sourceFakes(), async () => {
     const run = await start({})
     expect(await run.result()).toMatchObject({
@@ -29,7 +29,7 @@ test('publishes the recovery point after the checksum step, and writes evidence 
       storedBytes: 400,
       warnings: [],
     })
-    expect(steps()).toEqual(['reserveId', 'preflight', 'dump', 'checksum', 'publish', 'planRetention', 'writeEvidence'])
+    expect(steps()).toEqual(['reserveId', 'preflight', 'dump', 'checksum', 'publish', 'planRetention', 'writeAuditRecord'])
     expect(await outcomeOf(run)).toBe('success')
   })
 })
@@ -74,21 +74,21 @@ test('keeps the recovery point and ends as degraded if verification fails', asyn
     id,
     depth,
     seconds: 1,
-    assertions: 3,
+    checks: 3,
     passed: 2,
     failures: ['orders: expected 3 rows, found 2'],
   })
-  await stage.play(sourceFakes({ proveRestore: broken }), async () => {
+  await stage.play(sourceFakes({ verifyPoint: broken }), async () => {
     const run = await start({ verify: 'full' })
     expect(await run.result()).toMatchObject({
       outcome: 'degraded',
       id: POINT,
-      proof: { ok: false, depth: 'full' },
+      verification: { ok: false, depth: 'full' },
       warnings: [expect.stringContaining('orders: expected 3 rows, found 2')],
     })
     expect(stage.ran).not.toContain('discard')
     expect(await outcomeOf(run)).toBe('degraded')
-    const proof = stage.client.workflow.getHandle(`${run.workflowId}/proof`)
-    expect((await awaitFailureDetails(proof.result())).code).toBe('VERIFY_FAILED')
+    const verification = stage.client.workflow.getHandle(`${run.workflowId}/verification`)
+    expect((await awaitFailureDetails(verification.result())).code).toBe('VERIFY_FAILED')
   })
 })

@@ -91,7 +91,7 @@ test('prune and follow exit with 3 if a source has an unresolved failed verifica
 })
 
 test('restore warns about a skipped newer recovery point', async () => {
-  const resolvePoint = async ({ sound }: { sound?: boolean }) => ({ id: POINT, warnings: sound ? ['a newer one was passed over'] : [] })
+  const resolvePoint = async ({ usable }: { usable?: boolean }) => ({ id: POINT, warnings: usable ? ['a newer one was passed over'] : [] })
   await stage.play(sourceFakes({ resolvePoint }), async () => {
     const { code, stdout } = await holdfast('restore', 'orders')
     expect([code, stdout]).toEqual([EXIT.degraded, expect.stringContaining('warning: a newer one was passed over')])
@@ -126,7 +126,7 @@ test('rotate-keys prints counts and recipients, and check-keys prints which reco
     if (source === 'orders') throw nonRetryableFailure('KEY_WRONG', 'the age identity does not open its oldest point')
     return source === 'users'
       ? { source }
-      : { source, archived: 2, copies: [{ repository: 'dr', point: POINT, part: 'a', looked: 'whole' }] }
+      : { source, archived: 2, replicas: [{ repository: 'dr', point: POINT, part: 'a', looked: 'whole' }] }
   }
   await stage.play(sourceFakes({ checkKeys }), async () => {
     expect(await holdfast('check-keys')).toMatchObject({ code: EXIT.refused, stderr: expect.stringMatching(/^KEY_WRONG: .*oldest point/m) })

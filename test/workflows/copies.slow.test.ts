@@ -39,16 +39,16 @@ async function open(...lines: string[]): Promise<CopiedSource> {
 describe('replication', () => {
   test('creates and verifies missing replicas, and prunes them by the retention rules of their repository', async () => {
     const ids = [30, 20, 10, 1].map(daysAgo)
-    const orders = await open('copies: [dr]', 'retention: { keepLast: 1, repositories: { dr: { keepLast: 2 } } }')
+    const orders = await open('replicas: [dr]', 'retention: { keepLast: 1, repositories: { dr: { keepLast: 2 } } }')
     for (const id of ids.slice(0, 3)) await orders.take(id)
     await stage.play(orders.fakes, async () => {
-      const report = await run('copyPoints')
-      expect(report).toMatchObject({ outcome: 'success', copies: [{ to: 'dr', proved: 2 }], warnings: [] })
-      expect(report.copies[0].copied).toEqual([ids[2], ids[1]])
-      const proofs = await (await orders.catalog('dr')).proofsOf('orders', ids[2] ?? '')
-      expect(proofs).toMatchObject([{ depth: 'read', ok: true }])
+      const report = await run('replicate')
+      expect(report).toMatchObject({ outcome: 'success', replicas: [{ to: 'dr', verified: 2 }], warnings: [] })
+      expect(report.replicas[0].copied).toEqual([ids[2], ids[1]])
+      const verifications = await (await orders.catalog('dr')).listVerifications('orders', ids[2] ?? '')
+      expect(verifications).toMatchObject([{ depth: 'read', ok: true }])
       await orders.take(ids[3] ?? '')
-      expect(await run('copyPoints', { to: 'dr' })).toMatchObject({ copies: [{ copied: [ids[3]], proved: 1 }] })
+      expect(await run('replicate', { to: 'dr' })).toMatchObject({ replicas: [{ copied: [ids[3]], verified: 1 }] })
       expect(await orders.idsIn('dr')).toEqual(ids.slice(2))
       expect(await orders.idsIn('hot')).toEqual(ids)
       expect(await run('retention')).toMatchObject([
@@ -59,68 +59,68 @@ describe('replication', () => {
             .map((id) => ({ id })),
         },
       ])
-      expect(await run('copyPoints')).toMatchObject({ outcome: 'success', copies: [{ copied: [], proved: 0 }] })
+      expect(await run('replicate')).toMatchObject({ outcome: 'success', replicas: [{ copied: [], verified: 0 }] })
       expect(await orders.idsIn('dr')).toEqual(ids.slice(2))
     })
   })
 
   test('skips a corrupt recovery point, replicates the others, and retries it in the next run', async () => {
     const [bad, good] = [daysAgo(2), daysAgo(1)]
-    const orders = await open('copies: [{ to: dr, verify: list }]')
+    const orders = await open('replicas: [{ to: dr, verify: list }]')
     const key = (await orders.take(bad)).artifacts[0]?.key ?? ''
     await orders.take(good)
     await orders.damage('hot', key)
     await stage.play(orders.fakes, async () => {
-      const handle = await start('copyPoints')
+      const handle = await start('replicate')
       const report = await handle.result()
-      expect(report.copies).toMatchObject([{ copied: [good] }])
+      expect(report.replicas).toMatchObject([{ copied: [good] }])
       expect(report.warnings).toEqual([expect.stringContaining(`dr: Cannot copy ${bad}: ${key} has the BLAKE3`)])
       expect(await outcomeOf(handle)).toBe('degraded')
       expect(await orders.idsIn('dr')).toEqual([good])
       await orders.damage('hot', key)
-      expect(await run('copyPoints')).toMatchObject({ outcome: 'success', copies: [{ copied: [bad] }] })
+      expect(await run('replicate')).toMatchObject({ outcome: 'success', replicas: [{ copied: [bad] }] })
     })
   })
 
   test('replaces a replica that failed verification, and verifies a replica that has no verification', async () => {
-    const orders = await open('copies: [dr]')
+    const orders = await open('replicas: [dr]')
     const { id, artifacts } = await orders.take(daysAgo(1))
     await stage.play(orders.fakes, async () => {
-      await run('copyPoints')
+      await run('replicate')
       await orders.damage('dr', artifacts[0]?.key ?? '')
       expect(await awaitFailureDetails(run('verifyRestore', { recoveryPoint: id, depth: 'read', repository: 'dr' }))).toMatchObject({
         code: 'VERIFY_FAILED',
       })
-      expect(await (await orders.catalog('dr')).listPoints('orders')).toMatchObject([{ proof: { ok: false } }])
-      expect(await run('copyPoints')).toMatchObject({ outcome: 'success', copies: [{ copied: [id], proved: 1 }] })
-      expect(await (await orders.catalog('dr')).listPoints('orders')).toMatchObject([{ proof: { depth: 'read', ok: true } }])
-      await rm(orders.pathOf('dr', `holdfast/v1/orders/${id}/proofs`), { recursive: true })
-      expect(await run('copyPoints')).toMatchObject({ copies: [{ copied: [], proved: 1 }] })
+      expect(await (await orders.catalog('dr')).listPoints('orders')).toMatchObject([{ verification: { ok: false } }])
+      expect(await run('replicate')).toMatchObject({ outcome: 'success', replicas: [{ copied: [id], verified: 1 }] })
+      expect(await (await orders.catalog('dr')).listPoints('orders')).toMatchObject([{ verification: { depth: 'read', ok: true } }])
+      await rm(orders.pathOf('dr', `holdfast/v1/orders/${id}/verifications`), { recursive: true })
+      expect(await run('replicate')).toMatchObject({ replicas: [{ copied: [], verified: 1 }] })
     })
   })
 
   test('replicates holds before it prunes the replica repository', async () => {
     const [old, young] = [daysAgo(9), daysAgo(1)]
-    const orders = await open('copies: [dr]', 'retention: { repositories: { dr: { keepLast: 1 } } }')
+    const orders = await open('replicas: [dr]', 'retention: { repositories: { dr: { keepLast: 1 } } }')
     await orders.take(old)
     await stage.play(orders.fakes, async () => {
-      await run('copyPoints')
+      await run('replicate')
       await run('holdRecoveryPoint', { recoveryPoint: old, actor: 'ana', reason: 'legal case' })
       await orders.take(young)
-      expect(await run('copyPoints')).toMatchObject({ outcome: 'success' })
+      expect(await run('replicate')).toMatchObject({ outcome: 'success' })
       expect(await orders.idsIn('dr')).toEqual([old, young])
     })
   })
 
   test('replicates backup set records, so that a set is found after the source repository is lost', async () => {
-    const orders = await open('copies: [dr]')
+    const orders = await open('replicas: [dr]')
     const { id } = await orders.take(daysAgo(1))
     const member = { source: 'orders', repository: 'hot', required: true, after: [], barrier: {}, id }
     const at = '2026-01-15T12:00:00Z'
     const record = { format: 'holdfast/v1', type: 'set', set: 'all', id: '20260115_120000_all', createdAt: at, completedAt: at } as const
     const rest = { complete: true, members: [member], checks: [], workflowId: 'w', runId: 'r' }
     await (await orders.catalog('hot')).publishSet({ ...record, ...rest })
-    await stage.play(orders.fakes, () => run('copyPoints'))
+    await stage.play(orders.fakes, () => run('replicate'))
     await rename(orders.pathOf('hot'), `${orders.pathOf('hot')}-gone`)
     expect(await orders.findSet()).toMatchObject({ id: record.id, members: [{ source: 'orders', id }] })
     await rename(orders.pathOf('dr'), `${orders.pathOf('dr')}-gone`)
@@ -129,10 +129,10 @@ describe('replication', () => {
 
   test('a recovery point that exists only as a replica can be held and deleted', async () => {
     const [old, young] = [daysAgo(9), daysAgo(1)]
-    const orders = await open('copies: [dr]', 'retention: { keepLast: 1, repositories: { dr: { keepLast: 2 } } }')
+    const orders = await open('replicas: [dr]', 'retention: { keepLast: 1, repositories: { dr: { keepLast: 2 } } }')
     for (const id of [old, young]) await orders.take(id)
     await stage.play(orders.fakes, async () => {
-      await run('copyPoints')
+      await run('replicate')
       await run('retention')
       const there = { recoveryPoint: old, repository: 'dr' }
       await run('holdRecoveryPoint', { ...there, actor: 'ana', reason: 'legal case' })
@@ -144,15 +144,15 @@ describe('replication', () => {
   })
 
   test('an unavailable repository does not block replication to the others', async () => {
-    const orders = await open('copies: [dr, offsite]')
+    const orders = await open('replicas: [dr, offsite]')
     const { id } = await orders.take(daysAgo(1))
     await rm(orders.pathOf('dr'), { recursive: true })
     await stage.play(orders.fakes, async () => {
-      const report = await run('copyPoints')
-      expect(report).toMatchObject({ outcome: 'degraded', copies: [{ to: 'offsite', copied: [id] }] })
+      const report = await run('replicate')
+      expect(report).toMatchObject({ outcome: 'degraded', replicas: [{ to: 'offsite', copied: [id] }] })
       expect(report.warnings).toEqual([expect.stringContaining('dr: ')])
-      expect(await awaitFailureDetails(run('copyPoints', { to: 'dr' }))).toMatchObject({ code: 'NOT_FOUND' })
-      expect(await awaitFailureDetails(run('copyPoints', { to: 'elsewhere' }))).toMatchObject({
+      expect(await awaitFailureDetails(run('replicate', { to: 'dr' }))).toMatchObject({ code: 'NOT_FOUND' })
+      expect(await awaitFailureDetails(run('replicate', { to: 'elsewhere' }))).toMatchObject({
         code: 'INPUT_INVALID',
         object: 'elsewhere',
       })
@@ -162,26 +162,26 @@ describe('replication', () => {
   test('refuses a second concurrent run with BUSY', async () => {
     const gate = createGate()
     const fakes = sourceFakes()
-    await stage.play({ ...fakes, copyPoint: gate.wait(fakes['copyPoint'] as never) }, async () => {
-      const first = await start('copyPoints')
+    await stage.play({ ...fakes, replicatePoint: gate.wait(fakes['replicatePoint'] as never) }, async () => {
+      const first = await start('replicate')
       await gate.reached()
-      expect(await awaitFailureDetails(run('copyPoints'))).toMatchObject({ code: 'BUSY', object: 'copies/orders/dr' })
+      expect(await awaitFailureDetails(run('replicate'))).toMatchObject({ code: 'BUSY', object: 'replicas/orders/dr' })
       gate.open()
-      expect(await first.result()).toMatchObject({ copies: [{ copied: [POINT] }] })
+      expect(await first.result()).toMatchObject({ replicas: [{ copied: [POINT] }] })
     })
   })
 })
 
 describe('a backup', () => {
-  const copied = (copies: string[], own = {}) =>
-    sourceFakes({ resolveSource: async () => ({ driver: 'postgres-logical', ...(copies.length > 0 && { copies }) }), ...own })
+  const copied = (replicas: string[], own = {}) =>
+    sourceFakes({ resolveSource: async () => ({ driver: 'postgres-logical', ...(replicas.length > 0 && { replicas }) }), ...own })
 
   test('is replicated directly after publishing if replication has no schedule', async () => {
     await stage.play(copied(['dr']), async () => {
-      expect(await run('backup')).toMatchObject({ outcome: 'success', id: POINT, copies: ['dr'], warnings: [] })
-      expect(stage.ran.filter((name) => ['publish', 'copyPoint', 'planRetention'].includes(name))).toEqual([
+      expect(await run('backup')).toMatchObject({ outcome: 'success', id: POINT, replicas: ['dr'], warnings: [] })
+      expect(stage.ran.filter((name) => ['publish', 'replicatePoint', 'planRetention'].includes(name))).toEqual([
         'publish',
-        'copyPoint',
+        'replicatePoint',
         'planRetention',
         'planRetention',
       ])
@@ -189,20 +189,20 @@ describe('a backup', () => {
   })
 
   test('ends as degraded with a warning if replication fails', async () => {
-    const copyPoint = async () => {
+    const replicatePoint = async () => {
       throw nonRetryableFailure('SPACE_SHORT', 'the disk is full')
     }
-    await stage.play(copied(['dr'], { copyPoint }), async () => {
+    await stage.play(copied(['dr'], { replicatePoint }), async () => {
       const result = await run('backup')
       expect(result).toMatchObject({ outcome: 'degraded', warnings: [`copy to dr: Cannot copy ${POINT}: the disk is full`] })
-      expect(result).not.toHaveProperty('copies')
+      expect(result).not.toHaveProperty('replicas')
     })
   })
 
   test('skips replication if its kind is pre_restore or pre_migration', async () => {
     await stage.play(copied(['dr']), async () => {
       for (const kind of ['pre_restore', 'pre_migration']) await run('backup', { kind })
-      expect(stage.ran).not.toContain('copyPoint')
+      expect(stage.ran).not.toContain('replicatePoint')
     })
   })
 })
@@ -211,7 +211,7 @@ describe('a restore', () => {
   const BACK = { recoveryPoint: 'latest', requestedBy: 'ana' }
 
   async function withCopy(): Promise<{ orders: CopiedSource; id: string; key: string }> {
-    const orders = await open('copies: [dr]')
+    const orders = await open('replicas: [dr]')
     const { id, artifacts } = await orders.take(daysAgo(1))
     const [hot, dr] = [await createFolderStore(orders.pathOf('hot')), await createFolderStore(orders.pathOf('dr'))]
     await replicatePoint({ store: hot, verifier }, dr, { source: 'orders', id })
@@ -248,7 +248,7 @@ describe('a restore', () => {
       expect(report).toMatchObject({ outcome: 'degraded', id, repository: 'dr' })
       expect(report.warnings).toEqual([expect.stringContaining(`the copy of ${id} in dr is used`)])
       expect(orders.restored).toEqual([`files of ${id}`])
-      expect(await (await orders.catalog('hot')).listPoints('orders')).toMatchObject([{ proof: { depth: 'read', ok: false } }])
+      expect(await (await orders.catalog('hot')).listPoints('orders')).toMatchObject([{ verification: { depth: 'read', ok: false } }])
     })
   })
 
@@ -300,8 +300,8 @@ describe('a restore', () => {
       const handle = await start('verifyRestore', { recoveryPoint: id, depth })
       expect(await handle.result()).toMatchObject({ ok: true, depth, repository: 'dr', outcome: 'degraded' })
       expect(await outcomeOf(handle)).toBe('degraded')
-      expect(await (await orders.catalog('hot')).listPoints('orders')).toMatchObject([{ proof: { depth: 'read', ok: false } }])
-      expect(await (await orders.catalog('dr')).listPoints('orders')).toMatchObject([{ proof: { depth, ok: true } }])
+      expect(await (await orders.catalog('hot')).listPoints('orders')).toMatchObject([{ verification: { depth: 'read', ok: false } }])
+      expect(await (await orders.catalog('dr')).listPoints('orders')).toMatchObject([{ verification: { depth, ok: true } }])
     })
   })
 })

@@ -43,11 +43,11 @@ afterAll(async () => {
 })
 
 const createdAt = new Date().toISOString()
-const point = { source: 'orders', id: POINT, createdAt, completedAt: createdAt, good: true, sizeBytes: 1, storedBytes: 1 }
+const point = { source: 'orders', id: POINT, createdAt, completedAt: createdAt, verified: true, sizeBytes: 1, storedBytes: 1 }
 const services = {
   catalog: async () => ({
     survey: async () => ({ points: [point], problems: [] }),
-    proofsOf: async () => [],
+    listVerifications: async () => [],
     checkRepositoryId: async () => {},
   }),
   repositoryDriver: async () => ({}),
@@ -100,12 +100,12 @@ test('a stalled backup makes status exit with 3, and is reported with its cause'
     )
   await stage.play(sourceFakes({ dump }), () => expect(execute('backup', 'stalled')).rejects.toThrow())
   await expect.poll(status, POLL).toEqual([3, 'backupFailed'])
-  const { lookForIncidents } = createNotifyActivities({
+  const { detectIncidents } = createNotifyActivities({
     ...services,
     config: await loadConfig(file),
     client: stage.client,
   } as unknown as Services)
-  expect((await lookForIncidents(null)).messages).toMatchObject([
+  expect((await detectIncidents(null)).messages).toMatchObject([
     { channel: 'chat', event: 'opened', id: 'source/orders', what: expect.stringContaining('dump of orders made no progress for 1s') },
   ])
 })
@@ -117,7 +117,7 @@ test('the safety backup of a restore does not start retention', async () => {
 
 test('retention that another run postpones is shown as skipped, not as failed', async () => {
   const gate = createGate()
-  await stage.play(sourceFakes({ proveRestore: gate.wait(sourceFakes()['proveRestore'] as never) }), async () => {
+  await stage.play(sourceFakes({ verifyPoint: gate.wait(sourceFakes()['verifyPoint'] as never) }), async () => {
     const verification = execute('verifyRestore', 'verification')
     await gate.reached()
     await execute('backup', 'concurrent')

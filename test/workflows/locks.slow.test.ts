@@ -104,18 +104,20 @@ describe('locks', () => {
 
   test('a restore waits for a running verification to finish', async () => {
     const gate = createGate()
-    const proof = sourceFakes()['proveRestore'] as (input: { depth: string }) => Promise<unknown>
+    const verification = sourceFakes()['verifyPoint'] as (input: { depth: string }) => Promise<unknown>
     await stage.play(
-      sourceFakes({ proveRestore: (input: { depth: string }) => (input.depth === 'full' ? gate.wait(proof)(input) : proof(input)) }),
+      sourceFakes({
+        verifyPoint: (input: { depth: string }) => (input.depth === 'full' ? gate.wait(verification)(input) : verification(input)),
+      }),
       async () => {
         const held = await start('verifyRestore', { source: 'waits', depth: 'full' })
         await gate.reached()
         const restore = await start('restore', restoreInput('waits'))
         await waitForQueue('points/waits', ['restore of waits'])
-        expect(stage.ran).not.toContain('restoreAside')
+        expect(stage.ran).not.toContain('stageRestore')
         gate.open()
         await held.result()
-        expect(await restore.result()).toMatchObject({ target: 'beside', database: 'shop' })
+        expect(await restore.result()).toMatchObject({ target: 'new-instance', database: 'shop' })
       },
     )
   })
@@ -126,14 +128,14 @@ describe('locks', () => {
     await stage.play(sourceFakes({ dump: gate.wait(dump) }), async () => {
       const held = await start('backup', { source: 'live' })
       await gate.reached()
-      const restore = await start('restore', { ...restoreInput('live'), target: 'live', confirm: FINGERPRINT })
+      const restore = await start('restore', { ...restoreInput('in-place'), target: 'in-place', confirm: FINGERPRINT })
       await waitForQueue('source/live', ['restore of live'])
       expect(stage.ran).not.toContain('checkRestore')
       const waiting = async () => ((await restore.query(viewQuery)) as RunView).waitsFor
       await until(async () => (await waiting()) === `backup of live (${held.workflowId})`, { timeoutMs: 60_000, what: 'whom it waits for' })
       gate.open()
       await held.result()
-      expect(await restore.result()).toMatchObject({ target: 'live', keptAs: 'shop_pre_restore', safetyBackup: expect.any(String) })
+      expect(await restore.result()).toMatchObject({ target: 'in-place', keptAs: 'shop_pre_restore', safetyBackup: expect.any(String) })
       await waitUntilFree('source/live')
     })
   })
@@ -217,7 +219,7 @@ describe('locks', () => {
     await stage.play({ ...sourceFakes({ resolveSource }), ...failoverOf('nested', own) }, async () => {
       const takes = await failover('nested')
       await planning.reached()
-      const restore = await start('restore', { ...restoreInput('nested'), target: 'live', confirm: FINGERPRINT })
+      const restore = await start('restore', { ...restoreInput('nested'), target: 'in-place', confirm: FINGERPRINT })
       await waitForQueue('group/nested', ['restore of nested'])
       planning.open()
       // The failover still holds the group lock that the restore waits for.
@@ -251,7 +253,7 @@ describe('locks', () => {
     const planSwitch = async () => ({
       ...PLAN,
       group: 'unready',
-      findings: [{ name: 'standby streams', ok: false, blocks: true, detail: 'no' }],
+      checks: [{ name: 'standby streams', ok: false, blocks: true, detail: 'no' }],
     })
     await stage.play({ ...sourceFakes({ dump }), ...failoverOf('unready', { planSwitch }) }, async () => {
       const backup = await start('backup', { source: 'unready' })
@@ -272,7 +274,7 @@ describe('locks', () => {
       async () => {
         const first = await start('backup', { source: 'gone' })
         await gate.reached()
-        const restore = await start('restore', { ...restoreInput('gone'), target: 'live', confirm: FINGERPRINT })
+        const restore = await start('restore', { ...restoreInput('gone'), target: 'in-place', confirm: FINGERPRINT })
         await waitForQueue('source/gone', ['restore of gone'])
         held = false
         await first.terminate()
@@ -293,13 +295,13 @@ describe('locks', () => {
   test('eight verifications of one source run one at a time', async () => {
     let now = 0
     let most = 0
-    const proof = sourceFakes()['proveRestore'] as Fakes[string]
+    const verification = sourceFakes()['verifyPoint'] as Fakes[string]
     const fakes = sourceFakes({
-      proveRestore: async (input) => {
+      verifyPoint: async (input) => {
         most = Math.max(most, ++now)
         await new Promise((resolve) => setTimeout(resolve, 20))
         now -= 1
-        return proof(input)
+        return verification(input)
       },
     })
     await stage.play(fakes, async () => {
@@ -334,13 +336,13 @@ describe('locks', () => {
   test('serves waiting runs by priority, so a restore overtakes an earlier verification', async () => {
     const gate = createGate()
     const order: string[] = []
-    const proof = sourceFakes()['proveRestore'] as (input: { depth: string; runId: string }) => Promise<unknown>
+    const verification = sourceFakes()['verifyPoint'] as (input: { depth: string; runId: string }) => Promise<unknown>
     const noted = (input: { depth: string; runId: string }) => {
       order.push(input.depth)
-      return proof(input)
+      return verification(input)
     }
     const fakes = sourceFakes({
-      proveRestore: (input: { depth: string; runId: string }) => (input.depth === 'full' ? gate.wait(proof)(input) : noted(input)),
+      verifyPoint: (input: { depth: string; runId: string }) => (input.depth === 'full' ? gate.wait(verification)(input) : noted(input)),
     })
     await stage.play(fakes, async () => {
       const held = await start('verifyRestore', { source: 'order', depth: 'full' })

@@ -12,40 +12,40 @@ afterAll(async () => stage?.close())
 
 let count = 0
 const start = (input: object = {}): Promise<WorkflowHandle> =>
-  stage.client.workflow.start('copyPoints', {
+  stage.client.workflow.start('replicate', {
     taskQueue: 'holdfast',
-    workflowId: `copyPoints-${++count}`,
+    workflowId: `replicate-${++count}`,
     args: [{ source: 'orders', ...input }],
   })
 const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
-const copyTargets = async () => ({ targets: [{ to: 'dr', verify: 'read', log: true }] })
+const listReplicaTargets = async () => ({ targets: [{ to: 'dr', verify: 'read', log: true }] })
 
 test('replicates the WAL after the recovery points, to the same repository', async () => {
   const asked: unknown[] = []
-  const copyLogs = async (request: unknown) => {
+  const replicateLogs = async (request: unknown) => {
     asked.push(request)
     return [
       { archive: 'pages-2', segments: 4, bytes: 64 },
       { archive: 'pages-1', segments: 0, bytes: 0 },
     ]
   }
-  await stage.play(sourceFakes({ copyTargets, copyLogs }), async () => {
+  await stage.play(sourceFakes({ listReplicaTargets, replicateLogs }), async () => {
     const run = await start()
-    expect(await run.result()).toMatchObject({ copies: [{ to: 'dr', logs: [{ archive: 'pages-2', segments: 4, bytes: 64 }] }] })
+    expect(await run.result()).toMatchObject({ replicas: [{ to: 'dr', logs: [{ archive: 'pages-2', segments: 4, bytes: 64 }] }] })
     expect(asked).toEqual([{ source: 'orders', to: 'dr' }])
-    expect(stage.ran.filter((name) => /^copy/.test(name))).toEqual(['copyTargets', 'copyPoint', 'copyLogs'])
+    expect(stage.ran.filter((name) => /^copy/.test(name))).toEqual(['listReplicaTargets', 'replicatePoint', 'replicateLogs'])
     expect(await outcomeOf(run)).toBe('success')
   })
 })
 
 test('still replicates recovery points if WAL replication fails, and ends as degraded', async () => {
-  const copyLogs = async () => {
+  const replicateLogs = async () => {
     throw nonRetryableFailure('STORE_DENIED', 'no access to the log')
   }
-  await stage.play(sourceFakes({ copyTargets, copyLogs }), async () => {
+  await stage.play(sourceFakes({ listReplicaTargets, replicateLogs }), async () => {
     const run = await start()
     expect(await run.result()).toMatchObject({
-      copies: [{ to: 'dr', copied: [expect.any(String)], proved: 1 }],
+      replicas: [{ to: 'dr', copied: [expect.any(String)], verified: 1 }],
       warnings: ['dr: Cannot copy the log: no access to the log'],
     })
     expect(await outcomeOf(run)).toBe('degraded')
@@ -54,11 +54,11 @@ test('still replicates recovery points if WAL replication fails, and ends as deg
 
 test('reports gaps in the replicated WAL, and ends as degraded', async () => {
   const lacking = 'entries 11 to 20 of pages-2 are missing: later moments cannot be recovered from 20250101_120000_full'
-  const copyLogs = async () => [{ archive: 'pages-2', segments: 2, bytes: 64, problems: [lacking] }]
-  await stage.play(sourceFakes({ copyTargets, copyLogs }), async () => {
+  const replicateLogs = async () => [{ archive: 'pages-2', segments: 2, bytes: 64, problems: [lacking] }]
+  await stage.play(sourceFakes({ listReplicaTargets, replicateLogs }), async () => {
     const run = await start()
     expect(await run.result()).toMatchObject({
-      copies: [{ to: 'dr', logs: [{ archive: 'pages-2', segments: 2, bytes: 64 }] }],
+      replicas: [{ to: 'dr', logs: [{ archive: 'pages-2', segments: 2, bytes: 64 }] }],
       warnings: [`dr: ${lacking}`],
     })
     expect(await outcomeOf(run)).toBe('degraded')
@@ -68,6 +68,6 @@ test('reports gaps in the replicated WAL, and ends as degraded', async () => {
 test('skips WAL replication for a source without WAL', async () => {
   await stage.play(sourceFakes(), async () => {
     expect(await (await start()).result()).toMatchObject({ outcome: 'success' })
-    expect(stage.ran).not.toContain('copyLogs')
+    expect(stage.ran).not.toContain('replicateLogs')
   })
 })

@@ -27,11 +27,11 @@ describe('migrations and autoVerify', () => {
       'read what the program printed: it is in the message',
     )
   }
-  const ROLLBACK_STEPS = ['endMigration', 'liveFingerprint', 'restoreAside', 'swapIn']
+  const ROLLBACK_STEPS = ['endMigration', 'liveFingerprint', 'stageRestore', 'commitRestore']
 
   describe('a migration', () => {
     test('reports the manual restore command if the rollback fails', async () => {
-      await stage.play(sourceFakes({ runMigration: fail, restoreAside: fail }), async () => {
+      await stage.play(sourceFakes({ runMigration: fail, stageRestore: fail }), async () => {
         const end = await awaitFailureDetails((await migrate()).result())
         expect(end.code).toBe('MIGRATION_FAILED')
         expect(end.message).toContain('Restoring orders from')
@@ -64,7 +64,7 @@ describe('migrations and autoVerify', () => {
     test('is not run if its recovery point fails verification', async () => {
       const fakes = sourceFakes({
         resolveSource: async () => ({ driver: 'rocksdb', autoVerify: true }),
-        proveRestore: async ({ source, id, depth }) => ({ ok: false, source, id, depth, failures: ['files'], passed: 0, assertions: 1 }),
+        verifyPoint: async ({ source, id, depth }) => ({ ok: false, source, id, depth, failures: ['files'], passed: 0, checks: 1 }),
       })
       await stage.play(fakes, async () => {
         expect(await awaitFailureDetails((await migrate()).result())).toMatchObject({ code: 'VERIFY_FAILED', object: POINT })
@@ -123,22 +123,22 @@ describe('migrations and autoVerify', () => {
 
     test('verifies backups at depth full, unless another depth is requested', async () => {
       await stage.play(sourceFakes(autoVerify), async () => {
-        expect(await (await start('backup', {})).result()).toMatchObject({ proof: { ok: true, depth: 'full' } })
-        expect(await (await start('backup', { verify: 'read' })).result()).toMatchObject({ proof: { ok: true, depth: 'read' } })
+        expect(await (await start('backup', {})).result()).toMatchObject({ verification: { ok: true, depth: 'full' } })
+        expect(await (await start('backup', { verify: 'read' })).result()).toMatchObject({ verification: { ok: true, depth: 'read' } })
       })
     })
 
     test('does not verify the safety backup of a restore', async () => {
       await stage.play(sourceFakes(autoVerify), async () => {
-        expect(await (await start('backup', { kind: 'pre_restore' })).result()).not.toHaveProperty('proof')
+        expect(await (await start('backup', { kind: 'pre_restore' })).result()).not.toHaveProperty('verification')
       })
     })
   })
 
   test('a restore in place ends as degraded if its commit step returns warnings', async () => {
-    const swapIn = async () => ({ database: 'shop', warnings: ['its program could not be started'] })
-    await stage.play(sourceFakes({ swapIn }), async () => {
-      const run = await start('restore', { recoveryPoint: 'latest', requestedBy: 'ana', target: 'live', confirm: FINGERPRINT })
+    const commitRestore = async () => ({ database: 'shop', warnings: ['its program could not be started'] })
+    await stage.play(sourceFakes({ commitRestore }), async () => {
+      const run = await start('restore', { recoveryPoint: 'latest', requestedBy: 'ana', target: 'in-place', confirm: FINGERPRINT })
       expect(await run.result()).toMatchObject({ outcome: 'degraded', warnings: ['its program could not be started'] })
     })
   })

@@ -23,7 +23,7 @@ const fail = async () => {
     'read what the program printed: it is in the message',
   )
 }
-const ROLLBACK_STEPS = ['endMigration', 'liveFingerprint', 'restoreAside', 'swapIn']
+const ROLLBACK_STEPS = ['endMigration', 'liveFingerprint', 'stageRestore', 'commitRestore']
 
 describe('a migration', () => {
   test('publishes a pre_migration recovery point, then runs, then is checked', async () => {
@@ -63,11 +63,11 @@ describe('a migration', () => {
     ['checkMigration', { checkMigration: fail }],
   ])('is rolled back to its recovery point with the current fingerprint if %s fails', async (_, fakes) => {
     const swapped: { confirm: string; id: string }[] = []
-    const swapIn = async (input: { confirm: string; id: string }) => {
+    const commitRestore = async (input: { confirm: string; id: string }) => {
       swapped.push(input)
       return { database: 'shop' }
     }
-    await stage.play(sourceFakes({ ...fakes, swapIn }), async () => {
+    await stage.play(sourceFakes({ ...fakes, commitRestore }), async () => {
       const run = await migrate()
       const end = await awaitFailureDetails(run.result())
       expect(end).toMatchObject({ code: 'MIGRATION_FAILED', object: 'default' })

@@ -106,7 +106,7 @@ const NEVER = '[P1] orders: it was never backed up'
 async function backUp(): Promise<void> {
   const manifest = await addPoint(store, '20260115_120000_manual')
   const { digest } = await catalogOn(store).readManifest('orders', manifest.id)
-  await catalogOn(store).appendProof(buildTestVerificationRecord(manifest, digest))
+  await catalogOn(store).appendVerification(buildTestVerificationRecord(manifest, digest))
 }
 
 test('notifies each channel once when an incident opens and once when it resolves, across repeated runs', async () => {

@@ -27,12 +27,12 @@ const recover = (days: number, more = {}) => run('pointInTimeRecovery', { target
 
 /** Creates recovery points from five days ago and from yesterday, and replicates both to `dr`. */
 async function withCopies(): Promise<{ old: string; young: string; key: string }> {
-  orders = await copiedSource('copies: [dr]')
+  orders = await copiedSource('replicas: [dr]')
   const [old, young] = [idOf(5), idOf(1)]
   const { artifacts } = await orders.take(old)
   await orders.take(young)
   const [hot, dr] = [await orders.catalog('hot'), await createFolderStore(orders.pathOf('dr'))]
-  for (const id of [old, young]) await hot.copyPoint(dr, 'orders', id)
+  for (const id of [old, young]) await hot.replicatePoint(dr, 'orders', id)
   return { old, young, key: artifacts[0]?.key ?? '' }
 }
 
@@ -69,7 +69,7 @@ describe('a point-in-time recovery', () => {
       expect(report.instance).toMatch(/^pitr-.{12}1$/)
       expect(orders.restored).toEqual([`files of ${old}`])
       const found = (await (await orders.catalog('hot')).listPoints('orders')).find(({ id }) => id === old)
-      expect(found).toMatchObject({ proof: { depth: 'read', ok: false } })
+      expect(found).toMatchObject({ verification: { depth: 'read', ok: false } })
     })
   })
 
@@ -78,7 +78,7 @@ describe('a point-in-time recovery', () => {
     await orders.damage('hot', key)
     await stage.play(orders.fakes, async () => {
       expect(await awaitFailureDetails(recover(3, { repository: 'hot' }))).toMatchObject({ code: 'INTEGRITY' })
-      expect(await (await orders.catalog('hot')).proofsOf('orders', old)).toMatchObject([{ depth: 'read', ok: false }])
+      expect(await (await orders.catalog('hot')).listVerifications('orders', old)).toMatchObject([{ depth: 'read', ok: false }])
     })
   })
 
@@ -90,7 +90,7 @@ describe('a point-in-time recovery', () => {
     }
     await stage.play({ ...orders.fakes, recoverToPoint }, async () => {
       expect(await recover(3)).toMatchObject({ base: old, repository: 'dr' })
-      expect(await (await orders.catalog('hot')).proofsOf('orders', old)).toEqual([])
+      expect(await (await orders.catalog('hot')).listVerifications('orders', old)).toEqual([])
     })
   })
 

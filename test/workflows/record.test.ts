@@ -14,7 +14,7 @@ import {
 } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
-interface Evidence {
+interface AuditEntry {
   workflow: string
   outcome: string
   source: string
@@ -30,14 +30,14 @@ const start = (type: string, input: object): Promise<WorkflowHandle> =>
   stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `record-${crypto.randomUUID()}`, args: [input] })
 const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 
-/** Runs `play` with the list of records that were passed to `writeEvidence`. */
-async function recording(fakes: Parameters<typeof sourceFakes>[0], play: (told: Evidence[]) => Promise<void>): Promise<void> {
-  const told: Evidence[] = []
-  const writeEvidence = async (evidence: Evidence) => {
-    told.push(evidence)
+/** Runs `play` with the list of records that were passed to `writeAuditRecord`. */
+async function recording(fakes: Parameters<typeof sourceFakes>[0], play: (told: AuditEntry[]) => Promise<void>): Promise<void> {
+  const told: AuditEntry[] = []
+  const writeAuditRecord = async (audit: AuditEntry) => {
+    told.push(audit)
     return { writer: 'test', number: told.length }
   }
-  await stage.play(sourceFakes({ writeEvidence, ...fakes }), () => play(told))
+  await stage.play(sourceFakes({ writeAuditRecord, ...fakes }), () => play(told))
 }
 const fail = async () => {
   throw nonRetryableFailure('SPACE_SHORT', 'the disk is full')
@@ -45,9 +45,9 @@ const fail = async () => {
 
 test.each([
   ['backup', { dump: fail }, { source: 'orders' }],
-  ['restore', { restoreAside: fail }, { source: 'orders', recoveryPoint: 'latest', target: 'beside', requestedBy: 'ana' }],
+  ['restore', { stageRestore: fail }, { source: 'orders', recoveryPoint: 'latest', target: 'new-instance', requestedBy: 'ana' }],
   ['pointInTimeRecovery', { recoverToPoint: fail }, { source: 'orders', target: { latest: true } }],
-  ['verifyRestore', { proveRestore: fail }, { source: 'orders' }],
+  ['verifyRestore', { verifyPoint: fail }, { source: 'orders' }],
   ['deleteRecoveryPoint', { deletePoints: fail }, { source: 'orders', recoveryPoint: POINT, confirm: POINT, requestedBy: 'ana' }],
 ])('records a failed %s with its error and steps', async (workflow, fakes, input) => {
   await recording(fakes, async (told) => {
@@ -74,15 +74,15 @@ test('records a cancelled backup as aborted, after discarding its data', async (
     await run.cancel()
     await awaitFailureDetails(run.result())
     expect(told).toMatchObject([{ workflow: 'backup', outcome: 'aborted' }])
-    expect(stage.ran.indexOf('discard')).toBeLessThan(stage.ran.indexOf('writeEvidence'))
+    expect(stage.ran.indexOf('discard')).toBeLessThan(stage.ran.indexOf('writeAuditRecord'))
   })
 })
 
 test('keeps a backup whose audit record cannot be written, and ends as degraded with the reason', async () => {
-  const writeEvidence = async () => {
+  const writeAuditRecord = async () => {
     throw nonRetryableFailure('STORE_DENIED', 'no right to write')
   }
-  await stage.play(sourceFakes({ writeEvidence }), async () => {
+  await stage.play(sourceFakes({ writeAuditRecord }), async () => {
     const run = await start('backup', { source: 'orders' })
     expect(await run.result()).toMatchObject({
       id: POINT,
@@ -95,14 +95,14 @@ test('keeps a backup whose audit record cannot be written, and ends as degraded 
 })
 
 const notRecorded = { code: 'SPACE_SHORT', message: 'the disk is full' }
-const proveRestore = async () => ({ ok: true, id: POINT, depth: 'full', failures: [], notRecorded })
+const verifyPoint = async () => ({ ok: true, id: POINT, depth: 'full', failures: [], notRecorded })
 
 test.each([
   ['restore', { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana' }],
   ['verifyRestore', { source: 'orders' }],
   ['backup', { source: 'orders', verify: 'full' }],
 ])('a %s warns if the result of its verification was not recorded', async (workflow, input) => {
-  await stage.play(sourceFakes({ proveRestore }), async () => {
+  await stage.play(sourceFakes({ verifyPoint }), async () => {
     expect(await (await start(workflow, input)).result()).toMatchObject({
       outcome: 'degraded',
       warnings: [`no record of the verification of ${POINT} was written: the disk is full`],
@@ -111,22 +111,22 @@ test.each([
 })
 
 test('a restore in place asks for --no-safety-backup before it stops anything, if the repository rejects writes', async () => {
-  await stage.play(sourceFakes({ proveRestore }), async () => {
-    const input = { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana', target: 'live', confirm: FINGERPRINT }
+  await stage.play(sourceFakes({ verifyPoint }), async () => {
+    const input = { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana', target: 'in-place', confirm: FINGERPRINT }
     const end = await awaitFailureDetails((await start('restore', input)).result())
     expect(end).toMatchObject({ code: 'SPACE_SHORT', next: expect.stringContaining(`${CONFIRMED} --no-safety-backup`) })
-    expect(stage.ran.slice(-2)).toEqual(['proveRestore', 'writeEvidence'])
+    expect(stage.ran.slice(-2)).toEqual(['verifyPoint', 'writeAuditRecord'])
   })
 })
 
 test('a restore does not retry its audit record after the store has given up', async () => {
-  const writeEvidence = async () => {
+  const writeAuditRecord = async () => {
     throw ApplicationFailure.retryable('6 attempts failed', 'STORE_UNREACHABLE')
   }
-  await stage.play(sourceFakes({ writeEvidence }), async () => {
+  await stage.play(sourceFakes({ writeAuditRecord }), async () => {
     const run = await start('restore', { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana' })
     expect(await run.result()).toMatchObject({ outcome: 'degraded', recordMissing: '6 attempts failed' })
-    expect(stage.ran.filter((name) => name === 'writeEvidence')).toHaveLength(1)
+    expect(stage.ran.filter((name) => name === 'writeAuditRecord')).toHaveLength(1)
   })
 })
 

@@ -27,12 +27,12 @@ function siteFakes(members: SetMember[], restored: string[], own: Fakes = {}): F
     findSet: async () => ({ id: SET, members }),
     planSet: async () => ({ members: members.map(({ source, required, after }) => ({ name: source, required, after })), parallel: 1 }),
     fingerprintOf: async ({ source }) => `fp-${source}`,
-    confirmationOf: async () => ({ digest: DIGEST }),
+    computeConfirmationDigest: async () => ({ digest: DIGEST }),
     checkRestore: async ({ source, confirm }) => {
       if (confirm !== `fp-${source}`) throw nonRetryableFailure('CONFIRM_MISMATCH', `confirm is ${confirm}`)
       return { fingerprint: confirm }
     },
-    swapIn: async ({ source }) => {
+    commitRestore: async ({ source }) => {
       restored.push(source)
       return { database: source }
     },
@@ -47,9 +47,9 @@ const start = (input: object = { confirm: DIGEST }) =>
     args: [{ set: 'everything', requestedBy: 'ana', ...input }],
   })
 const failingFor = (name: string): Fakes => ({
-  restoreAside: async (input) => {
+  stageRestore: async (input) => {
     if (input.source === name) throw nonRetryableFailure('SPACE_SHORT', `no room for ${name}`)
-    return sourceFakes()['restoreAside']?.(input)
+    return sourceFakes()['stageRestore']?.(input)
   },
 })
 
@@ -71,19 +71,19 @@ test('uses a new instance for a member that cannot be restored in place, and war
   const restored: string[] = []
   const fingerprintOf = async ({ source }: { source: string }) => (source === 'db' ? NEW_INSTANCE_FINGERPRINT : `fp-${source}`)
   const asked: unknown[] = []
-  const restoreAside = async (input: Record<string, unknown>) => {
+  const stageRestore = async (input: Record<string, unknown>) => {
     asked.push([input['source'], input['target'], restored.length])
-    return sourceFakes()['restoreAside']?.(input)
+    return sourceFakes()['stageRestore']?.(input)
   }
   const checkRestore = async ({ source, confirm }: { source: string; confirm?: string }) => ({
     fingerprint: confirm ?? `none of ${source}`,
   })
   const members = [member('db'), member('graph', { after: ['db'] })]
-  await stage.play(siteFakes(members, restored, { fingerprintOf, restoreAside, checkRestore }), async () => {
+  await stage.play(siteFakes(members, restored, { fingerprintOf, stageRestore, checkRestore }), async () => {
     const result = await (await start()).result()
     expect(asked).toEqual([
-      ['db', 'beside', 0],
-      ['graph', 'live', 0],
+      ['db', 'new-instance', 0],
+      ['graph', 'in-place', 0],
     ])
     expect(restored).toEqual(['graph'])
     expect(result).toMatchObject({
@@ -103,7 +103,7 @@ test('recovers a member with a WAL archive to the end of the WAL, and other memb
       ],
       parallel: 1,
     }),
-    swapIn: async ({ source, choice }) => {
+    commitRestore: async ({ source, choice }) => {
       asked.push([source, choice])
       return { database: source }
     },

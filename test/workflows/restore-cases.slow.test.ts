@@ -26,7 +26,7 @@ let count = 0
 const start = (type: string, input: object): Promise<WorkflowHandle> =>
   stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [{ source: 'orders', ...input }] })
 const restore = (input: object) => start('restore', { recoveryPoint: 'latest', requestedBy: 'ana', ...input })
-const LIVE = { target: 'live', confirm: FINGERPRINT }
+const LIVE = { target: 'in-place', confirm: FINGERPRINT }
 const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const steps = () => stage.ran.filter((name) => !['acquireLock', 'isRunOpen', 'resolveSource'].includes(name))
 const fail = async () => {
@@ -34,15 +34,15 @@ const fail = async () => {
 }
 
 test.each([
-  ['without its confirm', { target: 'live' }],
-  ['with another confirm', { target: 'live', confirm: 'shop@elsewhere' }],
+  ['without its confirm', { target: 'in-place' }],
+  ['with another confirm', { target: 'in-place', confirm: 'shop@elsewhere' }],
 ])('a restore in place %s changes nothing', async (_, input) => {
   await stage.play(sourceFakes(), async () => {
     const run = await restore(input)
     const end = await awaitFailureDetails(run.result())
     expect(end.code).toBe('CONFIRM_MISMATCH')
     expect(end.message).toContain(FINGERPRINT)
-    expect(steps()).toEqual(['resolvePoint', 'checkRestore', 'writeEvidence'])
+    expect(steps()).toEqual(['resolvePoint', 'checkRestore', 'writeAuditRecord'])
     expect(await outcomeOf(run)).toBe('aborted')
   })
 })
@@ -60,14 +60,14 @@ test('skips the safety backup if safetyBackup is false', async () => {
     const result = await (await restore({ ...LIVE, safetyBackup: false })).result()
     expect(result).toMatchObject({ keptAs: 'shop_pre_restore' })
     expect(result).not.toHaveProperty('safetyBackup')
-    expect(steps()).toEqual(['resolvePoint', 'checkRestore', 'proveRestore', 'restoreAside', 'swapIn', 'writeEvidence'])
+    expect(steps()).toEqual(['resolvePoint', 'checkRestore', 'verifyPoint', 'stageRestore', 'commitRestore', 'writeAuditRecord'])
   })
 })
 
 test('passes the restore options to every restore activity, or undefined if none were given', async () => {
   const choices: unknown[] = []
   const watched = Object.fromEntries(
-    ['checkRestore', 'restoreAside', 'swapIn'].map((name) => [
+    ['checkRestore', 'stageRestore', 'commitRestore'].map((name) => [
       name,
       async (input: { choice?: unknown }) => {
         choices.push(input.choice)
@@ -86,7 +86,7 @@ test('passes the restore options to every restore activity, or undefined if none
 const DEPENDENTS = { applications: [{ name: 'api' }, { name: 'jobs' }], projections: [{ name: 'graph' }] }
 const fakesWithDependents = (did: string[], own: Parameters<typeof sourceFakes>[0] = {}) =>
   sourceFakes({
-    checkRestore: async () => ({ fingerprint: FINGERPRINT, around: DEPENDENTS }),
+    checkRestore: async () => ({ fingerprint: FINGERPRINT, dependents: DEPENDENTS }),
     inspectApplication: async ({ application }) => ({ running: true, replicas: application === 'api' ? 5 : 1 }),
     stopApplication: async ({ application }) => void did.push(`stop ${application}`),
     startApplication: async ({ application, state }) => void did.push(`start ${application} ${state.replicas}`),
@@ -95,9 +95,9 @@ const fakesWithDependents = (did: string[], own: Parameters<typeof sourceFakes>[
       did.push('safety backup')
       return sourceFakes()['dump']?.(input)
     },
-    swapIn: async (input) => {
+    commitRestore: async (input) => {
       did.push('swap')
-      return sourceFakes()['swapIn']?.(input)
+      return sourceFakes()['commitRestore']?.(input)
     },
     ...own,
   })
@@ -111,7 +111,7 @@ test('stops dependent applications for the restore, restarts them as they were, 
   })
 })
 
-test.each(['stopApplication', 'restoreAside', 'swapIn'])('restarts the dependent applications if %s fails', async (name) => {
+test.each(['stopApplication', 'stageRestore', 'commitRestore'])('restarts the dependent applications if %s fails', async (name) => {
   const did: string[] = []
   const failing = async (input: { application?: string }) => {
     if (input.application !== 'api') return fail()
@@ -146,15 +146,15 @@ test('keeps the restored data and ends as degraded if an application start or a 
 
 test('checks the recovery point at depth list first, and does not restore it if the check fails', async () => {
   const depths: string[] = []
-  const proveRestore = async ({ depth }: { depth: string }) => {
+  const verifyPoint = async ({ depth }: { depth: string }) => {
     depths.push(depth)
     return { ok: false, failures: ['read database: expected aa, found bb'] }
   }
-  await stage.play(sourceFakes({ proveRestore }), async () => {
+  await stage.play(sourceFakes({ verifyPoint }), async () => {
     const end = await awaitFailureDetails((await restore(LIVE)).result())
     expect(end).toMatchObject({ code: 'INTEGRITY', object: POINT })
     expect(end.message).toContain('expected aa, found bb')
-    expect(steps()).toEqual(['resolvePoint', 'checkRestore', 'proveRestore', 'otherPlace', 'writeEvidence'])
+    expect(steps()).toEqual(['resolvePoint', 'checkRestore', 'verifyPoint', 'findNextReplica', 'writeAuditRecord'])
     expect(depths).toEqual(['list'])
   })
 })
@@ -162,15 +162,15 @@ test('checks the recovery point at depth list first, and does not restore it if 
 test('restores from a replica if the restore finds corrupt data', async () => {
   const names: string[] = []
   const removed: string[] = []
-  const restoreAside = async (input: { repository?: string; instance: string }) => {
+  const stageRestore = async (input: { repository?: string; instance: string }) => {
     names.push(input.instance)
     if (input.repository === undefined) throw nonRetryableFailure('INTEGRITY', 'part-3 has another digest')
-    return sourceFakes()['restoreAside']?.(input)
+    return sourceFakes()['stageRestore']?.(input)
   }
   const fakes = sourceFakes({
-    restoreAside,
-    otherPlace: async ({ tried }) => (tried.includes('dr') ? {} : { repository: 'dr' }),
-    removeAside: async ({ instance }) => void removed.push(instance),
+    stageRestore,
+    findNextReplica: async ({ tried }) => (tried.includes('dr') ? {} : { repository: 'dr' }),
+    rollBackRestore: async ({ instance }) => void removed.push(instance),
   })
   await stage.play(fakes, async () => {
     expect(await (await restore(LIVE)).result()).toMatchObject({
@@ -185,7 +185,7 @@ test('restores from a replica if the restore finds corrupt data', async () => {
 })
 
 describe('a corrupt recovery point whose replica is in an archive storage class', () => {
-  const proveRestore = async ({ repository }: { repository?: string }) => {
+  const verifyPoint = async ({ repository }: { repository?: string }) => {
     if (repository === 'cold') throw nonRetryableFailure('POINT_ARCHIVED', 'cold has it in GLACIER')
     return repository === 'far' ? { ok: true, failures: [] } : { ok: false, failures: ['read database: expected aa, found bb'] }
   }
@@ -197,13 +197,13 @@ describe('a corrupt recovery point whose replica is in an archive storage class'
     }
 
   test('is restored from a third repository with a readable replica', async () => {
-    await stage.play(sourceFakes({ proveRestore, otherPlace: nextOf('cold', 'far') }), async () => {
+    await stage.play(sourceFakes({ verifyPoint, findNextReplica: nextOf('cold', 'far') }), async () => {
       expect(await (await restore({})).result()).toMatchObject({ id: POINT, repository: 'far' })
     })
   })
 
   test('fails with POINT_ARCHIVED and suggests --repository if there is no other replica', async () => {
-    await stage.play(sourceFakes({ proveRestore, otherPlace: nextOf('cold') }), async () => {
+    await stage.play(sourceFakes({ verifyPoint, findNextReplica: nextOf('cold') }), async () => {
       expect(await awaitFailureDetails((await restore({})).result())).toMatchObject({
         code: 'POINT_ARCHIVED',
         object: POINT,
@@ -215,34 +215,34 @@ describe('a corrupt recovery point whose replica is in an archive storage class'
 })
 
 test.each([
-  ['restoreAside', LIVE, 'removeAside'],
-  ['swapIn', LIVE, 'removeAside'],
-  ['restoreAside', {}, 'discardInstance'],
+  ['stageRestore', LIVE, 'rollBackRestore'],
+  ['commitRestore', LIVE, 'rollBackRestore'],
+  ['stageRestore', {}, 'discardInstance'],
 ])('cleans up the restored data if %s fails', async (name, input, undo) => {
   await stage.play(sourceFakes({ [name]: fail }), async () => {
     const run = await restore(input)
     expect(await awaitFailureDetails(run.result())).toMatchObject({ code: 'SPACE_SHORT', object: 'shop', next: 'look' })
-    expect(steps().slice(-2)).toEqual([undo, 'writeEvidence'])
+    expect(steps().slice(-2)).toEqual([undo, 'writeAuditRecord'])
     expect(await outcomeOf(run)).toBe('failed')
   })
 })
 
 test('the error of a failed restore includes the cleanup steps that failed', async () => {
-  const removeAside = async () => {
+  const rollBackRestore = async () => {
     throw nonRetryableFailure('SOURCE_UNREACHABLE', 'no route to the server')
   }
-  await stage.play(sourceFakes({ swapIn: fail, removeAside }), async () => {
+  await stage.play(sourceFakes({ commitRestore: fail, rollBackRestore }), async () => {
     const end = await awaitFailureDetails((await restore(LIVE)).result())
-    expect(end.message).toContain('the disk is full. Some steps could not be undone: removeAside: no route to the server')
+    expect(end.message).toContain('the disk is full. Some steps could not be undone: rollBackRestore: no route to the server')
     expect(end).toMatchObject({ object: 'shop', next: 'look' })
   })
-  const swapIn = async () => {
+  const commitRestore = async () => {
     const confirms = { recoveryPoint: POINT, meaning: 'so' }
     throw nonRetryableFailure('CONFIRM_MISMATCH', 'it is another one by now', 'look', { fingerprint: FINGERPRINT, confirms })
   }
-  await stage.play(sourceFakes({ swapIn, removeAside }), async () => {
+  await stage.play(sourceFakes({ commitRestore, rollBackRestore }), async () => {
     const end = await awaitFailureDetails((await restore({ ...LIVE, to: 'latest' })).result())
-    expect(end.message).toContain('it is another one by now. Some steps could not be undone: removeAside: no route to the server')
+    expect(end.message).toContain('it is another one by now. Some steps could not be undone: rollBackRestore: no route to the server')
     expect(end.next).toBe(`if so: ${CONFIRMED} --to latest`)
   })
 })
@@ -250,9 +250,9 @@ test('the error of a failed restore includes the cleanup steps that failed', asy
 test('a cancelled restore holds the lock until its cleanup has finished', async () => {
   const gate = createGate()
   const removing = createGate()
-  const restoreAside = sourceFakes()['restoreAside'] as never
+  const stageRestore = sourceFakes()['stageRestore'] as never
   const fakes = sourceFakes({
-    restoreAside: gate.wait(restoreAside),
+    stageRestore: gate.wait(stageRestore),
     discardInstance: removing.wait(async () => undefined, { deaf: true }),
   })
   await stage.play(fakes, async () => {
@@ -269,7 +269,7 @@ test('a cancelled restore holds the lock until its cleanup has finished', async 
     expect((await awaitFailureDetails(first.result())).code).toBe('CancelledFailure')
     expect(await outcomeOf(first)).toBe('aborted')
     gate.open()
-    expect(await second.result()).toMatchObject({ target: 'beside' })
+    expect(await second.result()).toMatchObject({ target: 'new-instance' })
   })
 })
 
@@ -286,10 +286,10 @@ test('a point-in-time recovery keeps its instance and ends as degraded if a requ
 
 test('a failed verification names the missing objects and the kept instance', async () => {
   const red = { ok: false, id: POINT, depth: 'full', failures: ['definitions'], notes: ['missing: extension postgis'] }
-  await stage.play(sourceFakes({ proveRestore: async () => ({ ...red, kept: 'host=/scratch', instance: 'proof-1' }) }), async () => {
+  await stage.play(sourceFakes({ verifyPoint: async () => ({ ...red, kept: 'host=/scratch', instance: 'verify-1' }) }), async () => {
     const end = await awaitFailureDetails((await start('verifyRestore', { keep: true })).result())
     expect(end.message).toContain('missing: extension postgis')
-    expect(end.next).toMatch(/"host=\/scratch".*holdfast discard \w+ proof-1$/)
+    expect(end.next).toMatch(/"host=\/scratch".*holdfast discard \w+ verify-1$/)
   })
 })
 
@@ -308,9 +308,9 @@ describe('a restore in a failover group', () => {
   const fakes = (own: Fakes = {}, west: object = side('standby')): Fakes => ({
     ...sourceFakes(),
     ...failoverGroupFakes(),
-    resolveSource: async ({ live }) => ({ driver: 'postgres-physical', host: 'db1', ...(live && { pair: 'shop' }) }),
+    resolveSource: async ({ inPlace }) => ({ driver: 'postgres-physical', host: 'db1', ...(inPlace && { pair: 'shop' }) }),
     inspect: async ({ site }) => (site === 'east' ? side('primary') : west),
-    planSwitch: async () => ({ ...PLAN, findings: [{ name: 'standby streams', ok: false, blocks: true, detail: 'it does not' }] }),
+    planSwitch: async () => ({ ...PLAN, checks: [{ name: 'standby streams', ok: false, blocks: true, detail: 'it does not' }] }),
     retireStandby: async () => undefined,
     lookAtRetired: async () => ({ had: 'own' }),
     exportLostWrites: async () => ({ known: true, transactions: 0, tables: [], exported: [], bytes: 0 }),
@@ -322,14 +322,23 @@ describe('a restore in a failover group', () => {
   const fail = async () => {
     throw nonRetryableFailure('SPACE_SHORT', 'the disk is full')
   }
-  const OF_INTEREST = ['restoreAside', 'retireStandby', 'swapIn', 'rewindOldPrimary', 'awaitStreaming', 'removeAside', 'isApart', 'unfence']
+  const OF_INTEREST = [
+    'stageRestore',
+    'retireStandby',
+    'commitRestore',
+    'rewindOldPrimary',
+    'awaitStreaming',
+    'rollBackRestore',
+    'isApart',
+    'unfence',
+  ]
   const steps = () => stage.ran.filter((name) => OF_INTEREST.includes(name))
 
   const restore = () =>
     stage.client.workflow.start('restore', {
       taskQueue: 'holdfast',
       workflowId: `restore-pair-${++count}`,
-      args: [{ source: 'shop', recoveryPoint: POINT, requestedBy: 'ana', target: 'live', confirm: FINGERPRINT, safetyBackup: false }],
+      args: [{ source: 'shop', recoveryPoint: POINT, requestedBy: 'ana', target: 'in-place', confirm: FINGERPRINT, safetyBackup: false }],
     })
   const done = async () => (await (await restore()).result()) as RestoreReport & RunCompletion
   const failed = async () => awaitFailureDetails((await restore()).result())
@@ -341,7 +350,7 @@ describe('a restore in a failover group', () => {
     }
     await stage.play(fakes({ retireStandby }), async () => {
       expect(await done()).toMatchObject({ outcome: 'success', notes: ['west streams from east again, by rewind'] })
-      expect(steps()).toEqual(['restoreAside', 'retireStandby', 'swapIn', 'retireStandby', 'rewindOldPrimary', 'awaitStreaming'])
+      expect(steps()).toEqual(['stageRestore', 'retireStandby', 'commitRestore', 'retireStandby', 'rewindOldPrimary', 'awaitStreaming'])
       expect(epochs[0]).toBe(5)
     })
   })
@@ -351,31 +360,31 @@ describe('a restore in a failover group', () => {
       const { outcome, warnings, keptAs } = await done()
       expect({ outcome, keptAs }).toEqual({ outcome: 'degraded', keptAs: 'shop_pre_restore' })
       expect(warnings).toEqual([expect.stringMatching(/shop has no standby.*the disk is full.*holdfast rebuild-standby shop/)])
-      expect(stage.ran).not.toContain('removeAside')
+      expect(stage.ran).not.toContain('rollBackRestore')
     })
   })
 
   test('rolls back the restore before unfencing the standby if the commit fails', async () => {
-    await stage.play(fakes({ swapIn: fail }), async () => {
+    await stage.play(fakes({ commitRestore: fail }), async () => {
       expect((await failed()).code).toBe('SPACE_SHORT')
-      expect(steps()).toEqual(['restoreAside', 'retireStandby', 'swapIn', 'removeAside', 'isApart', 'unfence'])
+      expect(steps()).toEqual(['stageRestore', 'retireStandby', 'commitRestore', 'rollBackRestore', 'isApart', 'unfence'])
     })
   })
 
   test('keeps the standby fenced if the primary data changed despite a failed commit', async () => {
-    await stage.play(fakes({ swapIn: fail, isApart: async () => ({ apart: true }) }), async () => {
+    await stage.play(fakes({ commitRestore: fail, isApart: async () => ({ apart: true }) }), async () => {
       expect((await failed()).message).toMatch(/Cannot start west again.*holdfast rebuild-standby shop/)
       expect(stage.ran).not.toContain('unfence')
     })
   })
 
   test.each([
-    ['nothing was fenced', fakes({ restoreAside: fail })],
-    ['it was down before, and may be a primary of before', fakes({ swapIn: fail }, side('down', { pinned: true }))],
+    ['nothing was fenced', fakes({ stageRestore: fail })],
+    ['it was down before, and may be a primary of before', fakes({ commitRestore: fail }, side('down', { pinned: true }))],
   ])('a rollback does not start the standby if %s', async (_, played) => {
     await stage.play(played, async () => {
       expect((await failed()).code).toBe('SPACE_SHORT')
-      expect(stage.ran).toContain('removeAside')
+      expect(stage.ran).toContain('rollBackRestore')
       expect(stage.ran).not.toContain('unfence')
     })
   })
@@ -384,7 +393,7 @@ describe('a restore in a failover group', () => {
     const isApart = async () => {
       throw nonRetryableFailure('SOURCE_UNREACHABLE', 'connection refused')
     }
-    await stage.play(fakes({ swapIn: fail, isApart }), async () => {
+    await stage.play(fakes({ commitRestore: fail, isApart }), async () => {
       expect((await failed()).message).toMatch(/Cannot start west again.*connection refused.*docs\/pair\.md/)
       expect(stage.ran).not.toContain('unfence')
     })
@@ -393,7 +402,7 @@ describe('a restore in a failover group', () => {
   test('rolls back a failed fence without inspecting the primary', async () => {
     await stage.play(fakes({ retireStandby: fail }), async () => {
       expect((await failed()).code).toBe('SPACE_SHORT')
-      expect(steps()).toEqual(['restoreAside', 'retireStandby', 'removeAside', 'unfence'])
+      expect(steps()).toEqual(['stageRestore', 'retireStandby', 'rollBackRestore', 'unfence'])
     })
   })
 
@@ -411,7 +420,7 @@ describe('a restore in a failover group', () => {
     let looks = 0
     const planSwitch = async () => ({
       ...PLAN,
-      findings: [{ name: 'standby streams', ok: streaming && looks++ === 0, blocks: true, detail: 'it does not' }],
+      checks: [{ name: 'standby streams', ok: streaming && looks++ === 0, blocks: true, detail: 'it does not' }],
     })
     await stage.play(fakes({ planSwitch }), async () => {
       await done()

@@ -95,7 +95,7 @@ const restoreInPlace = (input: object) =>
     source.run<RestoreReport & RunCompletion>('restore', {
       source: 'shop',
       recoveryPoint: point,
-      target: 'live',
+      target: 'in-place',
       safetyBackup: false,
       requestedBy: 'ana',
       ...input,

@@ -15,7 +15,7 @@ let count = 0
 const start = (type: string, input: object): Promise<WorkflowHandle> =>
   stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [{ source: 'orders', ...input }] })
 const restore = (input: object) => start('restore', { recoveryPoint: 'latest', requestedBy: 'ana', ...input })
-const LIVE = { target: 'live', confirm: FINGERPRINT }
+const LIVE = { target: 'in-place', confirm: FINGERPRINT }
 const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const steps = () => stage.ran.filter((name) => !['acquireLock', 'isRunOpen', 'resolveSource'].includes(name))
 const fail = async () => {
@@ -33,11 +33,11 @@ test('an unconfirmed restore in place suggests the confirming command with all g
       repository: 'dr',
       safetyBackup: false,
     }
-    const { next, message } = await awaitFailureDetails((await restore({ target: 'live', ...chosen })).result())
+    const { next, message } = await awaitFailureDetails((await restore({ target: 'in-place', ...chosen })).result())
     const command = `${CONFIRMED} --part a.txt --part 'of ana' --into other/deep/ --mode replace --to latest --to-sequence 12 --repository dr --no-safety-backup`
     expect(next).toBe(`if so: ${command}`)
     expect(message).toBe(`confirm is "", the live target is ${FINGERPRINT}. Next: if so: ${command}`)
-    expect(await awaitFailureDetails((await restore({ target: 'live' })).result())).toMatchObject({
+    expect(await awaitFailureDetails((await restore({ target: 'in-place' })).result())).toMatchObject({
       next: `if so: ${CONFIRMED}`,
       object: 'shop',
     })
@@ -49,14 +49,14 @@ test('a restore in place runs its checks, the safety backup, staging and the com
     const run = await restore(LIVE)
     expect(await run.result()).toMatchObject({
       id: POINT,
-      target: 'live',
+      target: 'in-place',
       database: 'shop',
       keptAs: 'shop_pre_restore',
       safetyBackup: POINT,
     })
-    const order = ['checkRestore', 'proveRestore', 'dump', 'publish', 'restoreAside', 'swapIn', 'writeEvidence']
-    expect(steps().filter((step, at, all) => order.includes(step) && (step !== 'writeEvidence' || at === all.length - 1))).toEqual(order)
-    expect(stage.ran).not.toContain('removeAside')
+    const order = ['checkRestore', 'verifyPoint', 'dump', 'publish', 'stageRestore', 'commitRestore', 'writeAuditRecord']
+    expect(steps().filter((step, at, all) => order.includes(step) && (step !== 'writeAuditRecord' || at === all.length - 1))).toEqual(order)
+    expect(stage.ran).not.toContain('rollBackRestore')
     expect(await outcomeOf(run)).toBe('success')
   })
 })
@@ -65,15 +65,15 @@ test('restores nothing if the safety backup fails', async () => {
   await stage.play(sourceFakes({ dump: fail }), async () => {
     const end = await awaitFailureDetails((await restore(LIVE)).result())
     expect(end).toMatchObject({ code: 'SPACE_SHORT', next: expect.stringContaining(`${CONFIRMED} --no-safety-backup`) })
-    expect(stage.ran).not.toContain('restoreAside')
+    expect(stage.ran).not.toContain('stageRestore')
   })
 })
 
 test('restores to a new instance by default', async () => {
   await stage.play(sourceFakes(), async () => {
     const run = await restore({})
-    expect(await run.result()).toMatchObject({ target: 'beside', instance: expect.stringMatching(/^restore-/) })
-    expect(steps()).toEqual(['resolvePoint', 'checkRestore', 'proveRestore', 'restoreAside', 'writeEvidence'])
+    expect(await run.result()).toMatchObject({ target: 'new-instance', instance: expect.stringMatching(/^restore-/) })
+    expect(steps()).toEqual(['resolvePoint', 'checkRestore', 'verifyPoint', 'stageRestore', 'writeAuditRecord'])
   })
 })
 
@@ -97,27 +97,27 @@ test('a point-in-time recovery discards its instance on failure, and keeps it on
   })
 })
 
-test('a failed verification fails its run, lists the failed checks, and is recorded as evidence', async () => {
-  const evidence: { outcome: string }[] = []
+test('a failed verification fails its run, lists the failed checks, and is recorded in the audit log', async () => {
+  const audit: { outcome: string }[] = []
   const fakes = sourceFakes({
-    proveRestore: async ({ source, id, depth }) => ({
+    verifyPoint: async ({ source, id, depth }) => ({
       ok: false,
       source,
       id,
       depth,
       seconds: 1,
-      assertions: 2,
+      checks: 2,
       passed: 1,
       failures: ['digest of orders: expected aa, found bb'],
     }),
-    writeEvidence: async (input) => evidence.push(input),
+    writeAuditRecord: async (input) => audit.push(input),
   })
   await stage.play(fakes, async () => {
     const run = await start('verifyRestore', {})
     const end = await awaitFailureDetails(run.result())
     expect(end).toMatchObject({ code: 'VERIFY_FAILED', object: POINT })
     expect(end.message).toContain('digest of orders: expected aa, found bb')
-    expect(evidence).toMatchObject([{ outcome: 'failed', workflow: 'verifyRestore' }])
+    expect(audit).toMatchObject([{ outcome: 'failed', workflow: 'verifyRestore' }])
     await until(async () => (await outcomeOf(run)) === 'failed', { timeoutMs: 30_000, what: 'the outcome' })
   })
 })

@@ -49,14 +49,14 @@ test('a dry run lists the expired recovery points and deletes nothing', async ()
 
 test('processes every configured source if none is given, even if one is busy', async () => {
   const gate = createGate()
-  await stage.play(sourceFakes({ proveRestore: gate.wait(sourceFakes()['proveRestore'] as never) }), async () => {
-    const proof = await start('verifyRestore', { source: 'orders' })
+  await stage.play(sourceFakes({ verifyPoint: gate.wait(sourceFakes()['verifyPoint'] as never) }), async () => {
+    const verification = await start('verifyRestore', { source: 'orders' })
     await gate.reached()
     const run = await start('retention', {})
     const end = await awaitFailureDetails(run.result())
     expect(end).toMatchObject({ code: 'BUSY', object: 'points/orders' })
     gate.open()
-    await proof.result()
+    await verification.result()
     expect(await (await start('retention', {})).result()).toMatchObject([{ source: 'orders' }, { source: 'users' }])
     expect(stage.ran.filter((name) => name === 'planRetention')).toHaveLength(3)
   })
@@ -73,7 +73,7 @@ test('ends as degraded if all expired recovery points are locked', async () => {
 
 const withWindow = async (request: { source: string }) => ({ ...(await planRetention(request)), pitrWindow: '7d' })
 
-test('prunes archived WAL after the recovery points, and writes evidence for both', async () => {
+test('prunes archived WAL after the recovery points, and writes audit records for both', async () => {
   const asked: unknown[] = []
   const expireArchive = async (request: unknown) => {
     asked.push(request)
@@ -83,11 +83,11 @@ test('prunes archived WAL after the recovery points, and writes evidence for bot
     const run = await start('retention', { source: 'orders' })
     expect(await run.result()).toMatchObject([{ delete: OLD, archive: { segments: 3, bytes: 48 } }])
     expect(asked).toEqual([{ source: 'orders', leaving: OLD.map(({ id }) => id), dryRun: false }])
-    expect(stage.ran.filter((name) => /deletePoints|expireArchive|writeEvidence/.test(name))).toEqual([
+    expect(stage.ran.filter((name) => /deletePoints|expireArchive|writeAuditRecord/.test(name))).toEqual([
       'deletePoints',
-      'writeEvidence',
+      'writeAuditRecord',
       'expireArchive',
-      'writeEvidence',
+      'writeAuditRecord',
     ])
     expect(await outcomeOf(run)).toBe('success')
   })
@@ -109,13 +109,13 @@ test('does not prune the WAL of an expired recovery point that is held, locked o
   }
 })
 
-test('a dry run reports how much WAL would be pruned, and writes no evidence', async () => {
+test('a dry run reports how much WAL would be pruned, and writes no audit record', async () => {
   const expireArchive = async ({ dryRun }: { dryRun: boolean }) => ({ segments: dryRun ? 3 : 0, bytes: 48 })
   await stage.play(sourceFakes({ planRetention: withWindow, expireArchive }), async () => {
     const run = await start('retention', { source: 'orders', dryRun: true })
     expect(await run.result()).toMatchObject([{ delete: OLD, archive: { segments: 3 } }])
     expect(stage.ran).not.toContain('deletePoints')
-    expect(stage.ran).not.toContain('writeEvidence')
+    expect(stage.ran).not.toContain('writeAuditRecord')
   })
 })
 
@@ -144,7 +144,7 @@ const planLog = async ({ archive, keep }: { archive: string; keep: string }) =>
     ? { archive, keep, segments: 3, bytes: 48, first: '1-10.wal', last: '21-30.wal' }
     : { archive, keep, segments: 0, bytes: 0 }
 
-test('prunes engine-shipped WAL after the recovery points, by the rule of each archive, and writes evidence', async () => {
+test('prunes engine-shipped WAL after the recovery points, by the rule of each archive, and writes an audit record', async () => {
   const planned: unknown[] = []
   const removed: unknown[] = []
   const fakes = sourceFakes({
@@ -173,9 +173,9 @@ test('prunes engine-shipped WAL after the recovery points, by the rule of each a
       { source: 'orders', archive: 'pages-1', keep: '7d', leaving: [] },
     ])
     expect(removed).toEqual([{ source: 'orders', archive: 'pages-2', keep: '30d', last: '21-30.wal' }])
-    expect(stage.ran.filter((name) => /deletePoints|Log|writeEvidence/.test(name))).toEqual([
-      ...['deletePoints', 'writeEvidence'],
-      ...['planLog', 'removeLog', 'writeEvidence', 'planLog'],
+    expect(stage.ran.filter((name) => /deletePoints|Log|writeAuditRecord/.test(name))).toEqual([
+      ...['deletePoints', 'writeAuditRecord'],
+      ...['planLog', 'removeLog', 'writeAuditRecord', 'planLog'],
     ])
     expect(await outcomeOf(run)).toBe('success')
   })
@@ -214,7 +214,7 @@ test('a dry run plans WAL pruning as if the expired recovery points were deleted
     expect(await run.result()).toMatchObject([{ logs: [{ segments: 3, last: '21-30.wal' }, { segments: 0 }] }])
     expect(leaving).toEqual(Array(2).fill(OLD.map(({ id }) => id)))
     expect(stage.ran).not.toContain('removeLog')
-    expect(stage.ran).not.toContain('writeEvidence')
+    expect(stage.ran).not.toContain('writeAuditRecord')
   })
 })
 
@@ -237,7 +237,7 @@ test('deletes a recovery point only if the confirmation repeats its ID', async (
       object: POINT,
       next: `holdfast delete orders ${POINT} --confirm ${POINT}`,
     })
-    expect(stage.ran).toEqual(['writeEvidence'])
+    expect(stage.ran).toEqual(['writeAuditRecord'])
     expect(await outcomeOf(wrong)).toBe('aborted')
     const right = await start('deleteRecoveryPoint', { source: 'orders', recoveryPoint: POINT, confirm: POINT, requestedBy: 'ana' })
     expect(await right.result()).toMatchObject({ delete: [{ id: POINT, reason: 'requested by ana' }] })
@@ -249,7 +249,7 @@ test('refuses to delete a protected recovery point', async () => {
   const mayDelete = async () => {
     throw nonRetryableFailure('POINT_PROTECTED', `${POINT}: it is the last recovery point of orders that is known to be good`)
   }
-  await stage.play(sourceFakes({ mayDelete }), async () => {
+  await stage.play(sourceFakes({ checkDeletable: mayDelete }), async () => {
     const run = await start('deleteRecoveryPoint', { source: 'orders', recoveryPoint: POINT, confirm: POINT })
     expect((await awaitFailureDetails(run.result())).code).toBe('POINT_PROTECTED')
     expect(stage.ran).not.toContain('deletePoints')
@@ -268,7 +268,7 @@ test('a delete reports a held recovery point and ends as degraded', async () => 
 
 test('during a restore, a delete fails with BUSY and a hold waits', async () => {
   const gate = createGate()
-  await stage.play(sourceFakes({ restoreAside: gate.wait(sourceFakes()['restoreAside'] as never) }), async () => {
+  await stage.play(sourceFakes({ stageRestore: gate.wait(sourceFakes()['stageRestore'] as never) }), async () => {
     const restore = await start('restore', { source: 'orders', recoveryPoint: POINT, requestedBy: 'ana' })
     await gate.reached()
     const run = await start('deleteRecoveryPoint', { source: 'orders', recoveryPoint: POINT, confirm: POINT })

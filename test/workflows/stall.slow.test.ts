@@ -119,7 +119,7 @@ test('a restore that builds an index without output or CPU time is not stopped',
       create or replace function public.slow(int) returns int immutable language plpgsql
         as 'begin perform pg_sleep(${SLOW_SECONDS}) where current_query() like ''%CREATE INDEX%''; return $1; end'`),
   )
-  expect(await backup('slow', { verify: 'restore' })).toMatchObject({ warnings: [], proof: { ok: true } })
+  expect(await backup('slow', { verify: 'restore' })).toMatchObject({ warnings: [], verification: { ok: true } })
 })
 
 test('a Redis backup whose transfer stalls fails', async () => {

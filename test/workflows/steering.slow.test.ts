@@ -100,7 +100,7 @@ test('an abort before the promotion revokes the promotion, then unfences the old
     expect(awaiting?.can).toEqual(['retryStep', 'abort'])
     await handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'the primary is well' }] })
     expect((await failureOf(handle.result())).code).toBe('ABORTED')
-    expect(stage.ran.slice(-3)).toEqual(['revokePromotion', 'unfence', 'writeEvidence'])
+    expect(stage.ran.slice(-3)).toEqual(['revokePromotion', 'unfence', 'writeAuditRecord'])
     // Archiving a partial WAL segment cannot be undone.
     expect(stage.ran).not.toContain('drainArchive')
   })
@@ -227,11 +227,11 @@ test('rejects an attestation if fencing a reachable site failed, in both modes',
 })
 
 test('retries an unconfirmed fence in an unplanned failover before asking an operator', async () => {
-  const proved = failoverGroupFakes()['fenceOldPrimary']
+  const verified = failoverGroupFakes()['fenceOldPrimary']
   let tries = 0
   const fenceOldPrimary = async (input: object) => {
     if (++tries === 1) throw ApplicationFailure.nonRetryable('the socket opened before did not end', 'FENCE_UNPROVEN')
-    return proved?.(input)
+    return verified?.(input)
   }
   await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { fenceOldPrimary }), async () => {
     const report = (await (await start({ ...INPUT, acceptLoss: true })).result()) as FailoverReport
@@ -297,7 +297,7 @@ test('an abort after a fence command releases the fence', async () => {
     await awaitView(handle, (v) => v.awaiting?.what === 'fenceOldPrimary')
     await handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'it is back' }] })
     expect((await failureOf(handle.result())).code).toBe('ABORTED')
-    expect(stage.ran.slice(-3)).toEqual(['revokePromotion', 'releaseFence', 'writeEvidence'])
+    expect(stage.ran.slice(-3)).toEqual(['revokePromotion', 'releaseFence', 'writeAuditRecord'])
   })
 })
 

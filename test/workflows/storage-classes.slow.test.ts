@@ -115,11 +115,11 @@ describe('storage classes', () => {
         await orders.archive(old)
         const refused = await awaitFailureDetails(run('verifyRestore', { recoveryPoint: old }))
         expect(refused).toMatchObject({ code: 'POINT_ARCHIVED', object: old, next: expect.stringContaining('--retrieve') })
-        expect(stage.ran).not.toContain('proveRestore')
+        expect(stage.ran).not.toContain('verifyPoint')
         expect(await run('verifyRestore', { recoveryPoint: old, depth: 'list' })).toMatchObject({ id: old, ok: true })
         for (let tries = 0; tries < 4; tries++)
           expect(await run('verifyRestore', { recoveryPoint: 'random', depth: 'read' })).toMatchObject({ id: young, ok: true })
-        expect((await orders.catalog.listPoints('orders')).every(({ proof }) => proof?.ok)).toBe(true)
+        expect((await orders.catalog.listPoints('orders')).every(({ verification }) => verification?.ok)).toBe(true)
       })
     })
 
@@ -131,8 +131,12 @@ describe('storage classes', () => {
         await run('retention')
         s3.hold()
         const restore = await start('restore', { recoveryPoint: old, requestedBy: 'ana' })
-        const waits = async () => (await restore.query(viewQuery)).steps.find(({ name }) => name === 'thaw')?.detail
-        await until(async () => (await waits()) !== undefined, { what: 'the run to wait for the thaw', timeoutMs: 120_000, everyMs: 500 })
+        const waits = async () => (await restore.query(viewQuery)).steps.find(({ name }) => name === 'retrieve')?.detail
+        await until(async () => (await waits()) !== undefined, {
+          what: 'the run to wait for the retrieve',
+          timeoutMs: 120_000,
+          everyMs: 500,
+        })
         expect(await waits()).toContain('0 of 2 objects are retrieved from DEEP_ARCHIVE (Standard)')
         expect(await run('verifyRestore', { recoveryPoint: young, depth: 'read' })).toMatchObject({ ok: true })
         expect(orders.restored).toEqual([])
@@ -152,8 +156,12 @@ describe('storage classes', () => {
         await orders.archive(old)
         s3.hold()
         const recovery = await start('pointInTimeRecovery', { target: { time: new Date(Date.now() - 50 * 86_400_000).toISOString() } })
-        const waits = async () => (await recovery.query(viewQuery)).steps.find(({ name }) => name === 'thaw')?.detail
-        await until(async () => (await waits()) !== undefined, { what: 'the run to wait for the thaw', timeoutMs: 120_000, everyMs: 500 })
+        const waits = async () => (await recovery.query(viewQuery)).steps.find(({ name }) => name === 'retrieve')?.detail
+        await until(async () => (await waits()) !== undefined, {
+          what: 'the run to wait for the retrieve',
+          timeoutMs: 120_000,
+          everyMs: 500,
+        })
         expect(await run('verifyRestore', { recoveryPoint: young, depth: 'read' })).toMatchObject({ ok: true })
         expect(orders.restored).toEqual([])
         s3.release()
@@ -163,21 +171,21 @@ describe('storage classes', () => {
     })
 
     test('is replicated only if retrieval is requested, and does not delay other recovery points', async () => {
-      const orders = await open('[{ after: 90d, storageClass: GLACIER }]', { copies: ['dr'] })
+      const orders = await open('[{ after: 90d, storageClass: GLACIER }]', { replicas: ['dr'] })
       const ids = [daysAgo(120), daysAgo(100), daysAgo(1)]
       for (const id of ids) await orders.take(id)
       const there = async () => (await orders.copied.listPoints('orders')).map(({ id }) => id)
       await stage.play(orders.fakes, async () => {
         await orders.archive(...ids.slice(0, 2))
         s3.hold()
-        const without = await run('copyPoints')
+        const without = await run('replicate')
         const why = expect.stringContaining('it is in GLACIER. To retrieve it: holdfast copy --retrieve')
         expect(without).toMatchObject({
           outcome: 'success',
-          copies: [
+          replicas: [
             {
               copied: [ids[2]],
-              passedOver: [
+              skipped: [
                 { id: ids[1], why },
                 { id: ids[0], why },
               ],
@@ -186,48 +194,56 @@ describe('storage classes', () => {
         })
         const newest = daysAgo(0)
         await orders.take(newest)
-        const copy = await start('copyPoints', { thaw: true })
-        const waits = async () => (await copy.query(viewQuery)).steps.find(({ name }) => name === 'thaw')?.detail
-        await until(async () => (await waits()) !== undefined, { what: 'the run to wait for the thaw', timeoutMs: 120_000, everyMs: 500 })
+        const copy = await start('replicate', { retrieve: true })
+        const waits = async () => (await copy.query(viewQuery)).steps.find(({ name }) => name === 'retrieve')?.detail
+        await until(async () => (await waits()) !== undefined, {
+          what: 'the run to wait for the retrieve',
+          timeoutMs: 120_000,
+          everyMs: 500,
+        })
         expect(await waits()).toContain(`${ids[1]}: 0 of 2 objects are retrieved from GLACIER (Standard), and 1 more recovery points`)
         expect(await there()).toEqual([ids[2], newest])
         // The waiting run does not block other replication runs.
-        expect(await run('copyPoints')).toMatchObject({ outcome: 'success' })
+        expect(await run('replicate')).toMatchObject({ outcome: 'success' })
         s3.release()
         const report = await copy.result()
-        expect(report).toMatchObject({ outcome: 'success', copies: [{ to: 'dr', proved: 3, passedOver: [] }], warnings: [] })
-        expect(report.copies[0].copied).toEqual([newest, ids[1], ids[0]])
+        expect(report).toMatchObject({ outcome: 'success', replicas: [{ to: 'dr', verified: 3, skipped: [] }], warnings: [] })
+        expect(report.replicas[0].copied).toEqual([newest, ids[1], ids[0]])
         expect(await there()).toEqual([...ids, newest])
       })
     })
 
     test('is retrieved once for several repositories, each of which receives only its missing replicas', async () => {
-      const orders = await open('[{ after: 90d, storageClass: GLACIER }]', { copies: ['dr', 'offsite'] })
+      const orders = await open('[{ after: 90d, storageClass: GLACIER }]', { replicas: ['dr', 'offsite'] })
       const [first, second, young] = [daysAgo(120), daysAgo(100), daysAgo(1)]
       for (const id of [first, young]) await orders.take(id)
       await stage.play(orders.fakes, async () => {
-        await run('copyPoints', { to: 'offsite' })
+        await run('replicate', { to: 'offsite' })
         await orders.take(second)
         const newest = daysAgo(0)
         await orders.take(newest)
         await orders.archive(first, second)
         s3.hold()
-        const copy = await start('copyPoints', { thaw: true })
-        const waits = async () => (await copy.query(viewQuery)).steps.find(({ name }) => name === 'thaw')?.detail
-        await until(async () => (await waits()) !== undefined, { what: 'the run to wait for the thaw', timeoutMs: 120_000, everyMs: 500 })
+        const copy = await start('replicate', { retrieve: true })
+        const waits = async () => (await copy.query(viewQuery)).steps.find(({ name }) => name === 'retrieve')?.detail
+        await until(async () => (await waits()) !== undefined, {
+          what: 'the run to wait for the retrieve',
+          timeoutMs: 120_000,
+          everyMs: 500,
+        })
         // The run waits for two recovery points: `dr` is missing both, and `offsite` is missing one.
         expect(await waits()).toMatch(/0 of 2 objects are retrieved from GLACIER \(Standard\), and 1 more recovery points;/)
         expect([await orders.idsIn('dr'), await orders.idsIn('offsite')]).toEqual([
           [young, newest],
           [first, young, newest],
         ])
-        expect(await run('copyPoints', { to: 'offsite' })).toMatchObject({ outcome: 'success' })
+        expect(await run('replicate', { to: 'offsite' })).toMatchObject({ outcome: 'success' })
         s3.release()
         expect(await copy.result()).toMatchObject({
           outcome: 'success',
-          copies: [
-            { to: 'dr', copied: [newest, young, second, first], proved: 4, passedOver: [] },
-            { to: 'offsite', copied: [newest, second], proved: 2, passedOver: [] },
+          replicas: [
+            { to: 'dr', copied: [newest, young, second, first], verified: 4, skipped: [] },
+            { to: 'offsite', copied: [newest, second], verified: 2, skipped: [] },
           ],
           warnings: [],
         })
@@ -236,40 +252,40 @@ describe('storage classes', () => {
     })
 
     test('is neither retrieved nor replicated again if it is a replica, and does not block other repositories', async () => {
-      const orders = await open('[{ after: 90d, storageClass: GLACIER }]', { copies: ['icy', 'dr'] })
+      const orders = await open('[{ after: 90d, storageClass: GLACIER }]', { replicas: ['icy', 'dr'] })
       const [old, young] = [daysAgo(100), daysAgo(1)]
       for (const id of [old, young]) await orders.take(id)
-      const copied = (to: string, ids: string[]) => ({ to, copied: ids, proved: ids.length, passedOver: [] })
+      const copied = (to: string, ids: string[]) => ({ to, copied: ids, verified: ids.length, skipped: [] })
       await stage.play(orders.fakes, async () => {
         // The replicas are verified in `icy`, then moved by the transition rules of `icy`.
-        expect(await run('copyPoints', { to: 'icy' })).toMatchObject({ outcome: 'success', copies: [copied('icy', [young, old])] })
+        expect(await run('replicate', { to: 'icy' })).toMatchObject({ outcome: 'success', replicas: [copied('icy', [young, old])] })
         expect(await orders.classesIn('icy', old)).toEqual(['GLACIER', 'GLACIER'])
         expect(await orders.classes(old)).toEqual([undefined, undefined])
-        for (const [thaw, brought] of [
+        for (const [retrieve, brought] of [
           [false, [young, old]],
           [true, []],
         ] as const)
-          expect(await run('copyPoints', { thaw })).toMatchObject({
+          expect(await run('replicate', { retrieve })).toMatchObject({
             outcome: 'success',
-            copies: [copied('icy', []), copied('dr', [...brought])],
+            replicas: [copied('icy', []), copied('dr', [...brought])],
             warnings: [],
           })
-        expect(stage.ran).not.toContain('thawPoint')
+        expect(stage.ran).not.toContain('retrievePoint')
         expect(await orders.idsIn('dr')).toEqual([old, young])
       })
     })
 
     test('does not block other replicas if it is deleted during its retrieval', async () => {
-      const orders = await open('[{ after: 90d, storageClass: GLACIER }]', { copies: ['dr'] })
+      const orders = await open('[{ after: 90d, storageClass: GLACIER }]', { replicas: ['dr'] })
       const [first, second, young] = [daysAgo(120), daysAgo(100), daysAgo(1)]
       for (const id of [first, second, young]) await orders.take(id)
       await stage.play(orders.fakes, async () => {
         await orders.archive(first, second)
         s3.hold()
-        const copy = await start('copyPoints', { thaw: true })
-        const waits = async () => (await copy.query(viewQuery)).steps.find(({ name }) => name === 'thaw')?.detail
+        const copy = await start('replicate', { retrieve: true })
+        const waits = async () => (await copy.query(viewQuery)).steps.find(({ name }) => name === 'retrieve')?.detail
         await until(async () => (await waits())?.includes(second), {
-          what: 'the run to wait for the thaw',
+          what: 'the run to wait for the retrieve',
           timeoutMs: 120_000,
           everyMs: 500,
         })
@@ -280,24 +296,24 @@ describe('storage classes', () => {
           everyMs: 500,
         })
         s3.release()
-        expect(await copy.result()).toMatchObject({ outcome: 'success', copies: [{ copied: [young, first] }] })
+        expect(await copy.result()).toMatchObject({ outcome: 'success', replicas: [{ copied: [young, first] }] })
       })
     })
 
     test('degrades replication if its retrieval fails, while other recovery points are still replicated', async () => {
-      const orders = await open('[{ after: 90d, storageClass: GLACIER }]', { copies: ['dr'] })
+      const orders = await open('[{ after: 90d, storageClass: GLACIER }]', { replicas: ['dr'] })
       const [old, young] = [daysAgo(100), daysAgo(1)]
       for (const id of [old, young]) await orders.take(id)
-      const refused = new HoldfastError('STORE_DENIED', 'nobody here may thaw', { object: old })
-      const thawPoint = async () => Promise.reject(refused)
-      await stage.play({ ...orders.fakes, ...withFailureConversion({ thawPoint }) }, async () => {
+      const refused = new HoldfastError('STORE_DENIED', 'nobody here may retrieve', { object: old })
+      const retrievePoint = async () => Promise.reject(refused)
+      await stage.play({ ...orders.fakes, ...withFailureConversion({ retrievePoint }) }, async () => {
         await orders.archive(old)
         s3.hold()
-        const report = await run('copyPoints', { thaw: true })
+        const report = await run('replicate', { retrieve: true })
         expect(report).toMatchObject({
           outcome: 'degraded',
-          copies: [{ copied: [young] }],
-          warnings: [expect.stringContaining('dr: nobody here may thaw')],
+          replicas: [{ copied: [young] }],
+          warnings: [expect.stringContaining('dr: nobody here may retrieve')],
         })
       })
     })
@@ -309,17 +325,17 @@ describe('storage classes', () => {
     const asked: object[] = []
     let left = 1
     const fakes = sourceFakes({
-      async rotateKeys({ source, thaw = false }) {
-        asked.push({ source, thaw })
+      async rotateKeys({ source, retrieve = false }) {
+        asked.push({ source, retrieve })
         if (source !== 'orders') return { ...report, source, rotated: 1 }
         return left > 0 ? { ...report, source, rotated: 1, frozen } : { ...report, source, rotated: 1, ids: ['a'] }
       },
-      thawPoint: async () => ({ archived: 1, left, tier: 'Bulk', lookSeconds: 1 }),
+      retrievePoint: async () => ({ archived: 1, left, tier: 'Bulk', lookSeconds: 1 }),
     })
     await stage.play(fakes, async () => {
-      const rotation = await start('rotateKeys', { source: undefined, thaw: true })
-      const waits = async () => (await rotation.query(viewQuery)).steps.find(({ name }) => name === 'thaw')?.detail
-      await until(async () => (await waits()) !== undefined, { what: 'the run to wait for the thaw', timeoutMs: 120_000, everyMs: 500 })
+      const rotation = await start('rotateKeys', { source: undefined, retrieve: true })
+      const waits = async () => (await rotation.query(viewQuery)).steps.find(({ name }) => name === 'retrieve')?.detail
+      await until(async () => (await waits()) !== undefined, { what: 'the run to wait for the retrieve', timeoutMs: 120_000, everyMs: 500 })
       expect(await run('verifyRestore', { depth: 'read' })).toMatchObject({ ok: true })
       left = 0
       const { sources } = await rotation.result()
@@ -328,9 +344,9 @@ describe('storage classes', () => {
         { ...report, source: 'users', rotated: 1 },
       ])
       expect(asked).toEqual([
-        { source: 'orders', thaw: true },
-        { source: 'users', thaw: true },
-        { source: 'orders', thaw: false },
+        { source: 'orders', retrieve: true },
+        { source: 'users', retrieve: true },
+        { source: 'orders', retrieve: false },
       ])
     })
   })

@@ -119,8 +119,8 @@ export async function awaitApprovedPlan({ view, steering, first, again, requeste
 
 /** Compares two plans, ignoring values that change constantly, such as the lag and the archive backlog. */
 function isEquivalentPlan(a: FailoverPlan, b: FailoverPlan): boolean {
-  const compared = ({ lag, text, hash, findings, ...rest }: FailoverPlan) =>
-    JSON.stringify({ ...rest, lagKnown: lag.known, findings: findings.map(({ name, ok }) => `${name} ${ok}`) })
+  const compared = ({ lag, text, hash, checks, ...rest }: FailoverPlan) =>
+    JSON.stringify({ ...rest, lagKnown: lag.known, checks: checks.map(({ name, ok }) => `${name} ${ok}`) })
   return compared(a) === compared(b)
 }
 

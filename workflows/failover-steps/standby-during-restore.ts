@@ -87,8 +87,8 @@ export async function prepareStandbyForRestore({ group, host, view, saga }: Stan
 const rebuildStandbyHint = (group: string): string => `holdfast rebuild-standby ${group}`
 
 async function isStandbyStreaming(group: string, sites: Record<string, string>): Promise<boolean> {
-  const { findings } = await probeAndPlan(group, sites, 'rebuild')
-  return findings.every(({ ok }) => ok)
+  const { checks } = await probeAndPlan(group, sites, 'rebuild')
+  return checks.every(({ ok }) => ok)
 }
 
 /** Returns warnings about data that existed only on the standby, as on a former primary. */

@@ -114,7 +114,7 @@ async function completeSwitchOver(context: SwitchContext, fence: FenceSummary, s
   clock.mark('firstGoodWrite')
   const rto = measureRto(clock, plan)
   const drain = streamed ? await archiveRemainingWal(context, streamed) : await archiveInheritedWal(context, drained)
-  const notes = plan.findings.filter(({ ok }) => !ok).map(({ name, detail }) => `${name}: ${detail}`)
+  const notes = plan.checks.filter(({ ok }) => !ok).map(({ name, detail }) => `${name}: ${detail}`)
   return {
     group: plan.group,
     mode,

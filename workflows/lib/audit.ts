@@ -10,7 +10,7 @@ import { CONTROL_OPTIONS } from './activity-options.ts'
 import type { ProgressReporter } from './progress.ts'
 
 /** Limited to two minutes, so that an unreachable store cannot keep a failover open. The run then reports the missing record. */
-const { writeEvidence } = proxyActivities<AuditActivities>({ ...CONTROL_OPTIONS, scheduleToCloseTimeout: '2m' })
+const auditActivities = proxyActivities<AuditActivities>({ ...CONTROL_OPTIONS, scheduleToCloseTimeout: '2m' })
 
 /** These workflows need only read access. The store has retried an unreachable repository already, so they do not retry it again. */
 const RECOVERY_WORKFLOWS: readonly WorkflowType[] = ['restore', 'verifyRestore', 'pointInTimeRecovery', 'copyBack', 'recoverSite']
@@ -65,9 +65,11 @@ export async function writeAuditRecord(
   const { requestedBy, ...identity } = subject
   const { log } = view.state
   const fullReport = { ...report, ...(requestedBy !== undefined && { requestedBy }), ...(log.length > 0 && { actions: log }) }
-  const options = { summary: `evidence: ${outcome}`, ...(RECOVERY_WORKFLOWS.includes(subject.workflow) && WITHOUT_STORE_RETRY) }
+  const options = { summary: `audit: ${outcome}`, ...(RECOVERY_WORKFLOWS.includes(subject.workflow) && WITHOUT_STORE_RETRY) }
   try {
-    await CancellationScope.nonCancellable(() => writeEvidence.executeWithOptions(options, [{ ...identity, outcome, report: fullReport }]))
+    await CancellationScope.nonCancellable(() =>
+      auditActivities.writeAuditRecord.executeWithOptions(options, [{ ...identity, outcome, report: fullReport }]),
+    )
     return undefined
   } catch (error) {
     const { message } = rootFailure(error)

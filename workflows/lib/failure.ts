@@ -115,7 +115,7 @@ export function explainMissingWorker(error: unknown, subject: string, host?: str
 const ABORT_CODES = ['ABORTED', 'CONFIRM_MISMATCH']
 
 /** The next backup or scheduled run repeats these workflows, so a lock conflict only postpones their work. */
-const POSTPONABLE_WORKFLOWS = ['retention', 'copyPoints']
+const POSTPONABLE_WORKFLOWS = ['retention', 'replicate']
 
 /** Returns the outcome to report for a run that ends with this error. */
 export function getFailureOutcome(error: unknown): 'aborted' | 'skipped' | 'failed' {

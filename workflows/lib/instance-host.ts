@@ -5,7 +5,7 @@ import type { DiscardInput } from '../../src/contract/inputs.ts'
 import { workflowFailure, unwrapFailure } from './failure.ts'
 import { CONTROL_OPTIONS, DATA_OPTIONS, hostOptions } from './activity-options.ts'
 
-const { hostsOf } = proxyActivities<PitrActivities>(CONTROL_OPTIONS)
+const { listInstanceHosts } = proxyActivities<PitrActivities>(CONTROL_OPTIONS)
 
 /**
  * Returns the host that has the instance, or undefined if it is on a data worker.
@@ -14,7 +14,7 @@ const { hostsOf } = proxyActivities<PitrActivities>(CONTROL_OPTIONS)
  * @throws NOT_FOUND if no host has it.
  */
 export async function findInstanceHost({ source, instance, host: named }: DiscardInput): Promise<string | undefined> {
-  const { hosts } = named === undefined ? await hostsOf({ source }) : { hosts: [named] }
+  const { hosts } = named === undefined ? await listInstanceHosts({ source }) : { hosts: [named] }
   const candidates = hosts.length > 0 ? hosts : [undefined]
   const probes = await Promise.all(candidates.map((host) => probeHost(host, source, instance)))
   const match = probes.find(({ found }) => found)

@@ -5,7 +5,7 @@ import { FALLBACK_ERROR_CODES } from '../../src/core/replicas.ts'
 import { workflowFailure, unwrapFailure } from './failure.ts'
 import { CONTROL_OPTIONS } from './activity-options.ts'
 
-const { otherPlace } = proxyActivities<VerifyActivities>(CONTROL_OPTIONS)
+const { findNextReplica } = proxyActivities<VerifyActivities>(CONTROL_OPTIONS)
 
 /** Selects a replica repository when spread into an activity input. Empty for the source's own repository. */
 export interface RepositorySelection {
@@ -16,14 +16,14 @@ export interface RepositorySelection {
 export interface PointLocation {
   source: string
   id: string
-  place: RepositorySelection
+  location: RepositorySelection
   /** True if the user named the repository, which disables the fallback. */
   fixed: boolean
 }
 
 export interface ReplicaFallbackOutcome<T> {
   result: T
-  place: RepositorySelection
+  location: RepositorySelection
   /** One warning for each repository that failed. */
   warnings: string[]
 }
@@ -39,8 +39,8 @@ const ARCHIVED_CODE = 'POINT_ARCHIVED'
  * @throws POINT_ARCHIVED if all fail and a replica is in an archive storage class.
  */
 export async function withReplicaFallback<T>(
-  { source, id, place, fixed }: PointLocation,
-  action: (place: RepositorySelection) => Promise<T>,
+  { source, id, location, fixed }: PointLocation,
+  action: (location: RepositorySelection) => Promise<T>,
   findProblem: (result: T) => string | undefined = () => undefined,
 ): Promise<ReplicaFallbackOutcome<T>> {
   const warnings: string[] = []
@@ -48,7 +48,7 @@ export async function withReplicaFallback<T>(
   let firstOutcome: (() => ReplicaFallbackOutcome<T>) | undefined
   let firstProblem: string | undefined
   let archived: string | undefined
-  for (let current = place; ; ) {
+  for (let current = location; ; ) {
     const { end, problem, code } = await tryRepository(current, action, findProblem)
     if (problem === undefined) return { ...end(), warnings }
     if (firstOutcome && code === ARCHIVED_CODE) archived ??= current.repository
@@ -56,7 +56,7 @@ export async function withReplicaFallback<T>(
     firstProblem ??= problem
     if (fixed) return firstOutcome()
     tried.push(current.repository ?? '')
-    const { repository } = await otherPlace({ source, id, tried })
+    const { repository } = await findNextReplica({ source, id, tried })
     if (repository === undefined && archived !== undefined) throw replicaArchivedError(source, id, archived, firstProblem)
     if (repository === undefined) return firstOutcome()
     warnings.push(`${problem}: the copy of ${id} in ${repository} is used`)
@@ -73,13 +73,13 @@ function replicaArchivedError(source: string, id: string, repository: string, wh
 }
 
 async function tryRepository<T>(
-  place: RepositorySelection,
-  action: (place: RepositorySelection) => Promise<T>,
+  location: RepositorySelection,
+  action: (location: RepositorySelection) => Promise<T>,
   findProblem: (result: T) => string | undefined,
 ) {
   try {
-    const result = await action(place)
-    return { end: () => ({ result, place, warnings: [] }), problem: findProblem(result), code: undefined }
+    const result = await action(location)
+    return { end: () => ({ result, location, warnings: [] }), problem: findProblem(result), code: undefined }
   } catch (error) {
     const { code, message } = unwrapFailure(error)
     if (isCancellation(error) || !(FALLBACK_ERROR_CODES.includes(code) || code === ARCHIVED_CODE)) throw error

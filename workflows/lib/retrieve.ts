@@ -6,7 +6,7 @@ import { workflowFailure, rootFailure } from './failure.ts'
 import { DATA_OPTIONS } from './activity-options.ts'
 import type { ProgressReporter } from './progress.ts'
 
-const { thawPoint } = proxyActivities<VerifyActivities>(DATA_OPTIONS)
+const { retrievePoint } = proxyActivities<VerifyActivities>(DATA_OPTIONS)
 
 /** A recovery point in an archive storage class. */
 export interface ArchivedPoint {
@@ -37,7 +37,7 @@ const RETRIEVAL_TIMEOUT_MS = 96 * 3600 * 1000
 export async function requireReadable(point: ArchivedPoint, canRetrieve: boolean): Promise<void> {
   const { source, id, repository, archived } = point
   const place = { source, id, ...(repository !== undefined && { repository }) }
-  const { left, tier } = await thawPoint.executeWithOptions({ summary: `${id} in ${archived}` }, [{ ...place, ask: false }])
+  const { left, tier } = await retrievePoint.executeWithOptions({ summary: `${id} in ${archived}` }, [{ ...place, ask: false }])
   if (left === 0) return
   if (canRetrieve) throw new RetrievalNeededError(point)
   const where = repository === undefined ? '' : ` --repository ${repository}`
@@ -80,7 +80,7 @@ export async function retrievePoints(view: ProgressReporter, points: readonly Ar
   for (let [first] = waiting; first; [first] = waiting) {
     const { every, state } = describeRetrieval(first)
     const more = waiting.length > 1 ? `, and ${waiting.length - 1} more recovery points` : ''
-    view.step('thaw', 'running', `${first.point.id}: ${state}${more}; next check in ${every} s`)
+    view.step('retrieve', 'running', `${first.point.id}: ${state}${more}; next check in ${every} s`)
     if (Date.now() > until)
       throw workflowFailure(
         'STORE_UNREACHABLE',
@@ -92,7 +92,7 @@ export async function retrievePoints(view: ProgressReporter, points: readonly Ar
     await sleep(every * 1000)
     await dequeueReadable(waiting)
   }
-  view.step('thaw', 'done', points.length === 1 ? `${points[0]?.id} can be read` : `${points.length} recovery points can be read`)
+  view.step('retrieve', 'done', points.length === 1 ? `${points[0]?.id} can be read` : `${points.length} recovery points can be read`)
   view.phase(phase)
 }
 
@@ -124,7 +124,7 @@ async function dequeueReadable(waiting: { point: ArchivedPoint; last: RetrievalS
  */
 async function pollRetrieval({ archived: _, ...place }: ArchivedPoint): Promise<RetrievalStatus | undefined> {
   try {
-    return await thawPoint.executeWithOptions({ summary: `thaw ${place.id}` }, [{ ...place, ask: true }])
+    return await retrievePoint.executeWithOptions({ summary: `retrieve ${place.id}` }, [{ ...place, ask: true }])
   } catch (error) {
     const { code } = rootFailure(error)
     if (code === 'NOT_FOUND') return { archived: 0, left: 0, tier: '', lookSeconds: 0 }

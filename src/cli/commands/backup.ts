@@ -1,7 +1,7 @@
 /** Implements the commands that run scheduled work on demand: `backup`, `verify`, `prune` and `copy`. */
 import type { Command } from 'commander'
 import { getSourceConfig } from '../../config/lookup.ts'
-import type { BackupResult, CopyReport, PruneSummary, RetentionReport, VerificationResult } from '../../contract/results.ts'
+import type { BackupResult, ReplicationReport, PruneSummary, RetentionReport, VerificationResult } from '../../contract/results.ts'
 import { VERIFICATION_DEPTHS } from '../../contract/constants.ts'
 import { formatBytes, plural } from '../../core/format.ts'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
@@ -84,7 +84,7 @@ async function runBackup(context: CommandContext, source: string, o: BackupComma
 
 async function runVerify(context: CommandContext, source: string, point: string | undefined, o: VerifyCommandOptions): Promise<number> {
   if (o.unverified) return runVerifyUnverified(context, source, point, o)
-  const input = { source, recoveryPoint: point, depth: o.depth, keep: o.keep, repository: o.repository, thaw: o.retrieve }
+  const input = { source, recoveryPoint: point, depth: o.depth, keep: o.keep, repository: o.repository, retrieve: o.retrieve }
   const { workflowId, result } = await runWorkflow(context, 'verifyRestore', input, { detach: o.detach })
   context.output.result(result ?? { workflowId }, result ? formatVerificationResult(source, result) : [workflowId])
   return result?.ok === false ? EXIT.integrity : EXIT.ok
@@ -101,10 +101,10 @@ async function runVerifyUnverified(
       object: source,
       next: `holdfast verify ${source} --unverified`,
     })
-  const { depth, repository, retrieve: thaw } = o
+  const { depth, repository, retrieve } = o
   validateWorkflowInput('verifyRestore', { source, depth })
-  return verifyUnverifiedPoints(context, { source, depth, repository, thaw }, async (recoveryPoint) => {
-    const { result } = await runWorkflow(context, 'verifyRestore', { source, recoveryPoint, depth, repository, thaw })
+  return verifyUnverifiedPoints(context, { source, depth, repository, retrieve }, async (recoveryPoint) => {
+    const { result } = await runWorkflow(context, 'verifyRestore', { source, recoveryPoint, depth, repository, retrieve })
     return result as VerificationResult
   })
 }
@@ -116,8 +116,8 @@ function formatBackupResult({
   warnings,
   omissions,
   notes = [],
-  proof,
-  copies = [],
+  verification,
+  replicas = [],
   pruned,
 }: BackupResult): (string | undefined)[] {
   return [
@@ -125,16 +125,16 @@ function formatBackupResult({
     ...warnings.map((warning) => `warning: ${warning}`),
     ...omissionLines(omissions),
     ...notes.map((note) => `note: ${note}`),
-    proof && `Verification (${proof.depth}): ${proof.ok ? 'passed' : 'FAILED'}`,
-    copies.length > 0 ? `Copied to ${copies.join(', ')}` : undefined,
+    verification && `Verification (${verification.depth}): ${verification.ok ? 'passed' : 'FAILED'}`,
+    replicas.length > 0 ? `Copied to ${replicas.join(', ')}` : undefined,
     ...formatPruned(pruned),
   ]
 }
 
 function formatVerificationResult(source: string, result: VerificationResult): string[] {
-  const { id, depth, passed, assertions, seconds, failures = [], notes = [], warnings = [], kept, instance } = result
+  const { id, depth, passed, checks, seconds, failures = [], notes = [], warnings = [], kept, instance } = result
   return [
-    `${id}${result.repository ? ` in ${result.repository}` : ''}: ${passed} of ${assertions} checks passed in ${seconds.toFixed(1)} s (${depth})`,
+    `${id}${result.repository ? ` in ${result.repository}` : ''}: ${passed} of ${checks} checks passed in ${seconds.toFixed(1)} s (${depth})`,
     ...failures.map((failure) => `FAILED ${failure}`),
     ...notes.map((note) => `note: ${note}`),
     ...warnings.map((warning) => `warning: ${warning}`),
@@ -153,20 +153,20 @@ export function addCopyCommand(program: Command, action: ActionWrapper): void {
     .option(...RETRIEVE_OPTION)
     .option(...DETACH_OPTION)
     .action(
-      action(async (context, source: string, { to, retrieve: thaw, detach }: { to?: string; retrieve: boolean; detach: boolean }) => {
-        const { workflowId, result } = await runWorkflow(context, 'copyPoints', { source, to, ...(thaw && { thaw }) }, { detach })
-        context.output.result(result ?? { workflowId }, result ? formatCopyReport(result) : [workflowId])
+      action(async (context, source: string, { to, retrieve, detach }: { to?: string; retrieve: boolean; detach: boolean }) => {
+        const { workflowId, result } = await runWorkflow(context, 'replicate', { source, to, ...(retrieve && { retrieve }) }, { detach })
+        context.output.result(result ?? { workflowId }, result ? formatReplicationReport(result) : [workflowId])
       }),
     )
 }
 
-function formatCopyReport({ copies, warnings }: CopyReport): string[] {
+function formatReplicationReport({ replicas, warnings }: ReplicationReport): string[] {
   return [
-    ...copies.flatMap(({ to, copied, bytes: sent, proved, passedOver, unnamed = 0, logs = [], pruned }) => [
-      `${to}: ${copied.length} copied, ${formatBytes(sent)}, ${proved} verified there`,
+    ...replicas.flatMap(({ to, copied, bytes: sent, verified, skipped, unnamed = 0, logs = [], pruned }) => [
+      `${to}: ${copied.length} copied, ${formatBytes(sent)}, ${verified} verified there`,
       ...copied.map((id) => `  copied ${id}`),
       ...logs.map(({ archive, segments, bytes: size }) => `  log    ${archive}: ${segments} segments, ${formatBytes(size)}`),
-      ...passedOver.map(({ id, why }) => `  skipped ${id}  ${why}`),
+      ...skipped.map(({ id, why }) => `  skipped ${id}  ${why}`),
       ...(unnamed > 0 ? [`  skipped ${unnamed} more`] : []),
       ...formatPruned(pruned),
     ]),
@@ -236,13 +236,13 @@ interface BulkVerifyOptions {
   /** If set, verifies the replicas in this repository. */
   repository?: string | undefined
   /** If true, also retrieves and verifies recovery points in an archive storage class, waiting for each retrieval. */
-  thaw: boolean
+  retrieve: boolean
 }
 interface VerifiedPoint {
   id: string
   depth: string
   passed: number
-  assertions: number
+  checks: number
   warnings?: string[]
 }
 
@@ -259,14 +259,16 @@ export async function verifyUnverifiedPoints(
   const { points, problems } = await listPointsToVerify(context, options)
   const unverified = points.filter((point) => !isVerifiedAtDepth(point, depth as VerificationDepth)).sort(newestFirst)
   const archived =
-    options.thaw || depth === 'list' ? [] : unverified.filter((point) => findArchiveClass(point, points) !== undefined).map(({ id }) => id)
-  const proved: VerifiedPoint[] = []
+    options.retrieve || depth === 'list'
+      ? []
+      : unverified.filter((point) => findArchiveClass(point, points) !== undefined).map(({ id }) => id)
+  const verified: VerifiedPoint[] = []
   const failed: { id: string; code: string; message: string; next: string }[] = []
   let exitCode: number = EXIT.ok
   for (const { id } of unverified) {
     if (archived.includes(id)) continue
     try {
-      proved.push(await verifyPoint(id))
+      verified.push(await verifyPoint(id))
     } catch (error) {
       const { code, message, next, exitCode: pointExitCode } = failureOf(error)
       if (error instanceof Detached || code === 'TEMPORAL_UNREACHABLE') throw error
@@ -275,15 +277,15 @@ export async function verifyUnverifiedPoints(
       exitCode = [exitCode, pointExitCode].includes(EXIT.integrity) ? EXIT.integrity : exitCode || pointExitCode
     }
   }
-  context.output.result({ source, depth, points: points.length, proved, failed, archived, problems }, [
-    ...proved.flatMap(({ id, passed, assertions, warnings = [] }) => [
-      `${id}: ${passed} of ${assertions} checks passed (${depth})`,
+  context.output.result({ source, depth, points: points.length, verified, failed, archived, problems }, [
+    ...verified.flatMap(({ id, passed, checks, warnings = [] }) => [
+      `${id}: ${passed} of ${checks} checks passed (${depth})`,
       ...warnings.map((warning) => `  warning: ${warning}`),
     ]),
     ...failed.map(({ id, code, message }) => `FAILED ${id}: ${code}: ${message}`),
     ...archived.map((id) => `Skipped ${id}: it is in an archive storage class. To retrieve it, add --retrieve`),
     ...problems.map(({ key, code, message }) => `NOT TRUSTED ${key}: ${code}: ${message}`),
-    `${source}: ${points.length} recovery points; ${points.length - unverified.length} were verified before, ${proved.length} now, ${failed.length} failed`,
+    `${source}: ${points.length} recovery points; ${points.length - unverified.length} were verified before, ${verified.length} now, ${failed.length} failed`,
   ])
   return exitCode || (archived.length + problems.length > 0 ? EXIT.degraded : EXIT.ok)
 }
@@ -300,5 +302,5 @@ function listPointsToVerify(context: CommandContext, { source, repository }: Bul
  * Returns true if the recovery point passed a verification of at least this depth. The depths `restore` and `full` both require a verified
  * restore.
  */
-const isVerifiedAtDepth = ({ good, proof }: PointSummary, depth: VerificationDepth): boolean =>
-  depth === 'restore' || depth === 'full' ? good : proof?.ok === true && getDepthRank(proof) >= getDepthRank({ depth })
+const isVerifiedAtDepth = ({ verified, verification }: PointSummary, depth: VerificationDepth): boolean =>
+  depth === 'restore' || depth === 'full' ? verified : verification?.ok === true && getDepthRank(verification) >= getDepthRank({ depth })

@@ -64,7 +64,7 @@ async function readiness(context: CommandContext, group: string): Promise<number
   const { result } = await runWorkflow(context, 'evaluateReadiness', { group })
   context.output.result(result, [
     `${group}: ${result?.ready ? 'ready' : 'NOT ready'}: ${result?.from} to ${result?.to}, ${result?.lag.text}`,
-    ...(result?.findings ?? []).map(({ ok, name, detail }) => `  ${ok ? 'ok  ' : 'FAIL'} ${name}: ${detail}`),
+    ...(result?.checks ?? []).map(({ ok, name, detail }) => `  ${ok ? 'ok  ' : 'FAIL'} ${name}: ${detail}`),
   ])
   return result?.ready ? EXIT.ok : EXIT.degraded
 }

@@ -75,9 +75,9 @@ async function newSigningKey(context: CommandContext, path: string, { id }: { id
 async function runRotateKeys(
   context: CommandContext,
   source: string | undefined,
-  { dryRun, retrieve: thaw, detach }: { dryRun: boolean; retrieve: boolean; detach: boolean },
+  { dryRun, retrieve, detach }: { dryRun: boolean; retrieve: boolean; detach: boolean },
 ): Promise<void> {
-  const { workflowId, result } = await runWorkflow(context, 'rotateKeys', { source, dryRun, ...(thaw && { thaw }) }, { detach })
+  const { workflowId, result } = await runWorkflow(context, 'rotateKeys', { source, dryRun, ...(retrieve && { retrieve }) }, { detach })
   context.output.result(result ?? { workflowId }, result ? formatRotationResult(result, dryRun) : [workflowId])
 }
 
@@ -91,10 +91,10 @@ function formatRotationResult({ sources }: WorkflowResult<'rotateKeys'>, dryRun:
   ])
 }
 
-function formatKeyCheckResult({ source, copies = [], ...own }: WorkflowResult<'checkKeys'>['sources'][number]): string[] {
+function formatKeyCheckResult({ source, replicas = [], ...own }: WorkflowResult<'checkKeys'>['sources'][number]): string[] {
   return [
     `${source}: ${formatOldestPoint(own)}`,
-    ...copies.map(({ repository, ...replica }) => `${source} in ${repository}: ${formatOldestPoint(replica)}`),
+    ...replicas.map(({ repository, ...replica }) => `${source} in ${repository}: ${formatOldestPoint(replica)}`),
   ]
 }
 

@@ -50,9 +50,9 @@ async function selectOnlyMigration({ options }: CommandContext, source: string):
 function formatMigrationResult(
   source: string,
   schemaVersion: string,
-  { run, recoveryPoint, proof, said, seconds, warnings }: MigrationResult,
+  { run, recoveryPoint, verification, said, seconds, warnings }: MigrationResult,
 ): string[] {
-  const verificationNote = proof ? `, verification (${proof.depth}) ${proof.ok ? 'passed' : 'FAILED'}` : ''
+  const verificationNote = verification ? `, verification (${verification.depth}) ${verification.ok ? 'passed' : 'FAILED'}` : ''
   return [
     `${source} was migrated to ${schemaVersion} by ${run} in ${seconds.toFixed(1)} s`,
     ...(said ? said.split('\n').map((line) => `  ${line}`) : []),

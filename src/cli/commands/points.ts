@@ -37,11 +37,11 @@ export function addPointCommands(program: Command, action: ActionWrapper): void 
     .action(
       action(async (context, source: string | undefined, filter: PointFilter) => {
         if (filter.signedBy !== undefined) await requireSigningKey(context, filter.signedBy)
-        const { points, problems, copies } = await loadPointListing(context, source)
+        const { points, problems, replicas } = await loadPointListing(context, source)
         const shown = points.filter((point) => matchesFilter(point, filter))
-        context.output.result({ points: shown, total: shown.length, problems, copies }, [
+        context.output.result({ points: shown, total: shown.length, problems, replicas }, [
           ...(shown.length === 0 ? ['no recovery points'] : formatPointTable(shown)),
-          ...Object.entries(copies).flatMap(([source, each]) => formatReplicas({ source, copies: each })),
+          ...Object.entries(replicas).flatMap(([source, each]) => formatReplicas({ source, replicas: each })),
           ...formatUntrustedRecords(problems),
         ])
         return problems.length > 0 ? EXIT.degraded : EXIT.ok
@@ -56,22 +56,22 @@ export function addPointCommands(program: Command, action: ActionWrapper): void 
       action((context, source: string, id: string, o: { repository?: string }) =>
         withServices(context, async (services, config) => {
           const { catalog, manifest, digest, repository, others } = await openPoint(services, config, { source, id, ...o })
-          const [points, proofs, holds, readers] = await Promise.all([
+          const [points, verifications, holds, readers] = await Promise.all([
             catalog.listPoints(source),
-            catalog.proofsOf(source, id),
+            catalog.listVerifications(source, id),
             catalog.holdsOf(source, id),
             catalog.readersOf(manifest),
           ])
           const storageClasses = points.find((point) => point.id === id)?.storageClasses
           const shrink = findUnacceptedShrink(points)
           const readable = readers.map((recipient) => `readable with the key ${abbreviateRecipient(recipient)}`)
-          context.output.result({ manifest, digest, repository, copies: others, storageClasses, proofs, holds, readers }, [
+          context.output.result({ manifest, digest, repository, replicas: others, storageClasses, verifications, holds, readers }, [
             ...formatManifest(manifest),
             storageClasses && `storage classes: ${storageClasses.join(', ')}`,
             ...(others.length > 0 ? [`in ${repository}; also in ${others.join(', ')}`] : []),
             ...readable,
             shrink && findShrinkHold(points)?.id === id ? shrinkWarning(source, shrink) : undefined,
-            ...formatAnnotations(proofs, holds),
+            ...formatAnnotations(verifications, holds),
           ])
         }),
       ),
@@ -167,17 +167,17 @@ async function requireSigningKey(context: CommandContext, id: string): Promise<v
 
 function matchesFilter(point: PointSummary, { kind, verified, tag, signedBy }: PointFilter): boolean {
   const signed = !signedBy || point.signers?.includes(signedBy)
-  return signed === true && (!kind || point.kind === kind) && (!verified || point.good) && (!tag || point.tags.includes(tag))
+  return signed === true && (!kind || point.kind === kind) && (!verified || point.verified) && (!tag || point.tags.includes(tag))
 }
 
 function formatPointTable(points: LocatedPoint[]): string[] {
-  const proof = ({ proof: last }: PointSummary) => (last ? `${last.depth} ${last.ok ? 'passed' : 'FAILED'}` : 'unverified')
+  const verification = ({ verification: last }: PointSummary) => (last ? `${last.depth} ${last.ok ? 'passed' : 'FAILED'}` : 'unverified')
   const rows = points.map((p) => [
     p.source,
     p.id,
     p.kind,
     formatBytes(p.storedBytes),
-    proof(p),
+    verification(p),
     p.held ? 'held' : '',
     p.tags.join(','),
     p.repositories?.join(',') ?? '',
@@ -204,11 +204,11 @@ function formatManifest(manifest: Manifest): (string | undefined)[] {
   ]
 }
 
-function formatAnnotations(proofs: VerificationRecord[], holds: Hold[]): string[] {
+function formatAnnotations(verifications: VerificationRecord[], holds: Hold[]): string[] {
   return [
-    ...proofs.flatMap(({ depth, ok, completedAt, assertions }) => [
-      `verification (${depth}) ${ok ? 'passed' : 'FAILED'} at ${completedAt}: ${assertions.filter((a) => a.ok).length} of ${assertions.length} checks`,
-      ...assertions.filter((a) => !a.ok).map((a) => `  FAILED ${a.name}: expected ${a.expected}, found ${a.actual}`),
+    ...verifications.flatMap(({ depth, ok, completedAt, checks }) => [
+      `verification (${depth}) ${ok ? 'passed' : 'FAILED'} at ${completedAt}: ${checks.filter((a) => a.ok).length} of ${checks.length} checks`,
+      ...checks.filter((a) => !a.ok).map((a) => `  FAILED ${a.name}: expected ${a.expected}, found ${a.actual}`),
     ]),
     ...holds.map((h) => `${h.acceptsShrink ? 'shrink accepted' : h.held ? 'held' : 'released'} by ${h.actor} at ${h.at}: ${h.reason}`),
   ]
@@ -237,21 +237,21 @@ async function runImport(
   from: string[],
   { dryRun, by, detach }: ImportCommandOptions,
 ): Promise<void> {
-  const { workflowId, result } = await runWorkflow(context, 'adopt', { source, from, dryRun, requestedBy: by }, { detach })
+  const { workflowId, result } = await runWorkflow(context, 'importBackups', { source, from, dryRun, requestedBy: by }, { detach })
   context.output.result(result ?? { workflowId }, result ? formatImportResult(result) : [workflowId])
 }
 
-function formatImportResult({ source, dryRun, adopted, already, more, left, leftCount }: ImportResult): string[] {
+function formatImportResult({ source, dryRun, imported, already, more, left, leftCount }: ImportResult): string[] {
   return [
-    `${source}: ${adopted.length} ${dryRun ? 'would be imported' : 'imported'}, ${already} imported before, ${leftCount} skipped`,
-    ...adopted.flatMap(({ id, from, kind, createdAt, sizeBytes, warnings }) => [
+    `${source}: ${imported.length} ${dryRun ? 'would be imported' : 'imported'}, ${already} imported before, ${leftCount} skipped`,
+    ...imported.flatMap(({ id, from, kind, createdAt, sizeBytes, warnings }) => [
       `  ${id ?? `${kind} of ${createdAt}`}  ${formatBytes(sizeBytes)}  ${from}`,
       ...warnings.map((warning) => `    ${warning}`),
     ]),
     ...left.map(({ from, why, broken }) => `  ${broken ? 'BROKEN ' : 'skipped'} ${from}  ${why}`),
     ...(leftCount > left.length ? [`  skipped ${leftCount - left.length} more`] : []),
     ...(more > 0 ? [`${more} more are left: run the command again to import them`] : []),
-    ...(adopted.length > 0 && !dryRun
+    ...(imported.length > 0 && !dryRun
       ? [`To verify them: holdfast verify ${source} --unverified. To see which ones retention keeps: holdfast prune ${source} --dry-run`]
       : []),
   ]

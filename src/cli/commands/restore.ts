@@ -210,7 +210,7 @@ async function runRestore(
     repository: o.repository,
     ...(!o.safetyBackup && { safetyBackup: false }),
   }
-  const target = o.inPlace ? 'live' : 'beside'
+  const target = o.inPlace ? 'in-place' : 'new-instance'
   const input = { source, recoveryPoint: point ?? 'latest', target, confirm: o.confirm, requestedBy: o.by, ...choice }
   const { result } = await runWorkflow(context, 'restore', input)
   context.output.result(result, result ? formatRestoreReport(result) : [])

@@ -27,7 +27,7 @@ export function addSetupCommands(program: Command, action: ActionWrapper): void 
       action(async (context, o: { only?: string[]; bare: boolean }) => {
         if (o.bare) return runDoctorBare(context)
         const findings = await runDoctor(context, o.only)
-        context.output.result({ ok: findings.every(({ ok }) => ok), findings }, formatDoctorReport(findings))
+        context.output.result({ ok: findings.every(({ ok }) => ok), checks: findings }, formatDoctorReport(findings))
         return findings.every(({ ok }) => ok) ? EXIT.ok : EXIT.degraded
       }),
     )

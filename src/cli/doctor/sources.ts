@@ -31,7 +31,7 @@ export async function checkSources(config: Config, findings: DoctorRecorder, ser
     await findings.guard(name, 'preflight', async () => {
       const driver = await services.driver(name)
       const signal = AbortSignal.timeout(PREFLIGHT_MS)
-      const { versions, findings: found } = await driver.preflight({ signal, onProgress: () => {} })
+      const { versions, checks: found } = await driver.preflight({ signal, onProgress: () => {} })
       findings.well(
         name,
         'versions',

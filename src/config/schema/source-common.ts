@@ -80,7 +80,7 @@ export const commonSourceFields = {
     .string()
     .optional()
     .describe('address to call after each backup, like that of Healthchecks; also with /start and /fail. May be a secret reference'),
-  copies: replicaTargets,
+  replicas: replicaTargets,
   retention: retention.prefault({}),
   shrinkThreshold: z
     .string()

@@ -51,17 +51,17 @@ export function describeCopyBucket({ origin: { config }, below }: CopyBucket): I
   return { bucket, region, ...(endpoint !== undefined && { endpoint }), ...(below !== '' && { prefix: below }) }
 }
 
-export async function checkCopyBucket(origin: BucketAccess, { signal }: DriverContext): Promise<PreflightResult['findings']> {
+export async function checkCopyBucket(origin: BucketAccess, { signal }: DriverContext): Promise<PreflightResult['checks']> {
   const copies = getConfiguredCopyBucket(origin)
   if (!copies) return []
-  const finding = (ok: boolean, detail: string, next: string) => [{ name: 'copyTo', ok, required: true, detail, ...(!ok && { next }) }]
+  const check = (ok: boolean, detail: string, next: string) => [{ name: 'copyTo', ok, required: true, detail, ...(!ok && { next }) }]
   const { bucket, endpoint } = copies.origin.config
   if (bucket === origin.config.bucket && endpoint === origin.config.endpoint)
-    return finding(false, `${bucket} is the source itself, so the copies would be lost with it`, 'choose another bucket')
+    return check(false, `${bucket} is the source itself, so the copies would be lost with it`, 'choose another bucket')
   return withBucket(copies.origin, async (client) => {
     const status = (await getVersioningStatus(client, signal)) ?? 'off'
     const detail = `versioning of ${client.title}, which has the copies, is ${status}`
-    return finding(status === 'Enabled', detail, 'switch it on: without it, a backup loses every object that changes')
+    return check(status === 'Enabled', detail, 'switch it on: without it, a backup loses every object that changes')
   })
 }
 

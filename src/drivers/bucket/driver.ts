@@ -22,17 +22,17 @@ export function createBucketDriver(origin: BucketAccess): SourceDriver {
       hostBound: false,
       parts: true,
       sharesObjects: true,
-      choices: ['parts', 'into', 'mode'],
+      restoreOptions: ['parts', 'into', 'mode'],
     },
     preflight: (context) => preflight(origin, context),
-    capture: (context, request, sink) => backUpBucket(origin, context, request, sink),
+    backup: (context, request, sink) => backUpBucket(origin, context, request, sink),
     async restore(context, manifest, source, { dir, to, promote = false, choice }) {
       rejectPointInTimeTarget('a backup of a bucket', manifest, to)
       return restoreScratch(origin, { manifest, source, context }, { dir, promote, ...(choice && { choice }) })
     },
     verify: (context, manifest, target, options) => verify(origin, context, manifest, target, options),
     destroy: ({ dir }) => removeMarkedDir(dir),
-    live: createInPlaceRestore(origin),
+    inPlace: createInPlaceRestore(origin),
     diff: (manifest, choice, looking) => diffBucket(origin, manifest, choice, looking),
   }
 }

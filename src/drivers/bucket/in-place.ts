@@ -67,7 +67,7 @@ export function createInPlaceRestore(origin: BucketAccess): InPlaceRestore {
       requireConfirmed(manifest, confirm, await describeConfirmation(choice))
       await requireEmpty(origin, choice, context)
     },
-    async restoreAside(context, manifest, source, place) {
+    async stage(context, manifest, source, place) {
       if (!place) throw missingWorkDirError(origin)
       try {
         await checkBeforeWriting(origin, openObjectSource(origin, { manifest, source, context }), place)
@@ -83,7 +83,7 @@ export function createInPlaceRestore(origin: BucketAccess): InPlaceRestore {
       }
       return { database: place.choice.into ?? origin.config.bucket, bytes: manifest.sizeBytes }
     },
-    async swap(manifest, confirm, _oid, filling?: InPlaceCommitContext) {
+    async commit(manifest, confirm, _oid, filling?: InPlaceCommitContext) {
       if (!filling) throw missingWorkDirError(origin)
       const { context, dir, choice, source } = filling
       requireConfirmed(manifest, confirm, await describeConfirmation(choice))
@@ -109,7 +109,7 @@ export function createInPlaceRestore(origin: BucketAccess): InPlaceRestore {
         await removeMarkedDir(dir)
       }
     },
-    removeAside: async (_manifest, place) => place && removeMarkedDir(place.dir),
+    rollback: async (_manifest, place) => place && removeMarkedDir(place.dir),
   }
 }
 

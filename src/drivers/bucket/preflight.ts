@@ -32,7 +32,7 @@ export async function preflight(origin: BucketAccess, context: DriverContext): P
     return {
       versions: { s3: origin.config.endpoint ?? origin.config.region },
       estimateBytes: bytes,
-      findings: [
+      checks: [
         { name: 'objects', ok: true, required: true, detail: `${title} has ${objects} objects${more}, ${bytes} bytes` },
         { name: 'versioning', ok: true, required: false, detail: `versioning is ${versioning ?? 'off'}` },
         ...(await checkCopyBucket(origin, context)),
@@ -42,7 +42,7 @@ export async function preflight(origin: BucketAccess, context: DriverContext): P
   })
 }
 
-type Findings = PreflightResult['findings']
+type Findings = PreflightResult['checks']
 const REPLICATION_SAMPLE_SIZE = 20
 
 /** Collects the newest objects that are old enough to have been replicated. */
@@ -77,17 +77,17 @@ async function checkReplication(
   const own = Object.fromEntries(Object.entries(target).filter(([, value]) => value !== undefined))
   const destination = { ...origin, config: { ...origin.config, ...own } }
   const next = 'check the replication of the bucket: its rules, its role and its failed objects'
-  const finding = (name: string, detail: string, ok: boolean) => ({ name, ok, required: false, detail, ...(!ok && { next }) })
+  const check = (name: string, detail: string, ok: boolean) => ({ name, ok, required: false, detail, ...(!ok && { next }) })
   const rules = await countReplicationRules(bucket, target.bucket, signal).catch(messageOf)
   const configured =
     typeof rules === 'string'
-      ? finding('replication', `Cannot read the replication rules of ${bucket.title}: ${rules}`, false)
-      : finding('replication', `${rules} enabled rules replicate ${bucket.title} to ${target.bucket}`, rules > 0)
+      ? check('replication', `Cannot read the replication rules of ${bucket.title}: ${rules}`, false)
+      : check('replication', `${rules} enabled rules replicate ${bucket.title} to ${target.bucket}`, rules > 0)
   const late = await findUnreplicatedKeys(destination, sample, signal).catch(messageOf)
   const keepsUp =
     typeof late === 'string'
-      ? finding('replication keeps up', `${target.bucket} does not answer: ${late}`, false)
-      : finding('replication keeps up', describeReplicationLag(late, sample.length, within), late.length === 0)
+      ? check('replication keeps up', `${target.bucket} does not answer: ${late}`, false)
+      : check('replication keeps up', describeReplicationLag(late, sample.length, within), late.length === 0)
   return [configured, keepsUp]
 }
 

@@ -14,7 +14,7 @@ import { getIndexPath, getObjectsDir, keyToPath } from './restore.ts'
 
 export interface BucketVerifyOptions {
   depth: 'restore' | 'full'
-  assertions: readonly UserDefinedCheck[]
+  checks: readonly UserDefinedCheck[]
 }
 
 export async function verify(
@@ -22,7 +22,7 @@ export async function verify(
   context: DriverContext,
   manifest: Manifest,
   { dir }: Pick<RestoredInstance, 'dir'>,
-  { depth, assertions }: BucketVerifyOptions,
+  { depth, checks }: BucketVerifyOptions,
 ): Promise<VerificationCheck[]> {
   try {
     const index = await checkIndex(manifest, dir, context)
@@ -34,7 +34,7 @@ export async function verify(
       : { found: await inspectRestoredFiles(dir, depth, context), read: undefined }
     const lookup = copies ? createCopyLookup(copies, dir, context) : createFileLookup(getObjectsDir(dir))
     const userChecks: VerificationCheck[] = []
-    for (const assertion of assertions) userChecks.push(await runUserCheck(dir, lookup, assertion, context))
+    for (const check of checks) userChecks.push(await runUserCheck(dir, lookup, check, context))
     return [index, ...compareWithManifest(manifest, found, copies ? 'full' : depth), ...(read ? [read] : []), ...userChecks]
   } catch (error) {
     throw context.signal.aborted ? new HoldfastError('CANCELLED', 'the verification was cancelled', { object: dir, cause: error }) : error
@@ -170,8 +170,8 @@ async function inspectCopyBucket(
       context.onProgress({ phase: 'verify', parts: seen, bytes })
     }
     const actual = broken.length === 0 ? `${read} objects whole` : broken.slice(0, 5).join('; ')
-    const assertion = { name: 'read', ok: broken.length === 0, expected: `${read} objects whole`, actual }
-    return { found: { files, bytes, contents: contents.digest('hex'), differs }, read: assertion }
+    const check = { name: 'read', ok: broken.length === 0, expected: `${read} objects whole`, actual }
+    return { found: { files, bytes, contents: contents.digest('hex'), differs }, read: check }
   })
 }
 

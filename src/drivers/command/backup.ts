@@ -102,7 +102,7 @@ export async function preflight(runner: CommandRunner, context: DriverContext): 
   return {
     versions: { capture: requireProgram({ program: commands.capture[0] ?? '' }), ...versions },
     estimateBytes: bytes ?? 0,
-    findings: checked
+    checks: checked
       ? [
           {
             name: 'check',

@@ -17,14 +17,14 @@ export function createCommandDriver(config: CommandSourceConfig, wiring: Pick<Dr
     kind: 'command',
     capabilities: { pointInTime: false, incremental: false, hostBound: config.host !== undefined, parts: false },
     preflight: (context) => preflight(runner, context),
-    capture: (context, request, sink) => backUpWithCommand(runner, context, request, sink),
+    backup: (context, request, sink) => backUpWithCommand(runner, context, request, sink),
     async restore(context, manifest, source, { dir, to }) {
       rejectPointInTimeTarget('a capture', manifest, to)
       return restoreScratch(runner, context, manifest, source, dir)
     },
     verify: (context, manifest, { kind, dir }, options) =>
-      verify(runner, context, manifest, kind === 'live' ? { target: 'live' } : { target: 'scratch', dir }, options),
+      verify(runner, context, manifest, kind === 'in-place' ? { target: 'live' } : { target: 'scratch', dir }, options),
     destroy: ({ dir }) => destroyInstance(runner, dir),
-    ...(live && { live }),
+    ...(live && { inPlace: live }),
   }
 }

@@ -102,13 +102,13 @@ export function createInPlaceRestore(runner: CommandRunner): InPlaceRestore | un
   return {
     fingerprint: () => getStoreFingerprint(runner),
     check: (manifest, confirm) => requireConfirmedStore(runner, manifest, confirm),
-    async restoreAside(context, manifest, source, place) {
+    async stage(context, manifest, source, place) {
       if (!place)
         throw new HoldfastError('UNEXPECTED', 'a restore in place needs a folder to check the recovery point in', { object: runner.source })
       const { target, bytes } = await restoreScratch(runner, context, manifest, source, place.dir)
       try {
         await requireChecksPassed(
-          await verify(runner, context, manifest, { target: 'scratch', dir: target.dir }, { depth: 'full', assertions: [] }),
+          await verify(runner, context, manifest, { target: 'scratch', dir: target.dir }, { depth: 'full', checks: [] }),
           manifest,
           'restored to a test folder',
         )
@@ -117,8 +117,8 @@ export function createInPlaceRestore(runner: CommandRunner): InPlaceRestore | un
       }
       return { database: runner.source, bytes }
     },
-    swap: (manifest, confirm, _oid, filling) => restoreOverLiveStore(runner, manifest, confirm, filling),
-    removeAside: async (_manifest, place) => place && destroyInstance(runner, place.dir),
+    commit: (manifest, confirm, _oid, filling) => restoreOverLiveStore(runner, manifest, confirm, filling),
+    rollback: async (_manifest, place) => place && destroyInstance(runner, place.dir),
   }
 }
 
@@ -157,10 +157,10 @@ async function restoreOverLiveStore(
 }
 
 const verifyLiveStore = (runner: CommandRunner, context: DriverContext, manifest: Manifest) =>
-  verify(runner, context, manifest, { target: 'live' }, { depth: 'restore', assertions: [] })
+  verify(runner, context, manifest, { target: 'live' }, { depth: 'restore', checks: [] })
 
-function requireChecksPassed(assertions: VerificationCheck[], manifest: Manifest, where: string): void {
-  const failed = assertions.filter(({ ok }) => !ok)
+function requireChecksPassed(checks: VerificationCheck[], manifest: Manifest, where: string): void {
+  const failed = checks.filter(({ ok }) => !ok)
   if (failed.length === 0) return
   const descriptions = failed.slice(0, 5).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
   throw new HoldfastError('VERIFY_FAILED', `${manifest.id} ${where} failed its checks: ${descriptions.join('; ')}`, {

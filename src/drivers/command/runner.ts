@@ -145,7 +145,7 @@ export function parseCheckOutput(text: string): { versions: Record<string, strin
  * from the plan.
  */
 export function parseTapOutput(text: string): VerificationCheck[] {
-  const assertions: VerificationCheck[] = []
+  const checks: VerificationCheck[] = []
   let planned: number | undefined
   for (const line of text.split('\n')) {
     const plan = /^1\.\.(\d+)\s*$/.exec(line)?.[1]
@@ -153,16 +153,16 @@ export function parseTapOutput(text: string): VerificationCheck[] {
     const [, not, words] = /^(not )?ok\b(?:\s+\d+\b)?\s*(?:-\s*)?(.*)$/.exec(line) ?? []
     if (words === undefined) continue
     const [name = '', why = ''] = not ? splitNameAndReason(words) : [words]
-    assertions.push({
-      name: name || `assertion ${assertions.length + 1}`,
+    checks.push({
+      name: name || `check ${checks.length + 1}`,
       ok: !not,
       expected: 'ok',
       actual: not ? `not ok${why && `: ${why}`}` : 'ok',
     })
   }
-  if (planned !== undefined && planned !== assertions.length)
-    assertions.push({ name: 'plan', ok: false, expected: `${planned} assertions`, actual: `${assertions.length}` })
-  return assertions
+  if (planned !== undefined && planned !== checks.length)
+    checks.push({ name: 'plan', ok: false, expected: `${planned} checks`, actual: `${checks.length}` })
+  return checks
 }
 
 function splitNameAndReason(words: string): [string, string] {

@@ -6,7 +6,7 @@ import { type CommandRunner, type CommandStep, type CommandVariables, parseCount
 
 export interface CommandVerifyOptions {
   depth: 'restore' | 'full'
-  assertions: readonly UserDefinedCheck[]
+  checks: readonly UserDefinedCheck[]
 }
 
 export async function verify(
@@ -36,7 +36,7 @@ export async function verify(
   }
   const verifyResult = await runStep('verify')
   const userChecks: VerificationCheck[] = []
-  for (const { name, run } of options.assertions)
+  for (const { name, run } of options.checks)
     userChecks.push(checkExitStatus(name, (await runStep(Array.isArray(run) ? run.map(String) : [])).ended))
   // The counts of a live store keep changing, so they are not compared.
   const counts = location.target === 'live' ? [] : await checkCounts(runner, manifest, runStep)

@@ -20,17 +20,17 @@ export function createFilesDriver(config: FilesSourceConfig): SourceDriver {
       incremental: false,
       hostBound: config.host !== undefined,
       parts: true,
-      choices: ['parts', 'into', 'mode'],
+      restoreOptions: ['parts', 'into', 'mode'],
     },
     preflight: (context) => preflight(config, context),
-    capture: (context, request, sink) => backUpFiles(config, context, request, sink),
+    backup: (context, request, sink) => backUpFiles(config, context, request, sink),
     async restore(context, manifest, source, { dir, to, choice }) {
       rejectPointInTimeTarget('an archive', manifest, to)
       return restoreScratch(config, context, manifest, source, { dir, ...(choice && { choice }) })
     },
     verify: (context, manifest, target, options) => verify(context, manifest, target, options),
     destroy: ({ dir }) => removeScratch(dir),
-    live: createInPlaceRestore(config),
+    inPlace: createInPlaceRestore(config),
     diff: (manifest, choice, looking) => diffFiles(config, manifest, choice, looking),
   }
 }

@@ -32,14 +32,14 @@ export function createInPlaceRestore(config: FilesSourceConfig): InPlaceRestore 
       await requireConfirmedDirectory(destination, manifest, confirm, looking && (() => diffFiles(config, manifest, choice, looking)))
       await requireSpace(destination.inside ? destination.root : dirname(destination.root), manifest)
     },
-    async restoreAside(context, manifest, source, { choice = {} } = { dir: '', choice: {} }) {
+    async stage(context, manifest, source, { choice = {} } = { dir: '', choice: {} }) {
       const destination = await inspectDestination(config.root)
       const { token } = await stageTree({ manifest, source, gpg: config.gpg, context }, destination, choice)
-      return { database: destination.root, oid: token, bytes: manifest.sizeBytes }
+      return { database: destination.root, stagedId: token, bytes: manifest.sizeBytes }
     },
-    swap: (manifest, confirm, oid, filling) =>
-      commitStagedTree(getSwapTarget(config, manifest), manifest, { confirm, ...(oid !== undefined && { token: oid }) }, filling),
-    removeAside: async (manifest) => removeStagingDir(await inspectDestination(config.root), manifest.id),
+    commit: (manifest, confirm, stagedId, filling) =>
+      commitStagedTree(getSwapTarget(config, manifest), manifest, { confirm, ...(stagedId !== undefined && { token: stagedId }) }, filling),
+    rollback: async (manifest) => removeStagingDir(await inspectDestination(config.root), manifest.id),
   }
 }
 

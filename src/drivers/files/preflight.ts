@@ -7,7 +7,7 @@ import { findGitRepository } from './git.ts'
 import { listKeyCommand } from './gpg.ts'
 import { createFileSelection, createWalkReport, statTree } from './selection.ts'
 
-type Finding = PreflightResult['findings'][number]
+type Finding = PreflightResult['checks'][number]
 
 /** The preflight stops after this many files, so that a large tree is not walked twice. */
 const MAX_SAMPLED_FILES = 50_000
@@ -26,13 +26,13 @@ export async function preflight(config: FilesSourceConfig, context: DriverContex
     isComplete = files < MAX_SAMPLED_FILES
     if (!isComplete) break
   }
-  const findings = [
+  const checks = [
     checkHasFiles(config, files, isComplete),
     isComplete ? checkIncludePatterns(config, walkReport.matched) : undefined,
     ...(await Promise.all((config.gpg?.recipients ?? []).map((recipient) => checkGpgRecipient(config, recipient, context.signal)))),
     await checkGitRepository(config, context.signal),
   ]
-  return { versions, estimateBytes: bytes, findings: findings.filter((finding) => finding !== undefined) }
+  return { versions, estimateBytes: bytes, checks: checks.filter((check) => check !== undefined) }
 }
 
 async function getTarVersion(signal: AbortSignal): Promise<string> {
@@ -52,7 +52,7 @@ function checkHasFiles({ root }: FilesSourceConfig, files: number, isComplete: b
     name: 'files',
     ok,
     required: false,
-    report: 'byCapture',
+    report: 'byBackup',
     detail: ok ? `${files}${isComplete ? '' : ' and more'} below ${root}` : `${root} has no files to back up`,
     next: 'check root, include and exclude of the source',
   }
@@ -66,7 +66,7 @@ function checkIncludePatterns({ include = [] }: FilesSourceConfig, matched: Read
     name: 'include',
     ok: empty.length === 0,
     required: false,
-    report: 'byCapture',
+    report: 'byBackup',
     detail: empty.length === 0 ? 'every pattern matches' : `nothing matches ${empty.join(', ')}`,
     next: 'correct include of the source',
   }

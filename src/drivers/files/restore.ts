@@ -91,7 +91,7 @@ async function restoreInto(
   }
   return {
     target: {
-      kind: 'beside',
+      kind: 'new-instance',
       dir,
       connection: destination.root,
       database: basename(destination.root),

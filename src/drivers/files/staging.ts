@@ -199,7 +199,7 @@ export async function stageTree(point: TreeRestoreInput, destination: TreeDestin
 
 async function requireMatchesIndex({ context, manifest }: TreeRestoreInput, dir: string, picks: RequestedPaths): Promise<void> {
   const stagedEntries = scanTree(getTreePath(dir), 'full', context)
-  const assertions = await compareTrees(
+  const checks = await compareTrees(
     filterRequestedEntries(readIndexFile(getIndexPath(dir)), picks),
     picks.whole ? stagedEntries : withoutRoot(stagedEntries),
     {
@@ -207,7 +207,7 @@ async function requireMatchesIndex({ context, manifest }: TreeRestoreInput, dir:
       whole: picks.whole,
     },
   )
-  const failed = assertions.filter(({ ok }) => !ok)
+  const failed = checks.filter(({ ok }) => !ok)
   if (failed.length === 0) return
   throw new HoldfastError(
     'VERIFY_FAILED',

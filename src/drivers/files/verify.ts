@@ -16,7 +16,7 @@ import { SELECT_ALL, statTree, walkTree } from './selection.ts'
 
 export interface FilesVerifyOptions {
   depth: 'restore' | 'full'
-  assertions: readonly UserDefinedCheck[]
+  checks: readonly UserDefinedCheck[]
 }
 
 export async function verify(
@@ -29,7 +29,7 @@ export async function verify(
   const content = index.ok
     ? await checkTree(context, manifest, target, options.depth).catch((error: unknown) => toUnreadableCheck(context, error))
     : []
-  return [index, ...content, ...(await runUserChecks(target.connection, options.assertions, context.signal))]
+  return [index, ...content, ...(await runUserChecks(target.connection, options.checks, context.signal))]
 }
 
 function toUnreadableCheck(context: DriverContext, error: unknown): VerificationCheck[] {
@@ -138,9 +138,9 @@ const checkEqual = (name: string, expected: string, actual: string): Verificatio
 const USER_CHECK_TIMEOUT_MS = 300_000
 
 /** Runs the user-defined checks on a restored tree. A command that cannot be started counts as a failed check. */
-async function runUserChecks(tree: string, assertions: readonly UserDefinedCheck[], signal: AbortSignal): Promise<VerificationCheck[]> {
+async function runUserChecks(tree: string, checks: readonly UserDefinedCheck[], signal: AbortSignal): Promise<VerificationCheck[]> {
   const results: VerificationCheck[] = []
-  for (const { name, path, exists, run: program } of assertions) {
+  for (const { name, path, exists, run: program } of checks) {
     signal.throwIfAborted()
     results.push(
       Array.isArray(program)

@@ -19,9 +19,9 @@ export const createDriver = async (
   const endpoint = createSourceEndpoint(config, wiring)
   return {
     kind: 'nats',
-    capabilities: { pointInTime: false, incremental: false, hostBound: false, parts: true, choices: ['parts', 'mode'] },
+    capabilities: { pointInTime: false, incremental: false, hostBound: false, parts: true, restoreOptions: ['parts', 'mode'] },
     preflight: (context) => preflight(config, endpoint, context),
-    capture: (context, _request, sink) => backupStreams(config, endpoint, context, sink),
+    backup: (context, _request, sink) => backupStreams(config, endpoint, context, sink),
     async restore(context, manifest, source, { dir, to, choice }) {
       rejectPointInTimeTarget('a snapshot', manifest, to)
       if (choice?.mode)
@@ -33,6 +33,6 @@ export const createDriver = async (
     },
     verify: (context, manifest, target, options) => verify(config, context, manifest, target, options),
     destroy: ({ dir }) => destroyScratch(dir),
-    live: createInPlaceRestore(config, endpoint),
+    inPlace: createInPlaceRestore(config, endpoint),
   }
 }

@@ -24,10 +24,10 @@ export function createInPlaceRestore(config: NatsSourceConfig, endpoint: NatsEnd
     fingerprint: () => withJetStream(endpoint, undefined, (js) => computeFingerprint(config, js)),
     check: (manifest, confirm, choice = {}) =>
       withJetStream(endpoint, undefined, (js) => checkPreconditions({ config, js, manifest, confirm, choice })),
-    async restoreAside(context, manifest, source, { dir, choice } = { dir: defaultScratchDir(manifest), choice: {} }) {
+    async stage(context, manifest, source, { dir, choice } = { dir: defaultScratchDir(manifest), choice: {} }) {
       try {
         const { target, bytes } = await restoreScratch(config, context, manifest, source, { dir, choice })
-        const failed = (await verify(config, context, manifest, target, { depth: 'full', assertions: [] })).filter(({ ok }) => !ok)
+        const failed = (await verify(config, context, manifest, target, { depth: 'full', checks: [] })).filter(({ ok }) => !ok)
         if (failed.length === 0) return { database: target.database, bytes }
         const found = failed.slice(0, 5).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
         throw new HoldfastError('VERIFY_FAILED', `the restored streams differ from the manifest: ${found.join('; ')}`, {
@@ -38,12 +38,12 @@ export function createInPlaceRestore(config: NatsSourceConfig, endpoint: NatsEnd
         await destroyScratch(dir)
       }
     },
-    async swap(manifest, confirm, _oid, filling) {
+    async commit(manifest, confirm, _oid, filling) {
       if (!filling) throw new HoldfastError('UNEXPECTED', 'a restore of streams needs the repository', { object: manifest.id })
       const fresh = (js: JetStream) => checkPreconditions({ config, js, manifest, confirm, choice: filling.choice })
       return withJetStream(endpoint, filling.context.signal, (js) => replaceStreams({ js, manifest, confirm, filling, fresh }))
     },
-    removeAside: (manifest, { dir } = { dir: defaultScratchDir(manifest), choice: {} }) => destroyScratch(dir),
+    rollback: (manifest, { dir } = { dir: defaultScratchDir(manifest), choice: {} }) => destroyScratch(dir),
   }
 }
 

@@ -15,7 +15,7 @@ import {
 import type { NatsSourceConfig } from './config.ts'
 import { filterByPattern, selectStreams } from './stream-selection.ts'
 
-type PreflightCheck = PreflightResult['findings'][number]
+type PreflightCheck = PreflightResult['checks'][number]
 
 export async function preflight(config: NatsSourceConfig, endpoint: NatsEndpoint, context: DriverContext): Promise<PreflightResult> {
   context.onProgress({ phase: 'preflight' })
@@ -33,7 +33,7 @@ export async function preflight(config: NatsSourceConfig, endpoint: NatsEndpoint
     await js.ask('INFO')
     const all = await listStreams(js)
     const streams = selectStreams(config, all)
-    const findings = [
+    const checks = [
       checkSelection(config, all, streams),
       checkMemoryStreams(version, streams),
       await checkServerProgram(config, version, context.signal),
@@ -41,7 +41,7 @@ export async function preflight(config: NatsSourceConfig, endpoint: NatsEndpoint
     return {
       versions: { 'nats-server': version },
       estimateBytes: streams.reduce((sum, { state }) => sum + state.bytes, 0),
-      findings: findings.filter((finding): finding is PreflightCheck => finding !== undefined),
+      checks: checks.filter((check): check is PreflightCheck => check !== undefined),
     }
   })
 }
@@ -71,7 +71,7 @@ function checkMemoryStreams(version: string, streams: StreamInfo[]): PreflightCh
     name: 'streams in memory',
     ok: false,
     required: false,
-    report: 'byCapture',
+    report: 'byBackup',
     detail: `NATS ${version} cannot make snapshots of ${names}: they are left out`,
     next: `update the server to ${EXACT_SNAPSHOTS_VERSION} or later, or exclude them`,
   }
@@ -84,7 +84,7 @@ async function checkServerProgram(
   signal: AbortSignal,
 ): Promise<PreflightCheck> {
   const next = `install nats-server ${version} or later on the worker, or set programs.server of the source`
-  const finding = (ok: boolean, detail: string): PreflightCheck => ({
+  const check = (ok: boolean, detail: string): PreflightCheck => ({
     name: 'scratch server',
     ok,
     required: false,
@@ -94,9 +94,9 @@ async function checkServerProgram(
   })
   try {
     const own = await programVersion(server, signal)
-    return finding(!isOlder(own, version), `${server} is ${own}, the source ${version}`)
+    return check(!isOlder(own, version), `${server} is ${own}, the source ${version}`)
   } catch (error) {
     if (signal.aborted) throw error
-    return finding(false, `backups cannot be verified on this worker: ${messageOf(error)}`)
+    return check(false, `backups cannot be verified on this worker: ${messageOf(error)}`)
   }
 }

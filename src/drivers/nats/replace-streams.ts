@@ -166,7 +166,7 @@ async function requireMatchesInventory(
 ): Promise<void> {
   const { inventory = {} } = manifest
   const growing = (await findStream(js, name))?.config.mirror !== undefined
-  const assertions = await compareStream({
+  const checks = await compareStream({
     js,
     context,
     inventory,
@@ -177,7 +177,7 @@ async function requireMatchesInventory(
     where: 'live',
     growing,
   })
-  const failures = assertions.filter(({ ok }) => !ok).map((one) => `${one.name}: expected ${one.expected}, found ${one.actual}`)
+  const failures = checks.filter(({ ok }) => !ok).map((one) => `${one.name}: expected ${one.expected}, found ${one.actual}`)
   if (failures.length === 0) return
   throw new HoldfastError('VERIFY_FAILED', `${name} differs from the manifest, and accepts no messages: ${failures.join('; ')}`, {
     object: name,

@@ -33,7 +33,7 @@ import { startScratch, withScratch } from './scratch.ts'
 
 export interface NatsVerifyOptions {
   depth: 'restore' | 'full'
-  assertions: readonly UserDefinedCheck[]
+  checks: readonly UserDefinedCheck[]
 }
 
 export async function verify(
@@ -41,14 +41,14 @@ export async function verify(
   context: DriverContext,
   manifest: Manifest,
   target: RestoredInstance,
-  { depth, assertions }: NatsVerifyOptions,
+  { depth, checks }: NatsVerifyOptions,
 ): Promise<VerificationCheck[]> {
   const started = await checkServerStarts(config, context, target)
   if (!started.ok) return [started]
   return withScratch(target.dir, context.signal, async (js) => {
     const found = await checkStreams(js, context, manifest, target, depth)
     const own: VerificationCheck[] = []
-    for (const assertion of assertions) own.push(await runUserCheck(js, context.signal, assertion))
+    for (const check of checks) own.push(await runUserCheck(js, context.signal, check))
     return [started, ...found, ...own]
   })
 }
@@ -76,18 +76,18 @@ async function checkStreams(
   { dir }: RestoredInstance,
   depth: 'restore' | 'full',
 ): Promise<VerificationCheck[]> {
-  const assertions: VerificationCheck[] = []
+  const checks: VerificationCheck[] = []
   const restored: string[] = []
   for (const [name, { folder }] of Object.entries(getStreamRecords(manifest))) {
     const kept = await readRestoreDetails(dir, folder)
     if (!kept) continue
     restored.push(name)
     context.onProgress({ phase: `compare ${name}` })
-    assertions.push(...(await compareStream({ js, context, inventory: manifest.inventory ?? {}, name, ...kept, depth, where: 'scratch' })))
+    checks.push(...(await compareStream({ js, context, inventory: manifest.inventory ?? {}, name, ...kept, depth, where: 'scratch' })))
   }
   const others = (await listStreams(js)).map((info) => info.config.name).filter((name) => !restored.includes(name))
   const none = 'none'
-  return [...assertions, { name: 'no other streams', ok: others.length === 0, expected: none, actual: others.join(', ') || none }]
+  return [...checks, { name: 'no other streams', ok: others.length === 0, expected: none, actual: others.join(', ') || none }]
 }
 
 async function readRestoreDetails(dir: string, folder: string): Promise<StreamRestoreDetails | undefined> {

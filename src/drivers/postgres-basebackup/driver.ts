@@ -55,15 +55,15 @@ export async function createDriver(config: BasebackupConfig, wiring: DriverDepen
     place: describeLiveCluster(config, config.host ?? '', connection),
     engine: createArchiveEngine(log, osUser),
     restoring: prepareRestore,
-    assertions: config.verify.checks.map(({ name, sql }) => ({ name: name ?? sql, sql })),
+    checks: config.verify.checks.map(({ name, sql }) => ({ name: name ?? sql, sql })),
   })
 
   return {
     kind: 'postgres-basebackup',
-    capabilities: { pointInTime: true, incremental: true, hostBound: false, parts: false, sharesObjects: true, choices: ['to'] },
+    capabilities: { pointInTime: true, incremental: true, hostBound: false, parts: false, sharesObjects: true, restoreOptions: ['to'] },
     mark: (_, label) => markWalPosition(connection, label),
     preflight: ({ signal }) => preflight(config, connection, signal),
-    async capture(context, request, sink) {
+    async backup(context, request, sink) {
       return takeBasebackup(
         { source: wiring.source, config: await resolveDumpPrograms(config, connection), connection, log },
         context,
@@ -77,9 +77,9 @@ export async function createDriver(config: BasebackupConfig, wiring: DriverDepen
     },
     // A restore in place needs `service`. The recovering server gets its WAL from the worker, so it cannot be started by hand later.
     ...(dataDir !== undefined && service !== undefined && config.group === undefined
-      ? { live }
+      ? { inPlace: live }
       : {
-          notLive:
+          inPlaceHint:
             'restore to a new instance; or set host, dataDir and service of the source, like service.stop: [systemctl, stop, postgresql@17-main]',
         }),
     async verify(context, manifest, target, verifying) {
@@ -98,7 +98,7 @@ export async function createDriver(config: BasebackupConfig, wiring: DriverDepen
     },
     planLog: (keeping) => planWalPruning(config, keeping),
     async findBases({ window, points }) {
-      const usable = points.filter((point) => point.sound).map(({ manifest }) => manifest)
+      const usable = points.filter((point) => point.usable).map(({ manifest }) => manifest)
       return selectBasesSince(usable, Date.now() - parseDurationSeconds(window) * 1000).map(({ id }) => id)
     },
   }

@@ -78,9 +78,9 @@ async function runPgBasebackup(
   const manifestExtractor = nodeCommand(PROGRAM, [file])
   const warnings: string[] = []
   const part = before.length === 0 ? 'base.tar' : `incremental-${before.length}.tar`
-  const onSaid = (text: string) => warnings.push(...text.split('\n').flatMap((line) => /WARNING: +(.*)/.exec(line)?.[1] ?? []))
+  const onStderr = (text: string) => warnings.push(...text.split('\n').flatMap((line) => /WARNING: +(.*)/.exec(line)?.[1] ?? []))
   const stages = [backupCommand(options, id, manifest), manifestExtractor]
-  const stored = await sink.store({ part, role: FILES_ROLE, required: true, stages, onSaid }).catch((error: unknown) => {
+  const stored = await sink.store({ part, role: FILES_ROLE, required: true, stages, onStderr }).catch((error: unknown) => {
     throw translateError(error)
   })
   const facts = await readFile(`${file}.json`, 'utf8').catch(() => {

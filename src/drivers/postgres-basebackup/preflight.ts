@@ -8,7 +8,7 @@ import { checkArchiveHealth, readArchiveHealth } from '../postgres-physical/arch
 import { checkDataChecksums, readContentVersions, describeServer, checkFunctionPrivileges } from '../postgres-physical/preflight.ts'
 import type { BasebackupConfig } from './config.ts'
 
-type PreflightCheck = PreflightResult['findings'][number]
+type PreflightCheck = PreflightResult['checks'][number]
 
 /** First major version of PostgreSQL that supports incremental backups. */
 const FIRST_INCREMENTAL_VERSION = 17
@@ -22,7 +22,7 @@ export async function preflight(config: BasebackupConfig, connection: string, si
     return {
       versions: { postgresql: server.version, ...(await readContentVersions(client)) },
       estimateBytes: server.bytes,
-      findings: [
+      checks: [
         ...checkArchiveHealth(await readArchiveHealth(client), archive),
         ...(await checkBasebackupSupport(client, config, server.version)),
         checkDataChecksums(server.checksums),

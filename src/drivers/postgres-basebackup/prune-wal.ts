@@ -31,12 +31,12 @@ export function selectBasesSince(points: readonly Manifest[], since: number): Ma
 
 export function planWalPruning(
   { wal, pitrWindow }: Pick<BasebackupConfig, 'wal' | 'pitrWindow'>,
-  { archive, held, points, unsound = [], before }: LogRetentionRequest,
+  { archive, held, points, unusable = [], before }: LogRetentionRequest,
   now = Date.now(),
 ): LogRetentionPlan {
   const since = Math.min(before.getTime(), now - parseDurationSeconds(pitrWindow) * 1000)
   const own = points.filter((manifest) => getArchiveDetails(manifest).archive === archive)
-  const usable = own.filter(({ id }) => !unsound.includes(id))
+  const usable = own.filter(({ id }) => !unusable.includes(id))
   const bases = [...selectBasesSince(own, since), ...selectBasesSince(usable, since)]
   if (bases.length === 0 && archive === wal.archive) return { go: [], left: 'no recovery point uses it yet' }
   const { segmentBytes } = getArchiveDetails(bases[0] ?? ({ consistency: {} } as Manifest))

@@ -27,10 +27,10 @@ export function createPostgresEvents(config: EventsSourceConfig, connection: str
   const { name = '', lockWaitMs = 60_000, settleMs = 5_000 } = tuning
   return {
     kind: 'postgres-events',
-    capabilities: { pointInTime: true, incremental: false, hostBound: false, parts: true, choices: ['parts', 'mode', 'toSequence'] },
+    capabilities: { pointInTime: true, incremental: false, hostBound: false, parts: true, restoreOptions: ['parts', 'mode', 'toSequence'] },
     mark: (_, label) => markWalPosition(connection, label),
     preflight: async (context) => preflight(await resolveDumpPrograms(config, connection), connection, context),
-    async capture(context, request, sink) {
+    async backup(context, request, sink) {
       const ready = await resolveDumpPrograms(config, connection)
       return backUpEventStore({ name, config: ready, connection, lockWaitMs, settleMs }, context, request, sink)
     },
@@ -40,8 +40,8 @@ export function createPostgresEvents(config: EventsSourceConfig, connection: str
     verify: async (context, manifest, target, options) =>
       verifyEventStore(await resolveRestorePrograms(config, manifest), context, manifest, target, options),
     destroy: ({ dir }) => destroyInstance(dir),
-    adoption: createEventsImporter(config, connection),
-    live: createEventsInPlaceRestore(config, connection),
+    importer: createEventsImporter(config, connection),
+    inPlace: createEventsInPlaceRestore(config, connection),
   }
 }
 

@@ -33,23 +33,23 @@ export function createEventsInPlaceRestore(config: EventsSourceConfig, connectio
       await whole.check(manifest, confirm)
       if (choice.toSequence !== undefined) requireSettled(manifest, choice.toSequence)
     },
-    restoreAside: async (context, manifest, source, place) =>
-      place?.choice.parts ? stageLenses(manifest, place.choice.parts) : whole.restoreAside(context, manifest, source, place),
-    async removeAside(manifest, place) {
-      if (!place?.choice.parts) await whole.removeAside(manifest, place)
+    stage: async (context, manifest, source, place) =>
+      place?.choice.parts ? stageLenses(manifest, place.choice.parts) : whole.stage(context, manifest, source, place),
+    async rollback(manifest, place) {
+      if (!place?.choice.parts) await whole.rollback(manifest, place)
     },
     restoresProjections: ({ parts }) => parts !== undefined,
-    async swap(manifest, confirm, oid, filling) {
+    async commit(manifest, confirm, stagedId, filling) {
       if (filling?.choice.parts)
         return commitLenses(await resolveLoadPrograms(config, connection, manifest), connection, manifest, confirm, filling)
-      const swapped = await whole.swap(manifest, confirm, oid)
+      const swapped = await whole.commit(manifest, confirm, stagedId)
       const toSequence = filling?.choice.toSequence
       return toSequence === undefined
         ? swapped
         : { ...swapped, notes: [...(swapped.notes ?? []), ...describeRewind(config, manifest, toSequence)] }
     },
     ...(baseline && {
-      afterwards: [{ name: 'baseline', run: ({ signal }) => runCheckCommand(baselineCommand(baseline), connection, signal) }],
+      postChecks: [{ name: 'baseline', run: ({ signal }) => runCheckCommand(baselineCommand(baseline), connection, signal) }],
     }),
   }
 }

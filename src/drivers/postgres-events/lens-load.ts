@@ -183,7 +183,7 @@ async function* generateLoadScript(
   yield `lock table ${[...tables, quoteQualifiedName(config.events.watermarks.table)].join(', ')} in share row exclusive mode;\n`
   yield `${triggers.off};\n`
   if (mode === 'replace') yield `truncate ${tables.join(', ')};\n`
-  if (mode === 'empty') for (const name of tables) yield assertionSql(`not exists (select from ${name})`, `${name} is not empty`)
+  if (mode === 'empty') for (const name of tables) yield checkSql(`not exists (select from ${name})`, `${name} is not empty`)
   for (const lens of lenses)
     yield* generateCopyStatements(
       await source.read(lens.artifact),
@@ -201,7 +201,7 @@ async function* generateLoadScript(
   yield `${triggers.on};\ncommit;\n`
 }
 
-function assertionSql(condition: string, message: string): string {
+function checkSql(condition: string, message: string): string {
   return `do $holdfast$ begin if not (${condition}) then raise exception using message = ${quoteLiteral(message)}; end if; end $holdfast$;\n`
 }
 
@@ -210,7 +210,7 @@ async function* verifyRowsSql(name: string, columns: string, { content }: Manife
   yield digester.ask(name, columns)
   const { rows, digest } = await digester.answer()
   const expected = content?.tables[name] ?? EMPTY_TABLE_DIGEST
-  yield assertionSql(String(rows === expected.rows && digest === expected.digest), message)
+  yield checkSql(String(rows === expected.rows && digest === expected.digest), message)
 }
 
 /** Copies rows directly into their table, and records each table's column list in `columns`. */

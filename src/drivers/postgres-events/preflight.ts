@@ -6,7 +6,7 @@ import { type EventsSourceConfig, toLogicalConfig, type ResolvedEventsConfig } f
 import { findEventSequence } from './event-log.ts'
 import { quoteQualifiedName } from './sql.ts'
 
-type PreflightCheck = PreflightResult['findings'][number]
+type PreflightCheck = PreflightResult['checks'][number]
 
 export async function preflight(config: ResolvedEventsConfig, connection: string, context: DriverContext): Promise<PreflightResult> {
   const found = await preflightLogical(toLogicalConfig(config), connection, context)
@@ -15,7 +15,7 @@ export async function preflight(config: ResolvedEventsConfig, connection: string
     ...(await checkEventTables(client, config)),
     await checkLensSchemas(client, config),
   ])
-  return { ...found, findings: [...found.findings.filter(({ name }) => name !== 'parts'), ...own] }
+  return { ...found, checks: [...found.checks.filter(({ name }) => name !== 'parts'), ...own] }
 }
 
 function checkParts({ parts }: EventsSourceConfig): PreflightCheck {

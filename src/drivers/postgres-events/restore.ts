@@ -87,7 +87,7 @@ export function planEventRecovery(
  */
 export function requireSettled(manifest: Manifest, sequence: number): void {
   const object = `${manifest.source}/${manifest.id}`
-  if (manifest.adopted)
+  if (manifest.imported)
     throw new HoldfastError(
       'TARGET_OUT_OF_RANGE',
       `Cannot restore ${object} up to event ${sequence}: it was imported, and does not say up to which event its log is complete`,

@@ -16,26 +16,26 @@ export async function verifyEventStore(
   context: DriverContext,
   manifest: Manifest,
   target: RestoredInstance,
-  { depth, assertions }: LogicalVerifyOptions,
+  { depth, checks }: LogicalVerifyOptions,
 ): Promise<VerificationCheck[]> {
-  const sqlChecks = assertions.filter((one) => 'sql' in one)
-  const databaseChecks = await verifyLogical(toLogicalConfig(config), context, manifest, target, { depth, assertions: sqlChecks })
+  const sqlChecks = checks.filter((one) => 'sql' in one)
+  const databaseChecks = await verifyLogical(toLogicalConfig(config), context, manifest, target, { depth, checks: sqlChecks })
   if (databaseChecks.length === 1) return databaseChecks
   const runEventChecks = (client: Client) => withTablesOnly(client, () => checkEventLog(client, config, manifest))
   const eventChecks = await withClient(target.connection, {}, runEventChecks).catch((error: unknown): VerificationCheck[] => [
     { name: 'events', ok: false, expected: 'readable', actual: messageOf(error) },
   ])
-  return [...databaseChecks, ...eventChecks, ...(await runCommandChecks(config, context, target, assertions))]
+  return [...databaseChecks, ...eventChecks, ...(await runCommandChecks(config, context, target, checks))]
 }
 
 async function runCommandChecks(
   { baseline }: EventsSourceConfig,
   { signal, onProgress }: DriverContext,
   { connection }: RestoredInstance,
-  assertions: readonly UserDefinedCheck[],
+  checks: readonly UserDefinedCheck[],
 ): Promise<VerificationCheck[]> {
   const results: VerificationCheck[] = []
-  for (const { name, run } of assertions) {
+  for (const { name, run } of checks) {
     if (!Array.isArray(run)) continue
     onProgress({ phase: name })
     results.push(await checkCommand(name, { run: run.map(String) }, connection, signal))
@@ -50,7 +50,7 @@ async function runCommandChecks(
 async function checkEventLog(client: Client, config: EventsSourceConfig, manifest: Manifest): Promise<VerificationCheck[]> {
   const { events } = config
   const { count, max } = await readLogSize(client, events)
-  if (manifest.adopted) return [uncomparedLogCheck(`${count} events up to ${max}`), ...(await checkInvariants(client, config, max))]
+  if (manifest.imported) return [uncomparedLogCheck(`${count} events up to ${max}`), ...(await checkInvariants(client, config, max))]
   const log = readRecordedLog(manifest)
   const equal = (name: string, expected: string, actual: string): VerificationCheck => ({ name, ok: expected === actual, expected, actual })
   const describeCount = (number: number, to: bigint) => `${number} events up to ${to}`

@@ -250,7 +250,7 @@ async function storeExtraParts({
         role: 'globals',
         required: true,
         stages,
-        onSaid: (text) => parseDumpWarnings(text).forEach(onWarning),
+        onStderr: (text) => parseDumpWarnings(text).forEach(onWarning),
       }),
     )
   }

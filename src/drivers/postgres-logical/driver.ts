@@ -32,7 +32,7 @@ export function createPostgresLogical(config: LogicalSourceConfig, connection: s
     capabilities: { pointInTime: false, incremental: false, hostBound: false, parts: true, sharesObjects: true },
     mark: (_, label) => markWalPosition(connection, label),
     preflight: async (context) => preflightDatabase(await resolveDumpPrograms(config, connection), connection, context),
-    async capture(context, request, sink) {
+    async backup(context, request, sink) {
       return backUpDatabase(
         { name, config: await resolveDumpPrograms(config, connection), connection, lockWaitMs, cutSizes },
         context,
@@ -47,7 +47,7 @@ export function createPostgresLogical(config: LogicalSourceConfig, connection: s
     verify: async (context, manifest, target, options) =>
       verifyDatabase(await resolveRestorePrograms(config, manifest), context, manifest, target, options),
     destroy: ({ dir }) => destroyInstance(dir),
-    adoption: createDumpImporter(config, connection),
-    live: createLogicalInPlaceRestore(config, connection),
+    importer: createDumpImporter(config, connection),
+    inPlace: createLogicalInPlaceRestore(config, connection),
   }
 }

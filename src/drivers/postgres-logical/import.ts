@@ -36,8 +36,8 @@ export function createDumpImporter(
 ): BackupImporter {
   const importer = { config, connection, ...rules }
   return {
-    find: (context, from, known) => scanDumps(importer, context, from, known),
-    take: (context, backup, _, sink) => importDump(importer, context, backup, sink),
+    scan: (context, from, known) => scanDumps(importer, context, from, known),
+    import: (context, backup, _, sink) => importDump(importer, context, backup, sink),
   }
 }
 
@@ -92,11 +92,11 @@ async function describeDump(importer: ImportContext, file: string, { origin, dum
   return {
     origin,
     from: file,
-    kind: 'adopted',
+    kind: 'imported',
     createdAt,
     completedAt: createdAt,
     description: `imported from ${file}`,
-    tags: ['adopted'],
+    tags: ['imported'],
     sizeBytes: script.bytes,
     warnings: [
       'nobody measured the contents of the source at that time, so a verification reads everything, but cannot compare it',

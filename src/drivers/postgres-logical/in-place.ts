@@ -56,10 +56,10 @@ export function createLogicalInPlaceRestore(
       // Check the confirmation last. Its error prints the command to run, which must not then fail another check.
       await requireConfirmedDatabase(connection, manifest, confirm)
     },
-    restoreAside: (context, manifest, source, place) =>
+    stage: (context, manifest, source, place) =>
       stageDatabase({ config, connection, finish: (made) => finish(made, manifest, place?.choice ?? {}) }, context, manifest, source),
-    swap: (manifest, confirm, oid) => commitStagingDatabase(connection, manifest, confirm, oid),
-    async removeAside(manifest) {
+    commit: (manifest, confirm, stagedId) => commitStagingDatabase(connection, manifest, confirm, stagedId),
+    async rollback(manifest) {
       const { name, maintenance } = await readDatabaseNames(connection)
       await withClient(connection, { database: maintenance }, (client) => dropDatabase(client, stagingDatabaseName(name, manifest)))
     },
@@ -138,7 +138,7 @@ async function stageDatabase(
   context: DriverContext,
   manifest: Manifest,
   source: ArtifactSource,
-): Promise<{ database: string; oid: string; bytes: number; warnings?: string[] }> {
+): Promise<{ database: string; stagedId: string; bytes: number; warnings?: string[] }> {
   const { name, maintenance } = await readDatabaseNames(connection)
   const database = stagingDatabaseName(name, manifest)
   const server = withDatabase(connection, maintenance)
@@ -184,7 +184,7 @@ async function stageDatabase(
     const warnings = [...roles, ...(hasCron(manifest) ? [cronOmittedWarning(manifest)] : [])]
     return {
       database,
-      oid: stagingOid,
+      stagedId: stagingOid,
       ...(warnings.length > 0 && { warnings }),
       bytes: await withClient(server, {}, async (client) =>
         Number((await client.query<{ bytes: string }>('select pg_database_size($1)::text as bytes', [database])).rows[0]?.bytes),
@@ -216,13 +216,13 @@ async function verifyStagingDatabase(
   manifest: Manifest,
   { connection, database, lacking }: { connection: string; database: string; lacking: readonly string[] },
 ): Promise<void> {
-  const assertions = await checkContent(config, context, manifest, { kind: 'live', dir: '', connection, database }, 'full')
+  const checks = await checkContent(config, context, manifest, { kind: 'in-place', dir: '', connection, database }, 'full')
   // All definitions share one hash. Accept a mismatch only if no object is missing and there is a known cause: omitted pg_cron or a NOT
   // VALID constraint.
   const isComplete = !lacking.some((warning) => MISSING_WARNING.test(warning))
   const mayDiffer = isComplete && (hasCron(manifest) || lacking.some((warning) => NOT_VALID_WARNING.test(warning)))
   const isExpected = (name: string) => (name === 'definitions' ? mayDiffer : hasCron(manifest) && /^(?:table|sequence) cron\./.test(name))
-  const failed = assertions.filter(({ ok, name }) => !ok && !isExpected(name))
+  const failed = checks.filter(({ ok, name }) => !ok && !isExpected(name))
   if (failed.length === 0) return
   throw new HoldfastError(
     'VERIFY_FAILED',
@@ -239,7 +239,12 @@ async function verifyStagingDatabase(
   )
 }
 
-async function commitStagingDatabase(connection: string, manifest: Manifest, confirm: string, oid?: string): Promise<InPlaceCommitResult> {
+async function commitStagingDatabase(
+  connection: string,
+  manifest: Manifest,
+  confirm: string,
+  stagedId?: string,
+): Promise<InPlaceCommitResult> {
   const { name, maintenance } = await readDatabaseNames(connection)
   const finishCommit = async (keptAs: string, previousProblems: readonly string[] = []): Promise<InPlaceCommitResult> => {
     const warnings = (await withClient(connection, {}, listIncompleteObjects)).filter((what) => !previousProblems.includes(what))
@@ -257,7 +262,7 @@ async function commitStagingDatabase(connection: string, manifest: Manifest, con
   const kept = appendIdentifierSuffix(name, `_pre_restore_${formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_')}`)
   await withClient(connection, { database: maintenance }, async (client) => {
     const { rows } = await client.query<{ oid: string }>('select oid::text as oid from pg_database where datname = $1', [staging])
-    if (rows[0] && oid !== undefined && rows[0].oid !== oid) throw stagingReplacedError(staging)
+    if (rows[0] && stagedId !== undefined && rows[0].oid !== stagedId) throw stagingReplacedError(staging)
     if (!rows[0])
       throw new HoldfastError('NOT_FOUND', `Cannot put the restored database in place: ${staging} is missing`, {
         object: staging,
@@ -265,7 +270,7 @@ async function commitStagingDatabase(connection: string, manifest: Manifest, con
       })
   })
   const previousProblems = await withClient(connection, {}, listIncompleteObjects)
-  await swapDatabaseNames({ connection, maintenance, live: name, aside: staging, kept, ...(oid !== undefined && { oid }) })
+  await swapDatabaseNames({ connection, maintenance, live: name, aside: staging, kept, ...(stagedId !== undefined && { oid: stagedId }) })
   return finishCommit(kept, previousProblems)
 }
 

@@ -10,7 +10,7 @@ import { quoteIdentifier } from '../../postgres/sql.ts'
 import { type DatabaseInfo, readDatabaseInfo } from './database-info.ts'
 import type { ResolvedLogicalConfig } from './programs.ts'
 
-type PreflightCheck = PreflightResult['findings'][number]
+type PreflightCheck = PreflightResult['checks'][number]
 
 /**
  * Checks the parts, table selection, privileges, extensions and collations of a source. Also returns the versions and a size estimate in
@@ -30,7 +30,7 @@ export async function preflightDatabase(
     const facts = await readDatabaseInfo(client)
     requirePgDumpVersion(config, dump, facts)
     const relations = (await listRelations(client, config)).filter(({ ofExtension }) => !ofExtension)
-    const findings = [
+    const checks = [
       checkParts(config),
       await checkMinorRelease(client, dump, facts),
       await checkSelection(client, config),
@@ -45,7 +45,7 @@ export async function preflightDatabase(
     return {
       versions: collectVersions(facts, dump),
       estimateBytes: relations.reduce((sum, { bytes }) => sum + bytes, 0),
-      findings: findings.filter((finding): finding is PreflightCheck => finding !== undefined),
+      checks: checks.filter((check): check is PreflightCheck => check !== undefined),
     }
   })
 }
@@ -157,7 +157,7 @@ function checkRolePasswords({ parts }: ResolvedLogicalConfig, facts: DatabaseInf
     name: 'role passwords',
     ok: facts.superuser,
     required: false,
-    report: 'byCapture',
+    report: 'byBackup',
     detail: facts.superuser ? 'carried' : 'they are not backed up, because only a superuser may read them',
     next: 'keep the passwords of roles elsewhere, or back up as a superuser',
   }
@@ -176,7 +176,7 @@ function checkStandby(facts: DatabaseInfo, relations: Relation[]): PreflightChec
     name: 'replica',
     ok: lacking === undefined,
     required: false,
-    report: 'byCapture',
+    report: 'byBackup',
     detail: lacking ?? 'the source is a replica, which may cancel long queries',
     next: 'set hot_standby_feedback or max_standby_streaming_delay on the replica',
   }

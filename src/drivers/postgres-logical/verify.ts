@@ -17,11 +17,11 @@ import { startScratchInstance } from './restore.ts'
 import { runAllOrStop } from './run-concurrently.ts'
 
 /**
- * `restore` compares row counts. `full` also compares digests and definitions, and runs pg_amcheck. `assertions` are the user's SQL checks.
+ * `restore` compares row counts. `full` also compares digests and definitions, and runs pg_amcheck. `checks` are the user's SQL checks.
  */
 export interface LogicalVerifyOptions {
   depth: 'restore' | 'full'
-  assertions: readonly UserDefinedCheck[]
+  checks: readonly UserDefinedCheck[]
 }
 
 /**
@@ -42,7 +42,7 @@ export async function verifyDatabase(
     options.depth === 'full'
       ? await compareWithAmcheck(config, context, target, compare)
       : [await compare(context).catch(reportAsUnreadable(context.signal)), undefined]
-  const own = await runUserChecks(target.connection, options.assertions, context.signal)
+  const own = await runUserChecks(target.connection, options.checks, context.signal)
   return [started, ...compared, ...own, ...(damage ? [damage] : [])]
 }
 
@@ -106,7 +106,7 @@ export async function checkContent(
   snapshot?: string,
 ): Promise<VerificationCheck[]> {
   const expected = manifest.content
-  if (!expected && manifest.adopted) return [await checkReadable(context, target, depth)]
+  if (!expected && manifest.imported) return [await checkReadable(context, target, depth)]
   if (!expected) return [{ name: 'content', ok: false, expected: 'recorded in the manifest', actual: 'not recorded' }]
   context.onProgress({ phase: 'compare' })
   if (depth === 'full') return compareDumps(config, context, { manifest, expected, connection: target.connection, snapshot })
@@ -156,16 +156,16 @@ async function compareDumps(
   }
   const printed = { postgresql: facts.version, pg_dump: await readProgramVersion(join(config.binDir, 'pg_dump'), signal) }
   const other = Object.entries(printed).find(([name, version]) => !isSameMajorVersion(manifest.versions[name], version))
-  const assertions = compareContent(
+  const checks = compareContent(
     expected,
     { ...omitUnlistedEmptyTables(expected, actual), ...(other && { schema: '' }) },
     { sequences: 'equal' },
   )
-  if (!other) return assertions
+  if (!other) return checks
   // Major versions print some definitions differently, so their schema hashes are not comparable.
   const [name, version] = other
   const taken = `printed by ${name} ${manifest.versions[name]}`
-  return [...assertions, { name: 'definitions (not compared)', ok: true, expected: taken, actual: `printed by ${name} ${version}` }]
+  return [...checks, { name: 'definitions (not compared)', ok: true, expected: taken, actual: `printed by ${name} ${version}` }]
 }
 
 const isSameMajorVersion = (one: string | undefined, other: string): boolean =>

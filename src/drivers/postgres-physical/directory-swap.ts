@@ -28,7 +28,7 @@ export interface DirectorySwapRequest {
   /** Throws if the cluster differs from the confirmed fingerprint. */
   confirmed(): Promise<void>
   /** Throws if this attempt is stale. */
-  stillWanted?(): Promise<void>
+  requireCurrent?(): Promise<void>
 }
 
 export interface DirectorySwapResult {
@@ -61,7 +61,7 @@ export async function swapDataDirectory(
         },
       )
     context.onProgress({ phase: 'stop the server' })
-    await request.stillWanted?.()
+    await request.requireCurrent?.()
     await stopServer(cluster, context.signal)
     // Check again, because another attempt may have done the swap while this attempt was suspended.
     if (!(await hasInode(dataDir, inode))) await renameIntoPlace(dataDir, stagedDataDir, kept)

@@ -53,7 +53,7 @@ export interface PhysicalDriver extends SourceDriver {
    */
   expirePoint(label: string): Promise<void>
   dependentsOf(label: string): Promise<string[]>
-  discardCapture(context: DriverContext, id: string, published: readonly string[]): Promise<void>
+  discardBackup(context: DriverContext, id: string, published: readonly string[]): Promise<void>
   /**
    * Removes WAL older than the newest `keepFulls` full backups, except the WAL that older backups need to become consistent. By default,
    * removes only WAL older than the oldest backup, so that every recovery point can still reach its restore point.
@@ -127,23 +127,23 @@ export function createPostgresPhysical(config: PhysicalSourceConfig, connection:
     place: describeLiveCluster(config, config.host, connection),
     engine,
     restoring: prepareRestore,
-    assertions: config.verify.checks.map(({ name, sql }) => ({ name: name ?? sql, sql })),
+    checks: config.verify.checks.map(({ name, sql }) => ({ name: name ?? sql, sql })),
   })
   const inPlaceHint = explainNoInPlaceRestore(config)
 
   return {
     kind: 'postgres-physical',
-    capabilities: { pointInTime: true, incremental: true, hostBound: true, parts: false, choices: ['to'] },
+    capabilities: { pointInTime: true, incremental: true, hostBound: true, parts: false, restoreOptions: ['to'] },
     mark: (_, label) => markWalPosition(connection, label),
     preflight: ({ signal }) => preflightPhysical(config, connection, engine, signal),
-    async capture(context, request, sink) {
+    async backup(context, request, sink) {
       const { binDir: programs } = await resolveDumpPrograms({ binDir }, connection)
       return takePhysicalBackup({ ...backupSetup, binDir: programs }, context, request, sink)
     },
-    adoption: createImporter(backupSetup),
+    importer: createImporter(backupSetup),
     restore: async (context, manifest, source, options) =>
       restorePhysical(await prepareRestore(manifest, source), context, manifest, options),
-    ...(inPlaceHint === undefined ? { live } : { notLive: inPlaceHint }),
+    ...(inPlaceHint === undefined ? { inPlace: live } : { inPlaceHint }),
     async verify(context, manifest, target, verifying) {
       return verifyPhysical({ binDir: await resolveBinDir(manifest), osUser }, context, manifest, target, verifying)
     },
@@ -153,7 +153,7 @@ export function createPostgresPhysical(config: PhysicalSourceConfig, connection:
       await expireWal()
     },
     dependentsOf: (label) => engine.dependentsOf(label),
-    async discardCapture(context, id, published) {
+    async discardBackup(context, id, published) {
       await removeLeftoverWalDirs({ engine, scratchDir }, id)
       await discardBackups(engine, context, id, published)
     },

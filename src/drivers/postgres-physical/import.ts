@@ -9,7 +9,7 @@ type ImportSetup = Omit<PhysicalBackupSetup, 'binDir'>
 export function createImporter(setup: ImportSetup): BackupImporter {
   const { engine } = setup
   return {
-    async find(_, from, known, own = known) {
+    async scan(_, from, known, own = known) {
       const otherStanza = from.find((name) => name !== engine.stanza)
       if (otherStanza !== undefined)
         throw new HoldfastError('INPUT_INVALID', `Cannot import the stanza ${otherStanza}: this source has the stanza ${engine.stanza}`, {
@@ -18,7 +18,7 @@ export function createImporter(setup: ImportSetup): BackupImporter {
         })
       return classifyBackups(engine, await engine.info(), { known, own })
     },
-    take: (_context: DriverContext, backup, _id, sink) => importBackup(setup, backup, sink),
+    import: (_context: DriverContext, backup, _id, sink) => importBackup(setup, backup, sink),
   }
 }
 
@@ -70,7 +70,7 @@ function describeBackup({ label, type, startedAt, stoppedAt, sizeBytes, pageErro
     createdAt: startedAt,
     completedAt: stoppedAt,
     description: `imported from ${from}`,
-    tags: ['adopted'],
+    tags: ['imported'],
     sizeBytes,
     warnings: [
       'nobody measured the contents of the source at that time, so a verification cannot compare them',

@@ -45,7 +45,7 @@ export interface PhysicalInPlaceSetup {
   /** The engine as configured on this host. */
   engine: Pick<RestoreEngine, 'archive' | 'hasWal' | 'tablespaces' | 'serveWal'>
   restoring(manifest: Manifest, source: ArtifactSource): Promise<PhysicalRestoreSetup>
-  assertions: readonly UserDefinedCheck[]
+  checks: readonly UserDefinedCheck[]
 }
 
 /** File in the staging directory that stores the `InPlaceRecoveryTarget`. */
@@ -71,14 +71,14 @@ export function createInPlaceRestore(setup: PhysicalInPlaceSetup): InPlaceRestor
       await rejectTablespaces(setup.engine, manifest)
       await planInPlaceRecovery(setup.engine, manifest, toRestoreTarget(choice))
     },
-    restoreAside: (context, manifest, source, given) => stageRestore(setup, context, manifest, source, given?.choice),
-    async swap(manifest, confirm, made = '', filling) {
+    stage: (context, manifest, source, given) => stageRestore(setup, context, manifest, source, given?.choice),
+    async commit(manifest, confirm, made = '', filling) {
       const cluster = setup.place
       const context = filling?.context ?? NO_PROGRESS_CONTEXT
       const request = {
         made,
         confirmed: () => requireConfirmedCluster(cluster, manifest, confirm),
-        stillWanted: async () => filling?.stillWanted?.(),
+        requireCurrent: async () => filling?.requireCurrent?.(),
       }
       const workDir = join(getStagingDir(cluster.dataDir, made), 'engine')
       const done = await withWalDelivery(setup.engine, { workDir, signal: context.signal }, (signal) =>
@@ -86,7 +86,7 @@ export function createInPlaceRestore(setup: PhysicalInPlaceSetup): InPlaceRestor
       )
       return finishRestore(setup, cluster, made, done, context)
     },
-    async removeAside(manifest) {
+    async rollback(manifest) {
       await rollBackSwap(setup.place, NO_PROGRESS_CONTEXT)
       await removeStagingDirs(setup.place, manifest)
     },
@@ -124,7 +124,7 @@ async function stageRestore(
   manifest: Manifest,
   source: ArtifactSource,
   choice: DriverRestoreOptions | undefined,
-): Promise<{ database: string; oid: string; bytes: number }> {
+): Promise<{ database: string; stagedId: string; bytes: number }> {
   const cluster = setup.place
   const { dataDir, osUser } = cluster
   await mkdir(dirname(dataDir), { recursive: true, mode: 0o755 })
@@ -145,7 +145,7 @@ async function stageRestore(
     const restoreCommand = guard(fromArchive, { elsewhere: true })
     await configureStagedCluster(dir, dataDir, { stop, timeline, restoreCommand }, osUser)
     await writeDurably(join(dir, RECOVERY_TARGET_FILE), JSON.stringify(recoveryTarget))
-    return { database: dataDir, oid: `${basename(dir)}/${(await stat(join(dir, 'data'))).ino}`, bytes: restored.bytes }
+    return { database: dataDir, stagedId: `${basename(dir)}/${(await stat(join(dir, 'data'))).ino}`, bytes: restored.bytes }
   } catch (error) {
     await destroyInstance(dir).catch(() => {})
     throw error
@@ -153,13 +153,13 @@ async function stageRestore(
 }
 
 async function verifyStagedCluster(
-  { assertions }: PhysicalInPlaceSetup,
+  { checks }: PhysicalInPlaceSetup,
   by: Pick<PhysicalRestoreSetup, 'binDir' | 'osUser'>,
   context: DriverContext,
   manifest: Manifest,
   target: Parameters<typeof verifyPhysical>[3],
 ): Promise<void> {
-  const found = await verifyPhysical(by, context, manifest, target, { depth: 'restore', assertions })
+  const found = await verifyPhysical(by, context, manifest, target, { depth: 'restore', checks })
   const failed = found.filter(({ ok }) => !ok)
   if (failed.length === 0) return
   throw new HoldfastError(
@@ -243,8 +243,8 @@ async function finishRestore(
 async function checkRelocatedTablespaces(dataDir: string): Promise<string[]> {
   const found = await readdir(join(dataDir, 'pg_tblspc'))
   return found.map(
-    (oid) =>
-      `the tablespace ${oid}, which was created after the backup, is now inside the data directory, and pgBackRest refuses that: create another one, move its tables there, and drop it`,
+    (stagedId) =>
+      `the tablespace ${stagedId}, which was created after the backup, is now inside the data directory, and pgBackRest refuses that: create another one, move its tables there, and drop it`,
   )
 }
 

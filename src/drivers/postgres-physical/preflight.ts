@@ -7,7 +7,7 @@ import { type Client, withClient } from '../../postgres/client.ts'
 import { checkArchiveHealth, readArchiveHealth } from './archiver.ts'
 import type { EngineInfo, PhysicalEngine } from './engine.ts'
 
-type PreflightCheck = PreflightResult['findings'][number]
+type PreflightCheck = PreflightResult['checks'][number]
 
 export async function preflightPhysical(
   config: PhysicalSourceConfig,
@@ -21,7 +21,7 @@ export async function preflightPhysical(
     const command = `pgbackrest --config=${config.pgbackrestConfig} --stanza=${config.stanza} archive-push %p`
     const rpo = config.objectives?.rpo
     const rpoSeconds = rpo === undefined ? undefined : parseDurationSeconds(rpo)
-    const findings: PreflightCheck[] = [
+    const checks: PreflightCheck[] = [
       ...checkArchiveHealth(await readArchiveHealth(client), { command, ...(rpoSeconds === undefined ? {} : { rpoSeconds }) }),
       checkStanza(info, server.systemId, config.stanza),
       checkDataChecksums(server.checksums),
@@ -32,7 +32,7 @@ export async function preflightPhysical(
     return {
       versions: { postgresql: server.version, [engine.kind]: version, ...(await readContentVersions(client)) },
       estimateBytes: server.bytes,
-      findings,
+      checks,
     }
   })
 }

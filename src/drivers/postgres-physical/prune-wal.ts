@@ -60,7 +60,7 @@ export async function findBases(
  * that time to find the start of the window.
  */
 function toArchivedBackup(points: WalRetentionRequest['points']): (backup: EngineBackup) => ArchivedBackup {
-  const bases = new Map(points.filter(({ sound }) => sound).map(({ manifest }) => [labelOf(manifest), manifest.completedAt]))
+  const bases = new Map(points.filter(({ usable }) => usable).map(({ manifest }) => [labelOf(manifest), manifest.completedAt]))
   return (backup) => {
     const completedAt = bases.get(backup.label)
     const { type, needs, stoppedAt } = backup

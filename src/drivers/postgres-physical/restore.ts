@@ -157,7 +157,7 @@ async function buildInstance(
     if (shouldPromote && stopped.paused) await promoteRestoredInstance(connection, signal)
     return found
   })
-  const target = { kind: to ? ('beside' as const) : ('scratch' as const), dir, connection, database: setup.database }
+  const target = { kind: to ? ('new-instance' as const) : ('scratch' as const), dir, connection, database: setup.database }
   return { restored: { target, stoppedAt, bytes: manifest.sizeBytes }, engine, stop, timeline: followed, ownWal, guard }
 }
 

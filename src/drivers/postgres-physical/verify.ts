@@ -26,7 +26,7 @@ export interface PhysicalVerifySetup {
 }
 export interface PhysicalVerifyOptions {
   depth: 'restore' | 'full'
-  assertions: readonly UserDefinedCheck[]
+  checks: readonly UserDefinedCheck[]
 }
 
 /**
@@ -47,7 +47,7 @@ export async function verifyPhysical(
     ...(collations.ok ? [] : [informationalCheck(collations)]),
     ...(await checkReplayPosition(manifest, target)),
     ...(await checkContents(setup, context, manifest, target)),
-    ...(await runUserChecks(target.connection, options.assertions, context.signal)),
+    ...(await runUserChecks(target.connection, options.checks, context.signal)),
   ]
   return options.depth === 'full' ? [...found, ...(await checkPagesAndIndexes(setup, context, target, collations))] : found
 }
@@ -88,7 +88,7 @@ async function checkReplayPosition(manifest: Manifest, target: RestoredInstance)
   ]
   const reason = stop?.reason ?? 'unknown'
   // The restore has already checked a point-in-time target. The recorded position applies only to a restore without a target.
-  if (target.kind === 'beside')
+  if (target.kind === 'new-instance')
     return [...found, { name: 'replay stopped', ok: stop !== undefined, expected: 'at the target', actual: `${reason}, ${lsn}` }]
   if (consistency.restorePoint) {
     const name = `"${consistency.restorePoint}"`
@@ -122,7 +122,7 @@ async function checkContents(
   { connection, kind }: RestoredInstance,
 ): Promise<VerificationCheck[]> {
   const { content } = manifest
-  if (kind === 'beside') return []
+  if (kind === 'new-instance') return []
   if (!content) return [await checkRelationsOpen(connection)]
   return withReaders(connection, { signal }, async ({ clients: [reader] }) => {
     const client = reader as Client

@@ -18,17 +18,17 @@ export async function createDriver(
   const work: QdrantContext = { config, source, secret }
   return {
     kind: 'qdrant',
-    capabilities: { pointInTime: false, incremental: false, hostBound: false, parts: true, choices: ['parts', 'into', 'mode'] },
+    capabilities: { pointInTime: false, incremental: false, hostBound: false, parts: true, restoreOptions: ['parts', 'into', 'mode'] },
     preflight: (context) => preflight(work, context),
     snapshot: (context, request) => makeSnapshots(work, context, request),
     removeSnapshot: (context, id) => removeSnapshots(work, context, id),
-    capture: (context, request, sink) => backupCollections(work, context, request, sink),
+    backup: (context, request, sink) => backupCollections(work, context, request, sink),
     async restore(context, manifest, artifacts, { to, ...options }) {
       rejectPointInTimeTarget('a snapshot', manifest, to)
       return restoreScratch(work, context, manifest, artifacts, options)
     },
     verify: (context, manifest, target, options) => verify(work, context, manifest, target, options),
     destroy: ({ dir }) => destroyScratch(work, dir),
-    live: createInPlaceRestore(work),
+    inPlace: createInPlaceRestore(work),
   }
 }

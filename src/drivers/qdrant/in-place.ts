@@ -53,13 +53,13 @@ export function createInPlaceRestore(work: QdrantContext): InPlaceRestore {
         for (const collection of selectCollectionsToRestore(manifest, choice))
           await requireCompatibleTarget(nodes, manifest, choice, { collection, collections })
       }),
-    restoreAside: (context, manifest, source, place) => stageCollections(work, { context, manifest, source }, place),
-    swap: (manifest, confirm, oid, filling) =>
+    stage: (context, manifest, source, place) => stageCollections(work, { context, manifest, source }, place),
+    commit: (manifest, confirm, stagedId, filling) =>
       withNodes(work, filling?.context.signal, async (nodes) => {
         requireSameServer(await computeFingerprint(work, nodes), confirm)
-        return commitCollections(work, nodes, manifest, oid, filling)
+        return commitCollections(work, nodes, manifest, stagedId, filling)
       }),
-    removeAside: (manifest, place) => removeStagedCollections(work, manifest, place),
+    rollback: (manifest, place) => removeStagedCollections(work, manifest, place),
   }
 }
 
@@ -187,11 +187,11 @@ async function commitCollections(
   work: QdrantContext,
   nodes: QdrantNodes,
   manifest: Manifest,
-  oid: string | undefined,
+  stagedId: string | undefined,
   given: LiveFilling | undefined,
 ): Promise<InPlaceCommitResult> {
   if (!given) throw new HoldfastError('INPUT_INVALID', 'Cannot finish the restore: it needs the repository', { object: manifest.id })
-  const plan = decodePlan(oid)
+  const plan = decodePlan(stagedId)
   const swapping: CommitState = {
     work,
     nodes,

@@ -12,7 +12,7 @@ import {
 } from './collections.ts'
 import { type QdrantContext, type QdrantNodes, type QdrantServer, withNodes } from './client.ts'
 
-type PreflightCheck = PreflightResult['findings'][number]
+type PreflightCheck = PreflightResult['checks'][number]
 
 export async function preflight(work: QdrantContext, context: DriverContext): Promise<PreflightResult> {
   context.onProgress({ phase: 'preflight' })
@@ -24,7 +24,7 @@ export async function preflight(work: QdrantContext, context: DriverContext): Pr
     const names = selectCollections(work.config, all, aliases)
     const infos: { name: string; info: CollectionInfo }[] = []
     for (const name of names) infos.push({ name, info: await collectionInfo(first, name) })
-    const findings = [
+    const checks = [
       await checkNodes(nodes, names),
       ...(await checkNodeVersions(nodes, version)),
       checkNamedCollections(work, all, aliases),
@@ -35,7 +35,7 @@ export async function preflight(work: QdrantContext, context: DriverContext): Pr
     return {
       versions: { qdrant: version },
       estimateBytes: infos.reduce((sum, { info }) => sum + estimateCollectionBytes(info), 0),
-      findings: findings.filter((finding): finding is PreflightCheck => finding !== undefined),
+      checks: checks.filter((check): check is PreflightCheck => check !== undefined),
     }
   })
 }

@@ -39,7 +39,7 @@ export async function stageCollections(
   work: QdrantContext,
   filling: CollectionLoadContext,
   place?: StagingTarget,
-): Promise<{ database: string; oid: string; bytes: number }> {
+): Promise<{ database: string; stagedId: string; bytes: number }> {
   const { context, manifest } = filling
   const choice = place?.choice ?? {}
   const tag = getRunTag(manifest, place)
@@ -66,7 +66,7 @@ export async function stageCollections(
       }).catch(() => {})
       throw error
     }
-    return { database: plan.map(({ final }) => final).join(', '), oid: encodePlan(plan), bytes: manifest.sizeBytes }
+    return { database: plan.map(({ final }) => final).join(', '), stagedId: encodePlan(plan), bytes: manifest.sizeBytes }
   })
 }
 
@@ -106,7 +106,7 @@ async function stageCollection(
   const made = () => changeAliases(server, [{ create_alias: { collection_name: name, alias_name: stagingPrefix(tag) } }])
   if (from === 'export') await loadFromExport(filling, collection, server, { name, ...(name === choice.into && { made }) })
   else await loadFromSnapshots(filling, collection, { name, file: uploadName(tag), serverOf: () => server })
-  const assertions = await compareCollection(server, {
+  const checks = await compareCollection(server, {
     collection,
     name,
     expected: getExpectedFacts(manifest, collection, from),
@@ -116,7 +116,7 @@ async function stageCollection(
     batchSize: work.config.export.batchSize,
     onPoints: (points) => context.onProgress({ phase: `compare ${collection}`, parts: points }),
   })
-  const failed = assertions.filter(({ ok }) => !ok)
+  const failed = checks.filter(({ ok }) => !ok)
   if (failed.length === 0) return
   throw new HoldfastError('VERIFY_FAILED', failed.map((one) => `${one.name}: expected ${one.expected}, found ${one.actual}`).join('; '), {
     object: `${manifest.source}/${manifest.id}`,
@@ -225,10 +225,10 @@ function planCollection(
 const isAliased = (collection: string, targets: readonly string[], collections: readonly string[]): boolean =>
   targets.length > 0 && collections.includes(collection)
 
-/** Serializes the plan for the `oid` argument of the commit step. */
+/** Serializes the plan for the `stagedId` argument of the commit step. */
 const encodePlan = (plan: readonly CollectionPlan[]): string => JSON.stringify(plan)
 
-export function decodePlan(oid: string | undefined): CollectionPlan[] {
-  if (oid !== undefined) return JSON.parse(oid) as CollectionPlan[]
+export function decodePlan(stagedId: string | undefined): CollectionPlan[] {
+  if (stagedId !== undefined) return JSON.parse(stagedId) as CollectionPlan[]
   throw new HoldfastError('INPUT_INVALID', 'Cannot finish the restore: no collection was restored', { object: 'oid' })
 }

@@ -12,7 +12,7 @@ import { type QdrantContext, type QdrantServer, withServer } from './client.ts'
 
 export interface QdrantVerifyOptions {
   depth: 'restore' | 'full'
-  assertions: readonly UserDefinedCheck[]
+  checks: readonly UserDefinedCheck[]
 }
 
 export async function verify(
@@ -20,7 +20,7 @@ export async function verify(
   context: DriverContext,
   manifest: Manifest,
   { dir }: Pick<RestoredInstance, 'dir'>,
-  { depth, assertions }: QdrantVerifyOptions,
+  { depth, checks }: QdrantVerifyOptions,
 ): Promise<VerificationCheck[]> {
   const scratch = await readScratch(dir)
   if (!scratch) return [{ name: 'engine', ok: false, expected: 'a restored point', actual: `nothing was restored by way of ${dir}` }]
@@ -43,7 +43,7 @@ export async function verify(
       })
       results.push(...compared)
     }
-    for (const assertion of assertions) results.push(await runUserCheck(server, scratch, assertion))
+    for (const check of checks) results.push(await runUserCheck(server, scratch, check))
     return results
   })
 }
@@ -83,18 +83,18 @@ async function readSampleFile(dir: string, collection: string): Promise<QdrantPo
 async function runUserCheck(
   server: QdrantServer,
   { collections }: QdrantScratchRecord,
-  assertion: UserDefinedCheck,
+  check: UserDefinedCheck,
 ): Promise<VerificationCheck> {
-  const collection = String(assertion['collection'])
+  const collection = String(check['collection'])
   const name = collections[collection]
-  const { expected, ask } = createUserCheck(assertion)
+  const { expected, ask } = createUserCheck(check)
   try {
     const actual = name === undefined ? `no collection ${collection} was restored` : await ask(server, name)
-    return { name: assertion.name, ok: actual === expected, expected, actual }
+    return { name: check.name, ok: actual === expected, expected, actual }
   } catch (error) {
     // A failed request fails the check.
     if (server.signal?.aborted || !(error instanceof HoldfastError)) throw error
-    return { name: assertion.name, ok: false, expected, actual: messageOf(error) }
+    return { name: check.name, ok: false, expected, actual: messageOf(error) }
   }
 }
 
@@ -103,14 +103,14 @@ interface UserCheck {
   ask(server: QdrantServer, name: string): Promise<string>
 }
 
-function createUserCheck(assertion: UserDefinedCheck): UserCheck {
-  if (assertion['point'] !== undefined) return createPayloadCheck(assertion)
-  const { atLeast = 1, atMost } = assertion as { atLeast?: number; atMost?: number }
+function createUserCheck(check: UserDefinedCheck): UserCheck {
+  if (check['point'] !== undefined) return createPayloadCheck(check)
+  const { atLeast = 1, atMost } = check as { atLeast?: number; atMost?: number }
   const expected = `${atLeast} ${atMost === undefined ? 'points or more' : `to ${atMost} points`}`
   return {
     expected,
     async ask(server, name) {
-      const count = await exactCount(server, name, assertion['filter'] as Record<string, unknown> | undefined)
+      const count = await exactCount(server, name, check['filter'] as Record<string, unknown> | undefined)
       return count >= atLeast && count <= (atMost ?? count) ? expected : `${count} points`
     },
   }

@@ -22,7 +22,7 @@ export async function createDriver(
   const cluster: RaftContext = { config, source, ...(archive && { archive }) }
   return {
     kind: 'raft-cluster',
-    capabilities: { pointInTime: true, incremental: false, hostBound: true, parts: false, choices: ['to'] },
+    capabilities: { pointInTime: true, incremental: false, hostBound: true, parts: false, restoreOptions: ['to'] },
     preflight: (context) => preflight(cluster, context),
     snapshot: (context, request) => createStagedSnapshot(cluster, context, request),
     async removeSnapshot(context, id) {
@@ -33,13 +33,13 @@ export async function createDriver(
       const { node, metrics } = await waitForLeader(config, signal)
       return { leader: node.name, index: String(metrics.appliedIndex), entries: String(metrics.totalEntries) }
     },
-    capture: (context, request, sink) => uploadBackup(cluster, context, request, sink),
+    backup: (context, request, sink) => uploadBackup(cluster, context, request, sink),
     restore(context, manifest, artifacts, { dir, to, choice }) {
       const until = to ?? (choice?.to === undefined ? undefined : { time: choice.to })
       return restore(cluster, context, manifest, artifacts, { dir, ...(until && { to: until }) })
     },
     verify: (context, manifest, target, options) => verify(cluster, context, manifest, target, options),
-    live: createInPlaceRestore(cluster),
+    inPlace: createInPlaceRestore(cluster),
     async plan(to, manifests) {
       const base = await selectBaseBackup(cluster, to, manifests)
       return { label: base.id, timeline: 1, pointId: base.id }

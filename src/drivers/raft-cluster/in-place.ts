@@ -52,15 +52,15 @@ export function createInPlaceRestore(origin: RaftContext): InPlaceRestore {
       if (!origin.config.provision || (await getShellError(first)) === undefined)
         await requireSpace(await requireFirstNode(origin), manifest.sizeBytes)
     },
-    restoreAside: (context, manifest, source, place) => stageRestore(origin, context, manifest, source, place),
-    swap: async (manifest, confirm, oid, filling) =>
+    stage: (context, manifest, source, place) => stageRestore(origin, context, manifest, source, place),
+    commit: async (manifest, confirm, stagedId, filling) =>
       replaceCluster(
         origin,
         manifest,
-        { confirm, made: oid ?? '', confirmed: () => requireConfirmedCluster(origin, manifest, confirm) },
+        { confirm, made: stagedId ?? '', confirmed: () => requireConfirmedCluster(origin, manifest, confirm) },
         filling?.context,
       ),
-    async removeAside(manifest) {
+    async rollback(manifest) {
       await rollBackCommit(origin)
       for (const node of listNodes(origin.config)) if ((await getShellError(node)) === undefined) await removeStagingDirs(node, manifest)
     },
@@ -134,7 +134,7 @@ async function stageRestore(
   manifest: Manifest,
   source: ArtifactSource,
   given?: { dir: string; choice: DriverRestoreOptions },
-): Promise<{ database: string; oid: string; bytes: number }> {
+): Promise<{ database: string; stagedId: string; bytes: number }> {
   const { signal } = context
   await provisionNodes(origin, context, manifest, source)
   const node = await requireFirstNode(origin)
@@ -149,7 +149,7 @@ async function stageRestore(
       await replayWalOnNode(origin, context, manifest, { node, folder, dir: given.dir, to: { time: given.choice.to } })
     await setOwner(origin, node, folder, signal)
     await runOnNode(node, shellLine('sync', '-f', folder), { signal })
-    return { database: manifest.source, oid: `${node.name}/${basename(folder)}`, bytes: sumFileBytes(files) }
+    return { database: manifest.source, stagedId: `${node.name}/${basename(folder)}`, bytes: sumFileBytes(files) }
   } catch (error) {
     await removeStagingDirs(node, manifest)
     throw orCancelled(error, signal, `the restore on ${node.name}`, folder)

@@ -14,7 +14,7 @@ import {
   waitForLeader,
 } from './client.ts'
 
-type PreflightCheck = PreflightResult['findings'][number]
+type PreflightCheck = PreflightResult['checks'][number]
 
 export async function preflight(origin: RaftContext, { signal, onProgress }: DriverContext): Promise<PreflightResult> {
   onProgress({ phase: 'preflight' })
@@ -30,7 +30,7 @@ export async function preflight(origin: RaftContext, { signal, onProgress }: Dri
   return {
     versions: { engine: info.version ?? 'unknown' },
     estimateBytes: Math.max(1, await measureNodeBytes(leader, origin, signal)),
-    findings: [
+    checks: [
       checkMembers(info, listNodes(config)),
       await checkDataDir(origin, leader, signal),
       ...(await checkFollowerShells(origin, leader, signal)),

@@ -13,10 +13,10 @@ import { getArchiveName, getSegmentPattern, parseSegments } from './wal.ts'
 export async function expireSnapshots(
   { config }: RaftContext,
   { signal, onProgress }: DriverContext,
-  { keep, good, dryRun }: SnapshotRetentionRequest,
+  { keep, verified, dryRun }: SnapshotRetentionRequest,
 ): Promise<SnapshotExpiry> {
-  const verifiedDigests = new Set(good.map((manifest) => getSnapshotDigest(manifest)))
-  const found: SnapshotExpiry = { removed: 0, unproved: 0 }
+  const verifiedDigests = new Set(verified.map((manifest) => getSnapshotDigest(manifest)))
+  const found: SnapshotExpiry = { removed: 0, unverified: 0 }
   for (const node of listNodes(config)) {
     onProgress({ phase: `snapshots on ${node.name}` })
     // Skip unreachable nodes until the next run. The cluster may be running without them.
@@ -25,7 +25,7 @@ export async function expireSnapshots(
     for (const name of await listOldSnapshots(node, folder, parseDurationSeconds(keep), signal)) {
       const files = parseListing(await runLongOnNode(node, listingScript(folder, name), { signal }))
       const isVerified = verifiedDigests.has(digestFiles(files))
-      if (!isVerified) found.unproved += 1
+      if (!isVerified) found.unverified += 1
       else if (!dryRun) await runOnNode(node, shellLine('rm', '-rf', '--', `${folder}/${name}`), { signal })
       if (isVerified) found.removed += 1
     }

@@ -21,7 +21,7 @@ import { type ScratchClusterConfig, startScratchNode } from './scratch.ts'
 
 export interface RaftVerifyOptions {
   depth: 'restore' | 'full'
-  assertions: readonly UserDefinedCheck[]
+  checks: readonly UserDefinedCheck[]
 }
 
 export async function verify(
@@ -29,18 +29,18 @@ export async function verify(
   context: DriverContext,
   manifest: Manifest,
   { dir }: RestoredInstance,
-  { assertions }: RaftVerifyOptions,
+  { checks }: RaftVerifyOptions,
 ): Promise<VerificationCheck[]> {
   const found = [
     ...(await checkFiles(config, context, manifest, restoredDataDir(dir))),
     await checkEngineChecksums(config, context, restoredDataDir(dir)),
   ]
-  if (!config.scratch) return [...found, NOT_STARTED, ...assertions.map(({ name }) => skippedUserCheck(name))]
+  if (!config.scratch) return [...found, NOT_STARTED, ...checks.map(({ name }) => skippedUserCheck(name))]
   const node = await tryStartNode(config, context, dir)
-  if (!('alone' in node)) return [...found, node.red, ...assertions.map(({ name }) => ({ ...node.red, name }))]
+  if (!('alone' in node)) return [...found, node.red, ...checks.map(({ name }) => ({ ...node.red, name }))]
   found.push({ name: 'node', ok: true, expected: 'it starts on a copy and leads', actual: 'it starts on a copy and leads' })
   found.push(await checkEntryCount(node.alone, context, manifest))
-  for (const assertion of assertions) found.push(await runUserCheck(node.alone, context, assertion))
+  for (const check of checks) found.push(await runUserCheck(node.alone, context, check))
   return found
 }
 

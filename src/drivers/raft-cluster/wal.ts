@@ -98,7 +98,7 @@ async function openRepositoryArchive(
     async fetch(segment, into, signal) {
       const path = join(into, segment.name)
       const { found, instead } = await readWalWithFallback(archive, (place) => fetchWal(place, segment.name, path, signal))
-      if (instead) damaged.push(`${instead.why}; it was read from ${instead.place.copyIn ?? 'its own repository'}`)
+      if (instead) damaged.push(`${instead.why}; it was read from ${instead.replica.copyIn ?? 'its own repository'}`)
       if (found) return
       throw new HoldfastError('TARGET_OUT_OF_RANGE', `${segment.name} was removed from ${name} meanwhile`, { object: segment.name })
     },

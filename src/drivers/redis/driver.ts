@@ -22,18 +22,18 @@ export async function createDriver(
       incremental: false,
       hostBound: config.fetch === 'folder',
       parts: true,
-      choices: ['parts', 'into', 'mode'],
+      restoreOptions: ['parts', 'into', 'mode'],
     },
     preflight: (context) => preflight(work, context),
     snapshot: (context, request) => createSnapshot(work, context, request),
     removeSnapshot: (_, id) => removeSnapshot(work, id),
-    capture: (context, request, sink) => backupServer(work, context, request, sink),
+    backup: (context, request, sink) => backupServer(work, context, request, sink),
     async restore(context, manifest, source, { to, ...options }) {
       rejectPointInTimeTarget('an RDB', manifest, to)
       return restoreScratch(config, context, manifest, source, options)
     },
     verify: (context, manifest, target, options) => verify(config, context, manifest, target, options),
     destroy: ({ dir }) => destroyScratch(dir),
-    live: createInPlaceRestore(work),
+    inPlace: createInPlaceRestore(work),
   }
 }

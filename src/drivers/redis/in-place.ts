@@ -37,17 +37,17 @@ export function createInPlaceRestore(work: RedisContext): InPlaceRestore {
         await selectStrategy(choice).check(client, manifest)
       })
     },
-    restoreAside: (context, manifest, source, place) =>
-      selectStrategy(place?.choice ?? {}).restoreAside(context, manifest, source, place?.dir ?? defaultRestoreDir(work, manifest.id)),
-    swap: (manifest, confirm, oid, filling) =>
+    stage: (context, manifest, source, place) =>
+      selectStrategy(place?.choice ?? {}).stage(context, manifest, source, place?.dir ?? defaultRestoreDir(work, manifest.id)),
+    commit: (manifest, confirm, stagedId, filling) =>
       selectStrategy(filling?.choice ?? {}).swap(
         filling?.context ?? { signal: new AbortController().signal, onProgress: () => {} },
         { manifest, confirm },
-        { oid, dir: filling?.dir ?? defaultRestoreDir(work, manifest.id) },
+        { stagedId, dir: filling?.dir ?? defaultRestoreDir(work, manifest.id) },
         filling?.source,
       ),
-    removeAside: (manifest, place) =>
-      selectStrategy(place?.choice ?? {}).removeAside(manifest, place?.dir ?? defaultRestoreDir(work, manifest.id)),
+    rollback: (manifest, place) =>
+      selectStrategy(place?.choice ?? {}).rollback(manifest, place?.dir ?? defaultRestoreDir(work, manifest.id)),
   }
 }
 
@@ -76,7 +76,7 @@ function createPartsRestore(work: RedisContext, choice: DriverRestoreOptions) {
     },
 
     /** Imports each graph under a staging name and verifies it. */
-    async restoreAside(context: DriverContext, manifest: Manifest, source: ArtifactSource): Promise<{ database: string; bytes: number }> {
+    async stage(context: DriverContext, manifest: Manifest, source: ArtifactSource): Promise<{ database: string; bytes: number }> {
       const server = await work.server()
       const wanted = selectedGraphs(manifest)
       const users = selectUsersArtifact(manifest, choice)
@@ -126,7 +126,7 @@ function createPartsRestore(work: RedisContext, choice: DriverRestoreOptions) {
       return { database: formatAddress(server), ...(kept.length > 0 && { keptAs: kept.join(', ') }), notes }
     },
 
-    async removeAside(manifest: Manifest): Promise<void> {
+    async rollback(manifest: Manifest): Promise<void> {
       await withServer(await work.server(), async (client) => {
         for (const graph of selectedGraphs(manifest)) await removeGraph(client, stagingGraphName(manifest, graph))
       })

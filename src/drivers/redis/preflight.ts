@@ -21,7 +21,7 @@ import {
   withServer,
 } from './client.ts'
 
-type PreflightCheck = PreflightResult['findings'][number]
+type PreflightCheck = PreflightResult['checks'][number]
 type Info = Record<string, string>
 
 const MIN_SERVER_VERSION = '7.0'
@@ -39,7 +39,7 @@ export async function preflight({ config, server }: RedisContext, context: Drive
     const engine = parseEngine(info)
     requireVersions(formatAddress(endpoint), engine, programs)
     const modules = await listModules(client)
-    const findings = [
+    const checks = [
       checkNotClustered(info),
       checkReplicaLink(info),
       checkModules(config, modules),
@@ -56,7 +56,7 @@ export async function preflight({ config, server }: RedisContext, context: Drive
         ...Object.fromEntries(Object.entries(modules).map(([name, of]) => [`module ${name}`, of])),
       },
       estimateBytes: Number(info['used_memory']),
-      findings: findings.filter((finding): finding is PreflightCheck => finding !== undefined),
+      checks: checks.filter((check): check is PreflightCheck => check !== undefined),
     }
   })
 }

@@ -59,25 +59,25 @@ export function createServerRestore(work: RedisContext, choice: DriverRestoreOpt
       if (choice.mode === 'empty') await requireEmpty(client)
       await requireCanReplicate(work, client, manifest)
     },
-    restoreAside: (context: DriverContext, manifest: Manifest, source: ArtifactSource, dir: string) =>
+    stage: (context: DriverContext, manifest: Manifest, source: ArtifactSource, dir: string) =>
       stageScratchMaster(work, context, { manifest, source, dir }),
     swap: (context: DriverContext, confirmed: ConfirmedRedisRestore, place: StagedRedisRestore) =>
       commitByReplication(work, context, confirmed, place),
-    removeAside: (_: Manifest, dir: string) => abortRestore(work, dir),
+    rollback: (_: Manifest, dir: string) => abortRestore(work, dir),
   }
 }
 
 export interface StagedRedisRestore {
-  oid?: string | undefined
+  stagedId?: string | undefined
   dir: string
 }
 
-/** Starts and verifies the scratch master. Returns its replication ID as `oid`, which distinguishes it from a stale attempt's server. */
+/** Starts and verifies the scratch master. Returns its replication ID as `stagedId`, which distinguishes it from a stale attempt's server. */
 async function stageScratchMaster(
   work: RedisContext,
   context: DriverContext,
   { manifest, source, dir }: { manifest: Manifest; source: ArtifactSource; dir: string },
-): Promise<{ database: string; oid: string; bytes: number }> {
+): Promise<{ database: string; stagedId: string; bytes: number }> {
   const { config } = work
   const server = await work.server()
   const listen = await withServer(server, (client) => createReplicationLink(client, config.address))
@@ -87,14 +87,14 @@ async function stageScratchMaster(
     await startScratch({ config, dir, databases: getDatabaseCount(manifest), listen, signal: context.signal })
     requireChecksPassed(
       manifest,
-      await verify(config, context, manifest, { kind: 'live', dir, connection: '', database: '' }, { depth: 'full', assertions: [] }),
+      await verify(config, context, manifest, { kind: 'in-place', dir, connection: '', database: '' }, { depth: 'full', checks: [] }),
     )
     await withScratch(dir, async (client) => {
       // Disable active expiry, which would delete keys that the comparison expects.
       await client.call('DEBUG', 'SET-ACTIVE-EXPIRE', '0')
       await client.call('REPLICAOF', 'NO', 'ONE')
     })
-    return { database: formatAddress(server), oid: await establishReplicationId(dir), bytes: manifest.sizeBytes }
+    return { database: formatAddress(server), stagedId: await establishReplicationId(dir), bytes: manifest.sizeBytes }
   } catch (error) {
     await destroyScratch(dir)
     throw orCancelled(error, context.signal, `the restore into ${dir}`, dir)
@@ -105,7 +105,7 @@ async function commitByReplication(
   work: RedisContext,
   context: DriverContext,
   confirmed: ConfirmedRedisRestore,
-  { oid, dir }: StagedRedisRestore,
+  { stagedId, dir }: StagedRedisRestore,
 ): Promise<InPlaceCommitResult> {
   const server = await work.server()
   const address = formatAddress(server)
@@ -114,7 +114,7 @@ async function commitByReplication(
   await withServer(server, async (client) => {
     const info = await readInfo(client, 'replication')
     // A promoted server keeps its former master's ID in `master_replid2`. A match means that an earlier attempt finished the commit.
-    if (info['role'] === 'master' && oid !== undefined && info['master_replid2'] === oid) return stopReplication(client)
+    if (info['role'] === 'master' && stagedId !== undefined && info['master_replid2'] === stagedId) return stopReplication(client)
     const link = await readReplicationLink(dir).catch((error: unknown) => {
       throw new HoldfastError('NOT_FOUND', `the restored server in ${dir} does not run`, {
         object: dir,
@@ -122,7 +122,7 @@ async function commitByReplication(
         next: 'start the restore again',
       })
     })
-    if (link.role !== 'master' || (oid !== undefined && link.replid !== oid))
+    if (link.role !== 'master' || (stagedId !== undefined && link.replid !== stagedId))
       throw new HoldfastError('STORE_CONFLICT', `Cannot continue with ${dir}: another attempt of this restore replaced it`, {
         object: dir,
         next: 'start the restore again',
@@ -196,8 +196,8 @@ async function verifyLiveServer(
   }
 }
 
-function requireChecksPassed(manifest: Manifest, assertions: VerificationCheck[]): void {
-  const failed = assertions.filter(({ ok }) => !ok)
+function requireChecksPassed(manifest: Manifest, checks: VerificationCheck[]): void {
+  const failed = checks.filter(({ ok }) => !ok)
   if (failed.length === 0) return
   const details = failed.slice(0, 5).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
   throw new HoldfastError('VERIFY_FAILED', `the restored data differs from the manifest: ${details.join('; ')}`, {

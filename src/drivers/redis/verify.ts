@@ -14,7 +14,7 @@ import { destroyScratch, getDatabaseCount, makeScratch, rdbPath, resumeScratch, 
 
 export interface RedisVerifyOptions {
   depth: 'restore' | 'full'
-  assertions: readonly UserDefinedCheck[]
+  checks: readonly UserDefinedCheck[]
 }
 
 export async function verify(
@@ -22,7 +22,7 @@ export async function verify(
   context: DriverContext,
   manifest: Manifest,
   { dir }: RestoredInstance,
-  { depth, assertions }: RedisVerifyOptions,
+  { depth, checks }: RedisVerifyOptions,
 ): Promise<VerificationCheck[]> {
   const started = await checkServerStarts(config, context, manifest, dir)
   const checked = depth === 'full' ? [await checkRdbFile(config, context, manifest, dir)] : []
@@ -41,7 +41,7 @@ export async function verify(
   })
   if (typeof held === 'string') return [started, ...checked, { name: 'contents', ok: false, expected: 'readable', actual: held }]
   const expected = await getExpectedInventory(config, context, manifest, { dir, depth, engine: held.engine })
-  return [started, ...checked, ...compareInventories(expected, held.found), ...(await runUserChecks(dir, assertions))]
+  return [started, ...checked, ...compareInventories(expected, held.found), ...(await runUserChecks(dir, checks))]
 }
 
 async function checkServerStarts(
@@ -117,23 +117,23 @@ async function buildReferenceInventory(
   }
 }
 
-async function runUserChecks(dir: string, assertions: readonly UserDefinedCheck[]): Promise<VerificationCheck[]> {
+async function runUserChecks(dir: string, checks: readonly UserDefinedCheck[]): Promise<VerificationCheck[]> {
   const results: VerificationCheck[] = []
-  for (const assertion of assertions) {
-    const expected = 'cypher' in assertion ? 'true' : String(assertion['equals'])
-    const actual = await withScratch(dir, (client) => runUserQuery(client, assertion)).catch(messageOf)
-    results.push({ name: assertion.name, ok: actual === expected, expected, actual })
+  for (const check of checks) {
+    const expected = 'cypher' in check ? 'true' : String(check['equals'])
+    const actual = await withScratch(dir, (client) => runUserQuery(client, check)).catch(messageOf)
+    results.push({ name: check.name, ok: actual === expected, expected, actual })
   }
   return results
 }
 
-async function runUserQuery(client: RedisClient, assertion: UserDefinedCheck): Promise<string> {
-  const db = Number(assertion['db'] ?? 0)
-  if (assertion['cypher'] !== undefined) {
-    const rows = await queryRows(client, { db, name: String(assertion['graph']) }, String(assertion['cypher']))
+async function runUserQuery(client: RedisClient, check: UserDefinedCheck): Promise<string> {
+  const db = Number(check['db'] ?? 0)
+  if (check['cypher'] !== undefined) {
+    const rows = await queryRows(client, { db, name: String(check['graph']) }, String(check['cypher']))
     return rows.length === 1 && rows[0]?.length === 1 ? String(rows[0][0]?.[1]) : `${rows.length} rows instead of one boolean`
   }
-  const [command = '', ...words] = assertion['command'] as string[]
+  const [command = '', ...words] = check['command'] as string[]
   await client.select(db)
   const reply = await client.call(command, ...words)
   return typeof reply === 'string' || reply === null ? String(reply) : JSON.stringify(reply)

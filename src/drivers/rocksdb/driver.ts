@@ -18,18 +18,18 @@ export function createRocksdbDriver(driverOptions: RocksdbDriverOptions): Source
   const { config, source } = driverOptions
   return {
     kind: 'rocksdb',
-    capabilities: { pointInTime: false, incremental: true, hostBound: true, parts: false, sharesObjects: true, choices: ['into'] },
+    capabilities: { pointInTime: false, incremental: true, hostBound: true, parts: false, sharesObjects: true, restoreOptions: ['into'] },
     preflight: (context) => preflight(config, context),
     snapshot: (context, request) => makeCheckpoint(driverOptions, context, request),
     removeSnapshot: (_, id) => removeCheckpointDir(config, source, id),
-    capture: (context, request, sink) => backUpCheckpoint(config, context, request, sink),
+    backup: (context, request, sink) => backUpCheckpoint(config, context, request, sink),
     async restore(context, manifest, artifacts, { dir, to, choice }) {
       rejectPointInTimeTarget('a checkpoint', manifest, to)
       return restore(config, context, manifest, artifacts, { dir, ...(choice && { choice }) })
     },
     verify: (context, manifest, target, options) => verify(config, context, manifest, target, options),
     destroy: ({ dir }) => destroyInstance(dir),
-    adoption: createImporter(config),
-    live: createInPlaceRestore(config),
+    importer: createImporter(config),
+    inPlace: createInPlaceRestore(config),
   }
 }

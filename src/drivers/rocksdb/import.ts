@@ -29,8 +29,8 @@ type Metadata = z.infer<typeof metadataSchema>
 
 export function createImporter(config: RocksdbSourceConfig): BackupImporter {
   return {
-    find: (context, from, known) => scanBackups(config, context, from, known),
-    take: (context, backup, id, sink) => importBackup(config, context, backup, { id, sink }),
+    scan: (context, from, known) => scanBackups(config, context, from, known),
+    import: (context, backup, id, sink) => importBackup(config, context, backup, { id, sink }),
   }
 }
 
@@ -88,11 +88,11 @@ async function inspectBackup(config: RocksdbSourceConfig, context: DriverContext
     origin: getImportKey(id, computeDirectoryDigest(files)),
     from: folder,
     // The kind `pre_restore` is not imported, because retention would treat it as a Holdfast safety backup and prune it early.
-    kind: POINT_KINDS.find((kind) => kind === backup_type && kind !== 'pre_restore') ?? 'adopted',
+    kind: POINT_KINDS.find((kind) => kind === backup_type && kind !== 'pre_restore') ?? 'imported',
     createdAt,
     completedAt: createdAt,
     description: [description, `imported from ${folder}`].filter(Boolean).join('; '),
-    tags: [...new Set(['adopted', ...(tags ?? [])])],
+    tags: [...new Set(['imported', ...(tags ?? [])])],
     ...(schema_version != null && { schemaVersion: schema_version }),
     sizeBytes: sumFileSizes(files),
     warnings: compareWithMetadata(metadata, files, concatenated),

@@ -30,8 +30,8 @@ export function createInPlaceRestore(config: RocksdbSourceConfig): InPlaceRestor
       if (!service && applications.length === 0)
         await requireClosed(path, 'stop that program first, or set service.stop and service.start of the source')
     },
-    restoreAside: (context, manifest, source) => stageStore(config, context, manifest, source),
-    async swap(manifest, confirm, made, filling) {
+    stage: (context, manifest, source) => stageStore(config, context, manifest, source),
+    async commit(manifest, confirm, made, filling) {
       const signal = filling?.context.signal
       return swapStore(config, {
         confirm,
@@ -40,7 +40,7 @@ export function createInPlaceRestore(config: RocksdbSourceConfig): InPlaceRestor
         ...(signal && { signal }),
       })
     },
-    async removeAside(manifest) {
+    async rollback(manifest) {
       await rollBackSwap(config)
       for (const folder of await listStagingDirs(path, manifest)) await rm(folder, { recursive: true, force: true })
     },
@@ -81,7 +81,7 @@ async function stageStore(
   context: DriverContext,
   manifest: Manifest,
   source: ArtifactSource,
-): Promise<{ database: string; oid: string; bytes: number }> {
+): Promise<{ database: string; stagedId: string; bytes: number }> {
   const { path } = config
   await mkdir(dirname(path), { recursive: true })
   for (const folder of await listStagingDirs(path, manifest)) await rm(folder, { recursive: true, force: true })
@@ -92,7 +92,7 @@ async function stageStore(
     await requireVerified(config, context, manifest, folder)
     await copyOwnership(path, folder)
     await syncFileSystem(folder)
-    return { database: path, oid: `${basename(folder)}/${(await stat(folder)).ino}`, bytes: manifest.sizeBytes }
+    return { database: path, stagedId: `${basename(folder)}/${(await stat(folder)).ino}`, bytes: manifest.sizeBytes }
   } catch (error) {
     await rm(folder, { recursive: true, force: true })
     throw error

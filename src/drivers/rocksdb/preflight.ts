@@ -9,7 +9,7 @@ import { exists, listStoreFiles, statIfExists, sumFileSizes } from './store-dire
 import { listColumnFamilies, type LdbTarget, getLdbVersion, CUSTOM_COMPARATOR_HINT } from './ldb.ts'
 import { readOption } from './wal.ts'
 
-type Finding = PreflightResult['findings'][number]
+type Finding = PreflightResult['checks'][number]
 
 export async function preflight(config: RocksdbSourceConfig, { signal, onProgress }: DriverContext): Promise<PreflightResult> {
   onProgress({ phase: 'preflight' })
@@ -25,11 +25,11 @@ export async function preflight(config: RocksdbSourceConfig, { signal, onProgres
   return {
     versions: { ...application.versions, ldb: version },
     estimateBytes: await measureStoreSize(path),
-    findings: [
+    checks: [
       await checkColumnFamilies({ program: programs.ldb, db: path, signal }, config),
       ...checkLdbVersion(config, rocksdb, version),
       ...(await checkCheckpointDir(config)),
-      ...application.findings,
+      ...application.checks,
     ],
   }
 }
@@ -119,31 +119,31 @@ async function isWritable(folder: string): Promise<boolean> {
 const VERSION_TIMEOUT_MS = 30_000
 const MAX_VERSION_LENGTH = 200
 
-type StoreVersionResult = Pick<PreflightResult, 'versions' | 'findings'>
+type StoreVersionResult = Pick<PreflightResult, 'versions' | 'checks'>
 
 /**
  * Runs `storeVersion.command`, if configured, to get the version of the application that owns the store. A failure causes a warning and
  * does not stop the backup.
  */
 async function readStoreVersion({ storeVersion: setting, path }: RocksdbSourceConfig, signal: AbortSignal): Promise<StoreVersionResult> {
-  if (!setting) return { versions: {}, findings: [] }
+  if (!setting) return { versions: {}, checks: [] }
   const [program = '', ...args] = setting.command.map((word) => word.replaceAll('{path}', path))
   try {
     const { stdout } = await run({ program, args }, { signal, timeoutMs: VERSION_TIMEOUT_MS })
     const version = parseVersion(stdout)
     if (version === undefined)
       throw new HoldfastError('VERSION_UNFIT', `Cannot read the version of the store: ${program} printed nothing`, { object: program })
-    return { versions: { [setting.name]: version }, findings: [] }
+    return { versions: { [setting.name]: version }, checks: [] }
   } catch (error) {
     if (signal.aborted) throw error
-    const finding = {
+    const check = {
       name: `version of ${setting.name}`,
       ok: false,
       required: false,
       detail: `unknown: ${messageOf(error)}`,
       next: 'correct storeVersion.command of the source: it must print the version, and end with exit code 0',
     }
-    return { versions: {}, findings: [finding] }
+    return { versions: {}, checks: [check] }
   }
 }
 

@@ -33,7 +33,7 @@ export async function restore(
     const storePath = into ?? copy
     const connect = `${config.programs.ldb} --db=${quoteShellArg(storePath)} scan --max_keys=10`
     return {
-      target: { kind: into === undefined ? 'scratch' : 'beside', dir, connection: storePath, database: storePath, connect },
+      target: { kind: into === undefined ? 'scratch' : 'new-instance', dir, connection: storePath, database: storePath, connect },
       bytes: manifest.sizeBytes,
     }
   } catch (error) {

@@ -27,11 +27,11 @@ export async function verify(
   context: DriverContext,
   manifest: Manifest,
   target: RestoredInstance,
-  { depth, assertions }: RocksdbVerifyDepth & { assertions: readonly UserDefinedCheck[] },
+  { depth, checks }: RocksdbVerifyDepth & { checks: readonly UserDefinedCheck[] },
 ): Promise<VerificationCheck[]> {
   const folder = target.connection
   const found = await checkStore(config, context, manifest, folder, { depth })
-  for (const assertion of assertions) found.push(await runUserCheck(config, context, folder, assertion))
+  for (const check of checks) found.push(await runUserCheck(config, context, folder, check))
   return found
 }
 

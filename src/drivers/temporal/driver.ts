@@ -27,10 +27,10 @@ export function createTemporalDriver(config: TemporalSourceConfig, wiring: Tempo
       hostBound: false,
       parts: true,
       sharesObjects: true,
-      choices: ['parts', 'mode'],
+      restoreOptions: ['parts', 'mode'],
     },
     preflight: (context) => preflight(config, place, context),
-    capture: (context, request, sink) => backUpNamespace({ config, place, ...(limits && { limits }) }, context, request, sink),
+    backup: (context, request, sink) => backUpNamespace({ config, place, ...(limits && { limits }) }, context, request, sink),
     async restore(context, manifest, source, { dir, to, choice }) {
       rejectPointInTimeTarget('an export', manifest, to)
       if (choice?.mode)
@@ -42,6 +42,6 @@ export function createTemporalDriver(config: TemporalSourceConfig, wiring: Tempo
     },
     verify: (context, manifest, target, options) => verifyNamespace(config, context, manifest, target, options),
     destroy: ({ dir }) => destroyScratch(dir),
-    live: createInPlaceRestore(config, place, wiring),
+    inPlace: createInPlaceRestore(config, place, wiring),
   }
 }

@@ -46,11 +46,11 @@ export function createInPlaceRestore(config: TemporalSourceConfig, place: Namesp
         if (inspection)
           await requireNoConflicts(session, manifest, await readNamespaceSettings(manifest, inspection.source, wanted), choice)
       }),
-    async restoreAside(context, manifest, source, { dir, choice } = { dir: defaultScratchDir(manifest), choice: {} }) {
+    async stage(context, manifest, source, { dir, choice } = { dir: defaultScratchDir(manifest), choice: {} }) {
       try {
         const { mode: _, ...parts } = choice
         const { target, bytes } = await restoreToScratch(config, context, manifest, source, { dir, choice: parts })
-        const failedChecks = (await verifyNamespace(config, context, manifest, target, { depth: 'full', assertions: [] })).filter(
+        const failedChecks = (await verifyNamespace(config, context, manifest, target, { depth: 'full', checks: [] })).filter(
           ({ ok }) => !ok,
         )
         if (failedChecks.length === 0) return { database: place.namespace, bytes }
@@ -63,13 +63,13 @@ export function createInPlaceRestore(config: TemporalSourceConfig, place: Namesp
         await destroyScratch(dir)
       }
     },
-    async swap(manifest, confirm, _oid, filling): Promise<InPlaceCommitResult> {
+    async commit(manifest, confirm, _oid, filling): Promise<InPlaceCommitResult> {
       if (!filling) throw new HoldfastError('UNEXPECTED', 'a restore of a namespace needs the repository', { object: manifest.id })
       return withNamespaceSession(place, filling.context.signal, (session) =>
         commitRestore({ config, session, wiring, manifest, confirm, filling }),
       )
     },
-    removeAside: (manifest, { dir } = { dir: defaultScratchDir(manifest), choice: {} }) => destroyScratch(dir),
+    rollback: (manifest, { dir } = { dir: defaultScratchDir(manifest), choice: {} }) => destroyScratch(dir),
   }
 }
 

@@ -6,7 +6,7 @@ import type { TemporalSourceConfig } from './config.ts'
 import { type NamespaceEndpoint, withNamespaceSession } from '../../temporal/namespace-session.ts'
 import { readSearchAttributes, readNamespace } from './namespace.ts'
 
-type PreflightCheck = PreflightResult['findings'][number]
+type PreflightCheck = PreflightResult['checks'][number]
 
 /** Assumed average size of an uncompressed history. Runs are not measured before the backup. */
 const ESTIMATED_HISTORY_BYTES = 5000
@@ -22,7 +22,7 @@ export async function preflight(config: TemporalSourceConfig, place: NamespaceEn
     return {
       versions: { temporal: cluster.serverVersion ?? '' },
       estimateBytes: (1 + Number(count)) * ESTIMATED_HISTORY_BYTES,
-      findings: [
+      checks: [
         { name: 'runs', ok: true, required: false, detail: `${count} runs in ${namespace}` },
         await checkTemporalCli(config, context.signal),
       ],
@@ -33,7 +33,7 @@ export async function preflight(config: TemporalSourceConfig, place: NamespaceEn
 /** Checks for the Temporal CLI. A backup does not need it, but a verification starts its dev server. */
 async function checkTemporalCli({ programs: { temporal } }: TemporalSourceConfig, signal: AbortSignal): Promise<PreflightCheck> {
   const next = 'install the Temporal CLI on the worker, or set programs.temporal of the source'
-  const finding = (ok: boolean, detail: string): PreflightCheck => ({
+  const check = (ok: boolean, detail: string): PreflightCheck => ({
     name: 'scratch server',
     ok,
     required: false,
@@ -43,9 +43,9 @@ async function checkTemporalCli({ programs: { temporal } }: TemporalSourceConfig
   })
   try {
     const { stdout } = await run({ program: temporal, args: ['--version'] }, { signal, timeoutMs: 30_000 })
-    return finding(true, stdout.trim())
+    return check(true, stdout.trim())
   } catch (error) {
     if (signal.aborted) throw error
-    return finding(false, `backups cannot be verified on this worker: ${messageOf(error)}`)
+    return check(false, `backups cannot be verified on this worker: ${messageOf(error)}`)
   }
 }

@@ -27,7 +27,7 @@ import { withScratch } from './scratch.ts'
 
 export interface NamespaceVerifyOptions {
   depth: 'restore' | 'full'
-  assertions: readonly UserDefinedCheck[]
+  checks: readonly UserDefinedCheck[]
 }
 
 interface VerifyContext {
@@ -59,15 +59,15 @@ export async function verifyNamespace(
   }
 }
 
-async function runChecks(job: VerifyContext, { depth, assertions }: NamespaceVerifyOptions): Promise<VerificationCheck[]> {
+async function runChecks(job: VerifyContext, { depth, checks }: NamespaceVerifyOptions): Promise<VerificationCheck[]> {
   const found = [
     { name: 'engine', ok: true, expected: 'answers', actual: 'answers' },
     ...(await checkSettings(job)),
     ...(await checkSchedules(job)),
     ...(job.kept.wanted.histories ? await checkBundles(job.context, job.manifest, job.target.dir, depth) : []),
   ]
-  for (const assertion of assertions) found.push(await runUserCheck(job, assertion))
-  if (depth === 'full' && !assertions.some(isReplayCheck) && job.kept.wanted.histories) found.push(REPLAY_NOT_CONFIGURED)
+  for (const check of checks) found.push(await runUserCheck(job, check))
+  if (depth === 'full' && !checks.some(isReplayCheck) && job.kept.wanted.histories) found.push(REPLAY_NOT_CONFIGURED)
   return found
 }
 
@@ -135,15 +135,15 @@ interface UserCheckContext {
   target: RestoredInstance
 }
 
-const isReplayCheck = (assertion: UserDefinedCheck): boolean => 'replay' in assertion
+const isReplayCheck = (check: UserDefinedCheck): boolean => 'replay' in check
 
 /** Runs a check from the source's configuration. An error counts as a failed check, unless the activity was cancelled. */
-async function runUserCheck(job: UserCheckContext, assertion: UserDefinedCheck): Promise<VerificationCheck> {
-  const { name } = assertion
+async function runUserCheck(job: UserCheckContext, check: UserDefinedCheck): Promise<VerificationCheck> {
+  const { name } = check
   try {
-    if ('replay' in assertion) return { name, ...(await runReplayCheck(job, assertion['replay'] as ReplayCheck)) }
-    if ('schedule' in assertion) return { name, ...(await checkScheduleExists(job, String(assertion['schedule']))) }
-    return { name, ...(await checkRunCount(job, assertion as unknown as RunCountCheck)) }
+    if ('replay' in check) return { name, ...(await runReplayCheck(job, check['replay'] as ReplayCheck)) }
+    if ('schedule' in check) return { name, ...(await checkScheduleExists(job, String(check['schedule']))) }
+    return { name, ...(await checkRunCount(job, check as unknown as RunCountCheck)) }
   } catch (error) {
     if (job.context.signal.aborted) throw error
     return { name, ok: false, expected: 'an answer', actual: messageOf(error) }

@@ -17,15 +17,15 @@ export async function createDriver(
   const vaultContext: VaultSourceContext = { config, source, secret }
   return {
     kind: 'vault',
-    capabilities: { pointInTime: false, incremental: false, hostBound: false, parts: false, choices: ['mode'] },
+    capabilities: { pointInTime: false, incremental: false, hostBound: false, parts: false, restoreOptions: ['mode'] },
     preflight: (context) => preflight(vaultContext, context),
-    capture: (context, _request, sink) => backUpVault(vaultContext, context, sink),
+    backup: (context, _request, sink) => backUpVault(vaultContext, context, sink),
     async restore(context, manifest, artifacts, { to, dir }) {
       rejectPointInTimeTarget('a snapshot', manifest, to)
       return restoreScratch(vaultContext, context, manifest, artifacts, dir)
     },
     verify: (context, manifest, target, options) => verify(vaultContext, context, manifest, target, options),
     destroy: ({ dir }) => cleanUpScratch(vaultContext, dir),
-    live: createVaultInPlaceRestore(vaultContext),
+    inPlace: createVaultInPlaceRestore(vaultContext),
   }
 }

@@ -22,25 +22,25 @@ export function createVaultInPlaceRestore(vaultContext: VaultSourceContext): InP
         requireConfirmed(manifest, confirm, describeConfirmation(await readVaultFingerprint(vaultContext, vault)))
         requireValidMode(manifest, await readClusterId(vault), choice)
       }),
-    async restoreAside(context, manifest, source, place) {
+    async stage(context, manifest, source, place) {
       if (!place)
         throw new HoldfastError('INPUT_INVALID', 'a restore in place needs a folder to check the snapshot in', { object: manifest.id })
       const { sums } = await downloadSnapshot(context, manifest, source, place.dir)
       if (sums === manifest.inventory?.['snapshot']?.['sums'])
-        return { database: recordedClusterId(manifest), oid: sums, bytes: manifest.sizeBytes }
+        return { database: recordedClusterId(manifest), stagedId: sums, bytes: manifest.sizeBytes }
       throw new HoldfastError('VERIFY_FAILED', `the snapshot of ${manifest.id} differs from its manifest`, {
         object: `${manifest.source}/${manifest.id}`,
         next: `nothing was replaced; check the recovery point: holdfast verify ${manifest.source} ${manifest.id}`,
       })
     },
-    async swap(manifest, confirm, oid, filling) {
+    async commit(manifest, confirm, stagedId, filling) {
       if (!filling) throw new HoldfastError('INPUT_INVALID', 'a restore of a Vault needs the repository', { object: manifest.id })
       if (await isSealedByEarlierAttempt(vaultContext, filling)) return forcedRestoreResult(manifest)
       return withActiveNode(vaultContext, filling.context.signal, (vault) =>
-        commitSnapshot(vaultContext, vault, manifest, { confirm, oid, filling }),
+        commitSnapshot(vaultContext, vault, manifest, { confirm, stagedId, filling }),
       )
     },
-    async removeAside(_manifest, place) {
+    async rollback(_manifest, place) {
       if (place) await removeMarkedDir(place.dir)
     },
   }
@@ -81,7 +81,7 @@ function describeUnsealKeys({ inventory = {} }: Manifest): string {
 
 interface CommitOptions {
   confirm: string
-  oid: string | undefined
+  stagedId: string | undefined
   filling: InPlaceCommitContext
 }
 
@@ -104,7 +104,7 @@ async function commitSnapshot(
   vaultContext: VaultSourceContext,
   vault: VaultClient,
   manifest: Manifest,
-  { confirm, oid, filling }: CommitOptions,
+  { confirm, stagedId, filling }: CommitOptions,
 ): Promise<InPlaceCommitResult> {
   const { context, dir } = filling
   const file = snapshotFilePath(dir)
@@ -117,7 +117,7 @@ async function commitSnapshot(
     () => false,
   )
   const { sums } = isDownloaded ? await validateSnapshotFile(file) : await downloadSnapshot(context, manifest, filling.source, dir)
-  if (oid !== undefined && sums !== oid)
+  if (stagedId !== undefined && sums !== stagedId)
     throw new HoldfastError('INTEGRITY', `Cannot restore ${file}: it changed after it was checked`, {
       object: file,
       next: 'start the restore again',

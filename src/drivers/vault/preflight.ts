@@ -4,7 +4,7 @@ import { SNAPSHOT_PATH } from './backup.ts'
 import { type SealStatus, readSealStatus } from './inventory.ts'
 import { sourceEndpoint, type VaultClient, type VaultSourceContext, withVault } from './client.ts'
 
-type PreflightCheck = PreflightResult['findings'][number]
+type PreflightCheck = PreflightResult['checks'][number]
 
 const FORCE_SNAPSHOT_PATH = `${SNAPSHOT_PATH}-force`
 /** The API does not report the snapshot size in advance, so this is roughly the size of an empty snapshot. */
@@ -18,7 +18,7 @@ export async function preflight(vaultContext: VaultSourceContext, context: Drive
     return {
       versions: { vault: status.version },
       estimateBytes: ESTIMATED_SNAPSHOT_BYTES,
-      findings: [checkSeal(status), checkStorage(status), ...rights, checkScratchConfigured(vaultContext), ...checkTls(vaultContext)],
+      checks: [checkSeal(status), checkStorage(status), ...rights, checkScratchConfigured(vaultContext), ...checkTls(vaultContext)],
     }
   })
 }

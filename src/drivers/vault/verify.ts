@@ -9,7 +9,7 @@ import { type VaultClient, type VaultSourceContext, withVault } from './client.t
 
 export interface VaultVerifyOptions {
   depth: 'restore' | 'full'
-  assertions: readonly UserDefinedCheck[]
+  checks: readonly UserDefinedCheck[]
 }
 
 const SERVER_CHECK_NAME = 'restored on a server'
@@ -65,17 +65,17 @@ async function checkRestoredServer(
     { name: SERVER_CHECK_NAME, ok: true, expected: 'opens with the keys of the source', actual: `opened ${vault.url}` },
   ]
   results.push(...(await compareInventory(vault, manifest, options.depth, () => context.onProgress({ phase: 'compare' }))))
-  for (const assertion of options.assertions) results.push(await runUserCheck(vault, assertion))
+  for (const check of options.checks) results.push(await runUserCheck(vault, check))
   return results
 }
 
 /** Checks only whether the path exists. The secret's value is never recorded. */
-async function runUserCheck(vault: VaultClient, assertion: UserDefinedCheck): Promise<VerificationCheck> {
+async function runUserCheck(vault: VaultClient, check: UserDefinedCheck): Promise<VerificationCheck> {
   const describeExistence = (exists: boolean) => (exists ? 'there' : 'not there')
-  const { name } = assertion
-  const expected = describeExistence(assertion['exists'] !== false)
+  const { name } = check
+  const expected = describeExistence(check['exists'] !== false)
   try {
-    const { status } = await vault.ask('GET', encodePath(String(assertion['read'])), { accept: [404] })
+    const { status } = await vault.ask('GET', encodePath(String(check['read'])), { accept: [404] })
     const actual = describeExistence(status !== 404)
     return { name, ok: actual === expected, expected, actual }
   } catch (error) {

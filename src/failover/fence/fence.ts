@@ -109,7 +109,7 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
       ({ how, clean, killed }) => `${how}${clean ? ', clean' : ''}${killed.length > 0 ? `, killed ${killed.join(', ')}` : ''}`,
     )
     await step(
-      'prove',
+      'verify',
       () => verifyStopped(site, probes, segment),
       (found) => found.join('; '),
     )

@@ -24,8 +24,14 @@ interface Annotation {
 type CatalogReadContext = Pick<CatalogContext, 'store' | 'verifier'>
 
 /** Stores a verification record and returns its key. Idempotent. */
-export function appendVerification(context: CatalogContext, proof: VerificationRecord): Promise<string> {
-  return appendAnnotation(context, verificationRecordSchema, proof, verificationsPrefix(proof.source, proof.id), proof.completedAt)
+export function appendVerification(context: CatalogContext, verification: VerificationRecord): Promise<string> {
+  return appendAnnotation(
+    context,
+    verificationRecordSchema,
+    verification,
+    verificationsPrefix(verification.source, verification.id),
+    verification.completedAt,
+  )
 }
 
 /** Stores a hold record and returns its key. A record with `held: false` releases earlier holds. */
@@ -54,8 +60,8 @@ export async function listKeyRotations(context: CatalogReadContext, source: stri
 }
 
 export async function readVerification(context: CatalogReadContext, source: string, id: string, key: string): Promise<VerificationRecord> {
-  const proof = await readAnnotation(context, verificationRecordSchema, key, { source, id })
-  return requireMatchingTimestamp(key, verificationsPrefix(source, id), proof.completedAt, proof)
+  const verification = await readAnnotation(context, verificationRecordSchema, key, { source, id })
+  return requireMatchingTimestamp(key, verificationsPrefix(source, id), verification.completedAt, verification)
 }
 
 export async function readHold(context: CatalogReadContext, source: string, id: string, key: string): Promise<Hold> {

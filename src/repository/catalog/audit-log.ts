@@ -18,7 +18,7 @@ export type NewAuditRecord = Pick<AuditRecord, 'at' | 'workflow' | 'workflowId' 
 
 export const auditHeadSchema = z.looseObject({
   format: z.literal('holdfast/v1'),
-  type: z.literal('evidence-head'),
+  type: z.literal('audit-head'),
   writer: z.string(),
   number: z.number().int().positive(),
   digest: z.string(),
@@ -43,23 +43,23 @@ const MAX_CONFLICTS = 50
  * Appends a record and returns its sequence number. A retry returns the number of the identical recent record instead of adding a
  * duplicate.
  */
-export async function appendAuditRecord(context: CatalogContext, writer: string, evidence: NewAuditRecord): Promise<number> {
+export async function appendAuditRecord(context: CatalogContext, writer: string, audit: NewAuditRecord): Promise<number> {
   const prefix = auditLogPrefix(writer)
   for (let conflicts = 0; conflicts < MAX_CONFLICTS; conflicts++) {
     const numbers = await listSequenceNumbers(context.store, prefix)
     // A damaged record must not block new ones. The chain continues after it, and `verifyAuditLog` reports the damage.
     const recent = await mapConcurrently(numbers.slice(-DEDUPLICATION_WINDOW), (number) => readLink(context, prefix, writer, number))
-    const own = recent.find(({ record }) => record && hasSameContent(record, evidence))
+    const own = recent.find(({ record }) => record && hasSameContent(record, audit))
     if (own?.record) return own.record.number
     const number = (numbers.at(-1) ?? 0) + 1
     const previous = recent.at(-1)?.digest
     const { bytes } = signRecord(context, auditRecordSchema, {
       format: 'holdfast/v1',
-      type: 'evidence',
+      type: 'audit',
       writer,
       number,
       ...(previous ? { previous } : {}),
-      ...evidence,
+      ...audit,
     })
     if ((await context.store.put(numberedKey(prefix, number), bytes, { ifAbsent: true })) === 'created') return number
   }
@@ -80,7 +80,7 @@ export async function publishAuditHead(context: CatalogContext, writer: string, 
   const number = (await listSequenceNumbers(context.store, prefix)).at(-1)
   if (number === undefined) throw new HoldfastError('NOT_FOUND', `the repository has no records written by ${writer}`, { object: prefix })
   const { record, digest } = await readRecord(context, auditRecordSchema, numberedKey(prefix, number))
-  const head: AuditLogHead = { format: 'holdfast/v1', type: 'evidence-head', writer, number, digest, at: record.at }
+  const head: AuditLogHead = { format: 'holdfast/v1', type: 'audit-head', writer, number, digest, at: record.at }
   await headStore.put(numberedKey(auditHeadsPrefix(writer), number), signRecord(context, auditHeadSchema, head).bytes, { ifAbsent: true })
   return head
 }
@@ -140,18 +140,18 @@ async function compareHeads(
   for (const number of await listSequenceNumbers(headsIn, prefix)) {
     const key = numberedKey(prefix, number)
     const { record } = await readRecord({ store: headsIn, verifier: context.verifier }, auditHeadSchema, key)
-    const evidence = numberedKey(auditLogPrefix(writer), record.number)
-    if (!digests.has(record.number)) problems.push({ key: evidence, problem: `it is missing, although the head of ${record.at} lists it` })
+    const audit = numberedKey(auditLogPrefix(writer), record.number)
+    if (!digests.has(record.number)) problems.push({ key: audit, problem: `it is missing, although the head of ${record.at} lists it` })
     else if (digests.get(record.number) !== record.digest)
-      problems.push({ key: evidence, problem: `it is not the record that the head of ${record.at} lists` })
+      problems.push({ key: audit, problem: `it is not the record that the head of ${record.at} lists` })
   }
   return problems
 }
 
-function hasSameContent(record: AuditRecord, evidence: NewAuditRecord): boolean {
+function hasSameContent(record: AuditRecord, audit: NewAuditRecord): boolean {
   const facts = ({ workflow, workflowId, runId, outcome, report }: NewAuditRecord) =>
     canonicalBytes(JSON.parse(JSON.stringify({ workflow, workflowId, runId, outcome, report })))
-  return facts(record).equals(facts(evidence))
+  return facts(record).equals(facts(audit))
 }
 
 async function listSequenceNumbers(store: StoreReader, prefix: string): Promise<number[]> {

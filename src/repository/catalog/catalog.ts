@@ -62,8 +62,8 @@ export interface Catalog {
   survey(source?: string, seen?: ListingCache): Promise<CatalogListing>
   /** Reads every record again and writes a new index generation. */
   rebuildIndex(): Promise<CatalogListing>
-  appendProof(proof: VerificationRecord): Promise<string>
-  proofsOf(source: string, id: string): Promise<VerificationRecord[]>
+  appendVerification(verification: VerificationRecord): Promise<string>
+  listVerifications(source: string, id: string): Promise<VerificationRecord[]>
   addHold(hold: Hold): Promise<string>
   holdsOf(source: string, id: string): Promise<Hold[]>
   /** Stores a key rotation annotation, which lets its recipients decrypt the recovery point too. */
@@ -79,18 +79,18 @@ export interface Catalog {
   settle(source: string, id: string): Promise<DeletionResult>
   sweepOrphans(source: string, options: SweepOptions): Promise<SweepResult>
   /** Replicates a recovery point byte for byte to another store. Idempotent. Its parents must be replicated first. */
-  copyPoint(to: Store, source: string, id: string, options?: ReplicatePointOptions): Promise<ReplicatedPoint>
+  replicatePoint(to: Store, source: string, id: string, options?: ReplicatePointOptions): Promise<ReplicatedPoint>
   /** Lists the recovery points that have a replica in `to`, with the annotations that each replica lacks. */
   compareCopies(to: Store, source: string): Promise<ReplicaState[]>
   /** Replicates missing annotations and recovery set records. Returns an error message for each invalid record that was skipped. */
-  bringNotes(to: Store, source: string): Promise<string[]>
+  replicateAnnotations(to: Store, source: string): Promise<string[]>
   /** Stores the record of a recovery set. Idempotent within a run. */
   publishSet(record: SetRecord): Promise<void>
   /** Lists recovery sets, newest first, optionally filtered by set name. */
   listSets(set?: string): Promise<SetRecord[]>
   /** Appends a record to the writer's audit log and returns its sequence number. */
-  appendEvidence(writer: string, evidence: NewAuditRecord): Promise<number>
-  verifyEvidence(writer: string, headsIn?: StoreReader): Promise<AuditLogReport>
+  appendAuditRecord(writer: string, audit: NewAuditRecord): Promise<number>
+  verifyAuditLog(writer: string, headsIn?: StoreReader): Promise<AuditLogReport>
   publishHead(writer: string, elsewhere: Store): Promise<AuditLogHead>
 }
 
@@ -115,8 +115,8 @@ export function createCatalog(context: CatalogContext): Catalog {
     listPoints: async (source) => (await listCatalog(context, source)).points,
     survey: (source, seen) => listCatalog(context, source, seen),
     rebuildIndex: () => rebuildIndex(context),
-    appendProof: (proof) => appendVerification(context, proof),
-    proofsOf: (source, id) => listVerifications(context, source, id),
+    appendVerification: (verification) => appendVerification(context, verification),
+    listVerifications: (source, id) => listVerifications(context, source, id),
     addHold: (hold) => addHold(context, hold),
     holdsOf: (source, id) => listHolds(context, source, id),
     addKeys: (note) => addKeyRotation(context, note),
@@ -127,16 +127,16 @@ export function createCatalog(context: CatalogContext): Catalog {
     discard: (source, id) => discardUnpublished(context, source, id),
     settle: (source, id) => deleteAttemptLeftovers(context, source, id),
     sweepOrphans: (source, options) => sweepOrphans(context, source, options),
-    copyPoint: (to, source, id, options) => replicatePoint(context, to, { source, id }, options),
+    replicatePoint: (to, source, id, options) => replicatePoint(context, to, { source, id }, options),
     compareCopies: (to, source) => compareReplicas(store, to, source),
-    bringNotes: async (to, source) => [
+    replicateAnnotations: async (to, source) => [
       ...(await replicateSourceAnnotations(context, to, source)),
       ...(await replicateSets(context, to, source)),
     ],
     publishSet: (record) => publishSet(context, record),
     listSets: (set) => listSets(context, set),
-    appendEvidence: (writer, evidence) => appendAuditRecord(context, writer, evidence),
-    verifyEvidence: (writer, headsIn) => verifyAuditLog(context, writer, headsIn),
+    appendAuditRecord: (writer, audit) => appendAuditRecord(context, writer, audit),
+    verifyAuditLog: (writer, headsIn) => verifyAuditLog(context, writer, headsIn),
     publishHead: (writer, elsewhere) => publishAuditHead(context, writer, elsewhere),
   }
 }

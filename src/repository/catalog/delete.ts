@@ -17,7 +17,7 @@ export interface DeletionResult {
   locked: string[]
 }
 
-const DELETION_ORDER: PointKey['kind'][] = ['manifest', 'reservation', 'other', 'data', 'proof', 'hold', 'keys']
+const DELETION_ORDER: PointKey['kind'][] = ['manifest', 'reservation', 'other', 'data', 'verification', 'hold', 'keys']
 
 /**
  * Deletes a recovery point. Idempotent. If the manifest is locked, nothing is deleted; other locked objects are skipped.

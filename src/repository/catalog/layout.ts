@@ -4,7 +4,7 @@ import { parsePointId, formatKeyTimestamp } from '../../core/ids.ts'
 
 export const CATALOG_ROOT = 'holdfast/v1/'
 /** Top-level folders whose names cannot be used for sources. */
-export const RESERVED_NAMES = ['sets', 'index', 'evidence', 'heads'] as const
+export const RESERVED_NAMES = ['sets', 'index', 'audit', 'heads'] as const
 
 const NAME_PATTERN = /^[a-z0-9][a-z0-9_-]{0,62}$/
 const NUMBER_WIDTH = 12
@@ -36,7 +36,7 @@ export const reservationKey = (source: string, id: string): string => `${pointPr
  * data.
  */
 export const dataPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}data/`
-export const verificationsPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}proofs/`
+export const verificationsPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}verifications/`
 export const holdsPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}holds/`
 /** Returns the key prefix of the age headers that key rotations added to a recovery point. */
 export const rotationsPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}keys/`
@@ -47,7 +47,7 @@ export function timestampedKey(prefix: string, at: string, attempt = 1): string 
 }
 
 export const indexPrefix = `${CATALOG_ROOT}index/`
-export const auditLogPrefix = (writer: string): string => `${CATALOG_ROOT}evidence/${requireWriterName(writer)}/`
+export const auditLogPrefix = (writer: string): string => `${CATALOG_ROOT}audit/${requireWriterName(writer)}/`
 export const auditHeadsPrefix = (writer: string): string => `${CATALOG_ROOT}heads/${requireWriterName(writer)}/`
 /** Pads the number with zeros so that keys sort in numeric order. */
 export const numberedKey = (prefix: string, number: number): string => `${prefix}${String(number).padStart(NUMBER_WIDTH, '0')}.json`
@@ -61,7 +61,7 @@ export function parseKeyNumber(prefix: string, key: string): number | undefined 
 export interface PointKey {
   source: string
   id: string
-  kind: 'manifest' | 'reservation' | 'data' | 'proof' | 'hold' | 'keys' | 'other'
+  kind: 'manifest' | 'reservation' | 'data' | 'verification' | 'hold' | 'keys' | 'other'
 }
 
 /** Returns the recovery point that a key belongs to and the kind of object, or undefined if the key is outside all recovery points. */
@@ -72,7 +72,12 @@ export function parsePointKey(key: string): PointKey | undefined {
   return { source, id, kind: classifyEntry(folder, rest.length > 0) }
 }
 
-const KIND_BY_FOLDER: Readonly<Record<string, PointKey['kind']>> = { data: 'data', proofs: 'proof', holds: 'hold', keys: 'keys' }
+const KIND_BY_FOLDER: Readonly<Record<string, PointKey['kind']>> = {
+  data: 'data',
+  verifications: 'verification',
+  holds: 'hold',
+  keys: 'keys',
+}
 
 function classifyEntry(folder: string, isFolder: boolean): PointKey['kind'] {
   if (!isFolder) return folder === 'manifest.json' ? 'manifest' : folder === 'reserved.json' ? 'reservation' : 'other'

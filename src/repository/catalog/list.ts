@@ -34,7 +34,7 @@ interface ListedPoint {
   id: string
   name: string
   manifest: ObjectInfo
-  proofs: ObjectInfo[]
+  verifications: ObjectInfo[]
   holds: ObjectInfo[]
   /** Storage classes of the artifacts. The empty string stands for the default class. */
   classes: Set<string>
@@ -118,11 +118,18 @@ async function findPoints(store: StoreReader, source?: string): Promise<ListedPo
     const place = parsePointKey(info.key)
     if (!place) continue
     const name = formatPointName(place)
-    const folder = folders.get(name) ?? { source: place.source, id: place.id, name, proofs: [], holds: [], classes: new Set<string>() }
+    const folder = folders.get(name) ?? {
+      source: place.source,
+      id: place.id,
+      name,
+      verifications: [],
+      holds: [],
+      classes: new Set<string>(),
+    }
     folders.set(name, folder)
     if (place.kind === 'data') folder.classes.add(info.storageClass ?? '')
     if (place.kind === 'manifest') folder.manifest = info
-    if (place.kind === 'proof') folder.proofs.push(info)
+    if (place.kind === 'verification') folder.verifications.push(info)
     if (place.kind === 'hold') folder.holds.push(info)
   }
   return [...folders.values()].filter((folder): folder is ListedPoint => folder.manifest !== undefined)
@@ -147,15 +154,20 @@ async function readPoint(context: CatalogContext, found: ListedPoint, fingerprin
   }
   const [published] = await trusted(found.manifest.key, () => readManifest(context, source, id))
   if (!published) return { name, fingerprint, problems }
-  const proofs = await mapConcurrently(found.proofs, ({ key }) =>
+  const verifications = await mapConcurrently(found.verifications, ({ key }) =>
     trusted(key, async () => {
-      const proof = await readVerification(context, source, id, key)
-      if (proof.manifestDigest !== published.digest) throw misplacedRecordError(key, 'it belongs to another manifest')
-      return proof
+      const verification = await readVerification(context, source, id, key)
+      if (verification.manifestDigest !== published.digest) throw misplacedRecordError(key, 'it belongs to another manifest')
+      return verification
     }),
   )
   const holds = await mapConcurrently(found.holds, ({ key }) => trusted(key, () => readHold(context, source, id, key)))
-  return { name, fingerprint, problems, entry: { fingerprint, summary: summarizePoint(published.manifest, proofs.flat(), holds.flat()) } }
+  return {
+    name,
+    fingerprint,
+    problems,
+    entry: { fingerprint, summary: summarizePoint(published.manifest, verifications.flat(), holds.flat()) },
+  }
 }
 
 /** Returns the entries that had no problems. The others stay out of the index so that every listing reports them again. */
@@ -166,8 +178,8 @@ function selectIndexableEntries(read: PointReadResult[]): IndexEntry[] {
 /** Increment this whenever `summarizePoint` changes its output. That invalidates the summaries in existing indexes. */
 const SUMMARY_VERSION = 4
 
-function fingerprintPoint({ manifest, proofs, holds }: ListedPoint): string {
-  const lines = [manifest, ...proofs, ...holds].map(({ key, size, modified }) => `${key} ${size} ${modified.getTime()}`)
+function fingerprintPoint({ manifest, verifications, holds }: ListedPoint): string {
+  const lines = [manifest, ...verifications, ...holds].map(({ key, size, modified }) => `${key} ${size} ${modified.getTime()}`)
   return blake3Hex(Buffer.from([...lines, `rules ${SUMMARY_VERSION}`].join('\n'))).slice(0, 32)
 }
 
@@ -193,8 +205,8 @@ function formatPointName({ source, id }: { source: string; id: string }): string
 /** Returns true if a person has put the recovery point on hold. `holds` are its records, oldest first. */
 export const hasManualHold = (holds: readonly Hold[]): boolean => holds.findLast(({ acceptsShrink }) => !acceptsShrink)?.held ?? false
 
-/** Builds the listing entry of a recovery point. `proofs` and `holds` must be sorted oldest first. */
-function summarizePoint(manifest: Manifest, proofs: VerificationRecord[], holds: Hold[]): PointSummary {
+/** Builds the listing entry of a recovery point. `verifications` and `holds` must be sorted oldest first. */
+function summarizePoint(manifest: Manifest, verifications: VerificationRecord[], holds: Hold[]): PointSummary {
   const {
     source,
     id,
@@ -211,7 +223,7 @@ function summarizePoint(manifest: Manifest, proofs: VerificationRecord[], holds:
     parents,
     reference,
   } = manifest
-  const proof = combineVerifications(proofs)
+  const verification = combineVerifications(verifications)
   const { counts, shrink } = manifest
   const shrinkAcceptedUpTo = holds.some(({ acceptsShrink }) => acceptsShrink) ? createdAt : manifest.shrinkAcceptedUpTo
   const { omissions = [] } = manifest
@@ -238,9 +250,9 @@ function summarizePoint(manifest: Manifest, proofs: VerificationRecord[], holds:
     ...(shrink && { shrink }),
     ...(shrinkAcceptedUpTo !== undefined && { shrinkAcceptedUpTo }),
     held: hasManualHold(holds),
-    ...(proof === undefined ? {} : { proof }),
-    good: proof?.ok === true && (proof.depth === 'restore' || proof.depth === 'full'),
-    signers: [...new Set([manifest, ...proofs, ...holds].flatMap(({ signature }) => signature?.keyId ?? []))].sort(),
+    ...(verification === undefined ? {} : { verification }),
+    verified: verification?.ok === true && (verification.depth === 'restore' || verification.depth === 'full'),
+    signers: [...new Set([manifest, ...verifications, ...holds].flatMap(({ signature }) => signature?.keyId ?? []))].sort(),
   }
 }
 
@@ -250,9 +262,9 @@ function summarizePoint(manifest: Manifest, proofs: VerificationRecord[], holds:
  * A failure counts until a later verification passes at the same or a greater depth. If failures remain, the result has their greatest
  * depth and newest time. Otherwise, it is the deepest pass since the last failure.
  */
-function combineVerifications(proofs: VerificationRecord[]): PointSummary['proof'] {
-  const all = proofs
-    .filter(({ assertions }) => assertions.length > 0)
+function combineVerifications(verifications: VerificationRecord[]): PointSummary['verification'] {
+  const all = verifications
+    .filter(({ checks }) => checks.length > 0)
     .map(({ depth, completedAt, ok }) => ({ depth, at: completedAt, ok }))
     .sort(compareByTime)
   const unresolved = all.filter((one) => !one.ok && !all.some((later) => clearsFailure(later, one)))

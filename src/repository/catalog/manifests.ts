@@ -15,7 +15,7 @@ export interface PublishedManifest {
 
 export interface PublishOptions {
   /** Called just before the write. Throws if this attempt is stale, because its objects may be in the process of being deleted. */
-  stillWanted?(): Promise<void>
+  requireCurrent?(): Promise<void>
   /**
    * Returns true if the run was abandoned. A missing reservation then means that the backup was discarded, not published by another
    * attempt.
@@ -32,14 +32,14 @@ export interface PublishOptions {
 export async function publishManifest(
   context: CatalogContext,
   manifest: Manifest,
-  { stillWanted, givenUp }: PublishOptions = {},
+  { requireCurrent, givenUp }: PublishOptions = {},
 ): Promise<PublishedManifest> {
   const { source, id } = manifest
   const key = manifestKey(source, id)
   checkArtifactKeys(manifest, key)
   const { bytes, digest, signed } = signRecord(context, manifestSchema, manifest)
   await requireArtifacts(context, manifest, key, RETRY_HINTS.backup)
-  await stillWanted?.()
+  await requireCurrent?.()
   const outcome = await context.store.put(key, bytes, { ifAbsent: true })
   if (outcome === 'created') {
     await withdrawIfIncomplete(context, manifest, key, RETRY_HINTS.backup, givenUp)
@@ -58,11 +58,11 @@ export async function publishManifest(
 export async function publishReplica(
   { store }: Pick<CatalogContext, 'store'>,
   { manifest, bytes }: { manifest: Manifest; bytes: Buffer },
-  stillWanted?: PublishOptions['stillWanted'],
+  requireCurrent?: PublishOptions['requireCurrent'],
 ): Promise<void> {
   const key = manifestKey(manifest.source, manifest.id)
   await requireArtifacts({ store }, manifest, key, RETRY_HINTS.copy)
-  await stillWanted?.()
+  await requireCurrent?.()
   if ((await store.put(key, bytes, { ifAbsent: true })) === 'created')
     await withdrawIfIncomplete({ store }, manifest, key, RETRY_HINTS.copy)
   else if (!(await readObject(store, key)).equals(bytes))

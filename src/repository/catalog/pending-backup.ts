@@ -68,7 +68,7 @@ export type StagedBackup = BackupOutput & {
   startedAt: string
   /** Set only for imported backups. Other backups complete at the time of publication. */
   completedAt?: string
-  adopted?: Manifest['adopted']
+  imported?: Manifest['imported']
 }
 
 export const stagedKey = (source: string, id: string, attempt: number): string => `holdfast/v1/${source}/${id}/capture.${attempt}.json`

@@ -19,7 +19,7 @@ import { blake3Hex } from './signing.ts'
 
 export interface ReplicatePointOptions extends ReplicateObjectsOptions {
   /** Called just before the manifest is written. Throws if this attempt is stale. */
-  stillWanted?(): Promise<void>
+  requireCurrent?(): Promise<void>
 }
 
 /** The objects and bytes that were transferred for one recovery point. */
@@ -67,7 +67,7 @@ export async function replicatePoint(
   const isPublished = (object: string) => !object.startsWith(dataPrefix(source, id))
   const sent = await replicateObjects(from.store, to, manifest.artifacts, { ...options, isPublished })
   const problems = await replicatePointAnnotations(from, to, { source, id, digest })
-  await publishReplica({ store: to }, { manifest, bytes }, options.stillWanted)
+  await publishReplica({ store: to }, { manifest, bytes }, options.requireCurrent)
   return { id, ...sent, problems }
 }
 
@@ -82,7 +82,7 @@ async function hasSameManifest(to: Store, key: string, bytes: Buffer): Promise<b
 
 type CatalogReadContext = Pick<CatalogContext, 'store' | 'verifier'>
 
-const ANNOTATION_KEY = /\/(proofs|holds|keys)\/[^/]+\.json$/
+const ANNOTATION_KEY = /\/(verifications|holds|keys)\/[^/]+\.json$/
 /** Verification depths that restore the data. Their result applies to every replica; the other depths test only one repository. */
 const RESTORING_DEPTHS: readonly string[] = ['restore', 'full']
 
@@ -109,7 +109,7 @@ export async function compareReplicas(from: Store, to: Store, source: string): P
   return [...originals].flatMap(([id, notes]) => {
     const copied = replicas.get(id)
     if (!notes.has(manifestKey(source, id)) || !copied?.has(manifestKey(source, id))) return []
-    const looked = [...copied.keys()].some((key) => parsePointKey(key)?.kind === 'proof' && !notes.has(key))
+    const looked = [...copied.keys()].some((key) => parsePointKey(key)?.kind === 'verification' && !notes.has(key))
     return [{ id, notes: findMissingAnnotations(copied, notes), looked }]
   })
 }

@@ -111,15 +111,15 @@ const PROBES: Probe[] = [
  */
 export async function probeStore(store: Store): Promise<HealthCheckResult[]> {
   const folder = `holdfast/probe/${Date.now()}-${randomBytes(4).toString('hex')}`
-  const findings: HealthCheckResult[] = []
+  const checks: HealthCheckResult[] = []
   for (const [number, { name, next, run }] of PROBES.entries()) {
     const outcome = await run(store, `${folder}/${number}`).catch(errorToOutcome)
-    findings.push({ name: `store: ${name}`, ...outcome, ...(outcome.ok ? {} : { next: outcome.next ?? next }) })
+    checks.push({ name: `store: ${name}`, ...outcome, ...(outcome.ok ? {} : { next: outcome.next ?? next }) })
   }
   await deleteProbeObjects(store, folder).catch((error: unknown) =>
-    findings.push({ name: 'store: tidy up', ok: false, detail: messageOf(error), next: `delete what is below ${folder}` }),
+    checks.push({ name: 'store: tidy up', ok: false, detail: messageOf(error), next: `delete what is below ${folder}` }),
   )
-  return findings
+  return checks
 }
 
 function errorToOutcome(error: unknown): ProbeOutcome {

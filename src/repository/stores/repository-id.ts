@@ -80,7 +80,7 @@ export function guardWrites(store: Store, expected: ExpectedRepository): Store {
       await checkId()
       yield* store.pendingUploads(prefix)
     },
-    // A retrieval from an archive storage class is part of a restore, so `thaw` is not guarded.
+    // A retrieval from an archive storage class is part of a restore, so `retrieve` is not guarded.
     ...(classes && { classes: { ...classes, moveTo: (...args) => change(() => classes.moveTo(...args)) } }),
   }
 }

@@ -62,7 +62,7 @@ const withStorageClassRetries = (classes: StorageClassOperations, startBackoff: 
   // Copies a large object in many requests, each of which has its own timeout.
   moveTo: (key, storageClass, signal) =>
     retryRequest(startBackoff, `move ${key} to ${storageClass}`, () => allowSilence(classes.moveTo(key, storageClass, signal)), signal),
-  thaw: (key, how) => retryRequest(startBackoff, `thaw ${key}`, () => classes.thaw(key, how)),
+  retrieve: (key, how) => retryRequest(startBackoff, `retrieve ${key}`, () => classes.retrieve(key, how)),
 })
 
 async function retryRequest<T>(

@@ -26,7 +26,7 @@ export function toObjectInfo(key: string, found: HeadObjectCommandOutput): Objec
     ...(crc32 ? { crc32 } : {}),
     ...(found.ObjectLockRetainUntilDate ? { retainUntil: found.ObjectLockRetainUntilDate } : {}),
     ...toStorageClassField(found.StorageClass),
-    ...(isArchiveClass(found.StorageClass) ? { thaw: parseRetrievalState(found.Restore) } : {}),
+    ...(isArchiveClass(found.StorageClass) ? { retrieve: parseRetrievalState(found.Restore) } : {}),
   }
 }
 
@@ -39,7 +39,7 @@ function getFullObjectCrc32({ ChecksumType, ChecksumCRC32 }: HeadObjectCommandOu
   return ChecksumType === 'COMPOSITE' || ChecksumCRC32?.includes('-') ? undefined : ChecksumCRC32
 }
 
-const parseRetrievalState = (restoreHeader: string | undefined): NonNullable<ObjectInfo['thaw']> =>
+const parseRetrievalState = (restoreHeader: string | undefined): NonNullable<ObjectInfo['retrieve']> =>
   restoreHeader === undefined ? 'none' : restoreHeader.includes('ongoing-request="false"') ? 'readable' : 'asked'
 
 export function isLocked(found: HeadObjectCommandOutput): boolean {

@@ -53,15 +53,15 @@ export function createS3StorageClasses(context: S3Context, partBytes = PART_BYTE
       return 'moved'
     },
 
-    async thaw(key, { tier, days }) {
+    async retrieve(key, { tier, days }) {
       const found = await headS3Object(context, key)
-      if (!found || toObjectInfo(key, found).thaw !== 'none') return
+      if (!found || toObjectInfo(key, found).retrieve !== 'none') return
       const RestoreRequest = { Days: days, GlacierJobParameters: { Tier: tier as 'Standard' } }
       try {
         await client.send(new RestoreObjectCommand({ Bucket: bucket, Key: full(key), RestoreRequest }))
       } catch (error) {
         // Another caller may have requested the retrieval since the HEAD request.
-        if (parseS3Error(error).name !== 'RestoreAlreadyInProgress') throw problem(error, 'thaw', key)
+        if (parseS3Error(error).name !== 'RestoreAlreadyInProgress') throw problem(error, 'retrieve', key)
       }
     },
   }

@@ -18,7 +18,7 @@ export interface ObjectInfo {
   /** Set only if the object is not in the store's default storage class. */
   storageClass?: string
   /** Retrieval state of an object in an archive storage class: not requested, requested, or readable. Only `head` sets it. */
-  thaw?: 'none' | 'asked' | 'readable'
+  retrieve?: 'none' | 'asked' | 'readable'
 }
 
 export interface StoreLister {
@@ -89,7 +89,7 @@ export interface StorageClassOperations {
    */
   moveTo(key: string, storageClass: string, signal?: AbortSignal): Promise<'moved' | 'there' | 'locked' | 'absent'>
   /** Requests the retrieval of an archived object. Does nothing if it was already requested or is unnecessary. */
-  thaw(key: string, how: RetrievalRequest): Promise<void>
+  retrieve(key: string, how: RetrievalRequest): Promise<void>
 }
 
 /** Read and write access to the objects of one repository. Call `close` to release its connections. */

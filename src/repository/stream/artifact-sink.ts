@@ -28,7 +28,7 @@ export interface SinkOptions {
 }
 
 type PartDescription = Pick<Artifact, 'part' | 'role' | 'required'>
-type StoreRequest = PartDescription & { stages: Command[]; stdin?: Readable; file?: string; onSaid?(text: string): void }
+type StoreRequest = PartDescription & { stages: Command[]; stdin?: Readable; file?: string; onStderr?(text: string): void }
 
 /**
  * Creates a sink that compresses, encrypts and uploads each part below `options.prefix`. A part becomes visible only if all of its programs
@@ -38,7 +38,7 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
   const encryption = options.recipients.length > 0 ? 'age' : 'none'
   const suffix = `${options.attempt > 1 ? `.${options.attempt}` : ''}.zst${encryption === 'age' ? '.age' : ''}`
 
-  async function store({ part, role, required, stages, stdin, file, onSaid }: StoreRequest): Promise<Artifact> {
+  async function store({ part, role, required, stages, stdin, file, onStderr }: StoreRequest): Promise<Artifact> {
     const key = `${options.prefix}${part}${suffix}`
     const signal = options.signal ? { signal: options.signal } : {}
     const chain = startChain([...stages, ...buildEncodeCommands(options, file)], { ...signal, ...(stdin && { stdin }) })
@@ -51,7 +51,7 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
         onStored: (progress) => options.onProgress?.({ phase: part, ...progress }),
       })
       await chain.done
-      for (const { stderr } of chain.ended().slice(0, stages.length)) if (stderr.trim() !== '') onSaid?.(stderr)
+      for (const { stderr } of chain.ended().slice(0, stages.length)) if (stderr.trim() !== '') onStderr?.(stderr)
       return {
         key,
         role,

@@ -117,7 +117,7 @@ function toWriteError(destination: string, error: unknown, signal: AbortSignal |
 export interface WalFallbackResult<T> {
   found: T
   /** Set after a fallback: the archive that supplied the result, and the error of the first read. */
-  instead?: { place: FetchableWalArchive; why: string }
+  instead?: { replica: FetchableWalArchive; why: string }
 }
 
 /**
@@ -128,15 +128,15 @@ export interface WalFallbackResult<T> {
  */
 export async function readWalWithFallback<T>(
   archive: FetchableWalArchive,
-  read: (place: FetchableWalArchive) => Promise<T>,
+  read: (replica: FetchableWalArchive) => Promise<T>,
 ): Promise<WalFallbackResult<T>> {
   try {
     return { found: await read(archive) }
   } catch (error) {
     if (!isIntegrityError(error)) throw error
-    for (const place of (await archive.places?.()) ?? []) {
-      const found = await read(place).catch(ignoreReplicaError)
-      if (found !== undefined) return { found, instead: { place, why: error.message } }
+    for (const replica of (await archive.replicas?.()) ?? []) {
+      const found = await read(replica).catch(ignoreReplicaError)
+      if (found !== undefined) return { found, instead: { replica, why: error.message } }
     }
     throw error
   }

@@ -100,7 +100,7 @@ export interface FetchableWalArchive extends ReadableWalArchive {
   /** The name of the replica repository, if a replica is read instead of the archive's own repository. */
   copyIn?: string
   /** Returns one archive for each reachable repository that has this WAL. Absent if only one repository is configured. */
-  places?(): Promise<FetchableWalArchive[]>
+  replicas?(): Promise<FetchableWalArchive[]>
 }
 
 /**

@@ -13,7 +13,7 @@ export interface WalReplicationResult {
   segments: number
   bytes: number
   /** Files that were skipped because the original is damaged or has an invalid signature. */
-  unsound: { name: string; message: string }[]
+  unusable: { name: string; message: string }[]
 }
 
 /**
@@ -28,7 +28,7 @@ export async function replicateWal(
   names: readonly string[],
   options: ReplicateObjectsOptions,
 ): Promise<WalReplicationResult> {
-  const done: WalReplicationResult = { segments: 0, bytes: 0, unsound: [] }
+  const done: WalReplicationResult = { segments: 0, bytes: 0, unusable: [] }
   for (let at = 0; at < names.length; at += BATCH_SIZE) {
     options.signal?.throwIfAborted()
     await mapConcurrently(names.slice(at, at + BATCH_SIZE), async (name) => {
@@ -38,7 +38,7 @@ export async function replicateWal(
         done.bytes += size
       } catch (error) {
         if (!isIntegrityError(error)) throw error
-        done.unsound.push({ name, message: error.message })
+        done.unusable.push({ name, message: error.message })
       }
     })
     options.onProgress?.({ phase: `copy ${from.archive}`, bytes: done.bytes, parts: done.segments })

@@ -34,11 +34,11 @@ export function addBackupTools(server: McpServer, parts: McpContext): void {
       return { run: run.run, ...(result ? await describe(result) : { running: true }) }
     })
 
-  const describe = async ({ source: name, id, sizeBytes, proof, warnings, omissions = [] }: BackupResult) => {
+  const describe = async ({ source: name, id, sizeBytes, verification, warnings, omissions = [] }: BackupResult) => {
     const point = (await listRecoveryPoints(services, config, name)).points.find((one) => one.id === id)
     const known = point && { created_at: point.createdAt, file_count: point.fileCount }
     const problems = { ...(warnings.length > 0 && { warnings }), ...(omissions.length > 0 && { omissions }) }
-    return { backup_id: id, size_bytes: sizeBytes, verified: proof?.ok === true, ...known, ...problems }
+    return { backup_id: id, size_bytes: sizeBytes, verified: verification?.ok === true, ...known, ...problems }
   }
 
   server.registerTool(
@@ -135,12 +135,14 @@ export function addListTools(server: McpServer, { config, services }: McpContext
     ({ source: name, backup_type, verified_only, limit }) =>
       toToolResult(async () => {
         const { points } = await listRecoveryPoints(services, config, name === undefined ? undefined : resolveSourceName(config, name))
-        const wanted = points.filter(({ kind, good }) => (backup_type === undefined || kind === backup_type) && (good || !verified_only))
+        const wanted = points.filter(
+          ({ kind, verified }) => (backup_type === undefined || kind === backup_type) && (verified || !verified_only),
+        )
         const backups = wanted.toSorted(newestFirst).slice(0, limit)
         const omissions = await Promise.all(backups.map((point) => (point.omitted ? readOmissions(services, config, point) : undefined)))
         return {
-          backups: backups.map(({ id, source: of, kind, createdAt, sizeBytes, fileCount, good, description }, index) => ({
-            ...{ id, source: of, backup_type: kind, created_at: createdAt, size_bytes: sizeBytes, file_count: fileCount, verified: good },
+          backups: backups.map(({ id, source: of, kind, createdAt, sizeBytes, fileCount, verified, description }, index) => ({
+            ...{ id, source: of, backup_type: kind, created_at: createdAt, size_bytes: sizeBytes, file_count: fileCount, verified },
             ...(description !== undefined && { description }),
             ...(omissions[index] && { omissions: omissions[index] }),
           })),

@@ -56,7 +56,8 @@ export function addDestructiveTools(server: McpServer, parts: McpContext): void 
     ({ source, backup_id: recoveryPoint, new_instance: isNew, target_path: into }) =>
       toToolResult(async () => {
         requireRole(person, 'operator', 'restore')
-        const place = into !== undefined ? ({ target: 'beside', into } as const) : ({ target: isNew ? 'beside' : 'live' } as const)
+        const place =
+          into !== undefined ? ({ target: 'new-instance', into } as const) : ({ target: isNew ? 'new-instance' : 'in-place' } as const)
         const run = await startAndWait(parts, 'restore', {
           source: resolveSourceName(config, source),
           recoveryPoint,

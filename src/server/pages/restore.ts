@@ -22,8 +22,8 @@ export interface RestorePageData {
 
 const MAX_POINTS_OFFERED = 30
 const RESTORE_TARGETS = [
-  ['beside', 'To a new instance. The live system is not touched'],
-  ['live', 'In place. You see what would be replaced, and confirm it, before anything happens'],
+  ['new-instance', 'To a new instance. The live system is not touched'],
+  ['in-place', 'In place. You see what would be replaced, and confirm it, before anything happens'],
 ] as const
 /** The description of a source's parts, by driver. */
 const PART_HINTS: Record<string, string> = {
@@ -51,7 +51,7 @@ const canRestore = (act: FormContext): boolean => startForm(act, 'restore', '', 
 
 function renderRestoreForm({ source, driver, points, hasParts }: RestorePageData, act: FormContext): string {
   if (points.length === 0 || !canRestore(act)) return ''
-  const verified = points.find(({ good }) => good)
+  const verified = points.find(({ verified }) => verified)
   const offered = [...(verified ? [verified] : []), ...points.filter((point) => point !== verified)].slice(0, MAX_POINTS_OFFERED)
   const hint = `${PART_HINTS[driver] ?? 'names of its parts'}, separated by commas. Empty: everything.`
   const fields = [
@@ -71,8 +71,8 @@ const tablesField = (): string =>
     hint: 'Tables like public.orders, separated by commas. You see what would change before you copy them back. Empty: everything.',
   })
 
-const pointLabel = ({ createdAt, good, proof, sizeBytes }: PointSummary): string => {
-  const state = good ? 'verified' : proof?.ok === false ? 'VERIFICATION FAILED' : 'not verified'
+const pointLabel = ({ createdAt, verified, verification, sizeBytes }: PointSummary): string => {
+  const state = verified ? 'verified' : verification?.ok === false ? 'VERIFICATION FAILED' : 'not verified'
   return `${formatLocalTime(createdAt)}, ${state}, ${formatBytes(sizeBytes)}`
 }
 
@@ -109,8 +109,8 @@ function renderTimeline(points: readonly PointSummary[], windows: RecoveryWindow
     const title = `Every moment from ${formatLocalTime(from)} to ${formatLocalTime(to)}`
     return html`<path class="verified" d="M${x(from)} ${TIMELINE_Y}H${Math.max(x(to), x(from) + 2)}"><title>${title}</title></path>`
   })
-  const marks = points.map(({ createdAt, good, proof }) => {
-    const state = good ? 'verified' : proof?.ok === false ? 'failed' : 'backup'
+  const marks = points.map(({ createdAt, verified, verification }) => {
+    const state = verified ? 'verified' : verification?.ok === false ? 'failed' : 'backup'
     return html`<path class="${state} point" d="M${x(Date.parse(createdAt))} 4V32"><title>${formatLocalTime(createdAt)}</title></path>`
   })
   const every = spans.length > 0 ? `, and every moment of ${plural(spans.length, 'period')}` : ''

@@ -69,7 +69,7 @@ export function addPageRoutes(server: FastifyInstance, { state, config, services
 
   async function getRestoreChoices(source: string): Promise<Pick<RestorePageData, 'hasParts' | 'windows' | 'windowProblem'>> {
     const driver = await services.repositoryDriver(source)
-    const hasParts = driver.capabilities?.choices?.includes('parts') ?? false
+    const hasParts = driver.capabilities?.restoreOptions?.includes('parts') ?? false
     try {
       return { hasParts, windows: await driver.window?.() }
     } catch (error) {

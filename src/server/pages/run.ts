@@ -124,7 +124,7 @@ function renderCopyBackForm(result: unknown, act: FormContext): string {
 /** Renders the discard button. A restored instance keeps running until it is discarded. */
 function renderDiscardForm(result: unknown, act: FormContext): string {
   const { source, instance, target } = (result ?? {}) as Partial<RestoreReport>
-  if (source === undefined || instance === undefined || target === 'live') return ''
+  if (source === undefined || instance === undefined || target === 'in-place') return ''
   return startForm(act, 'discardInstance', 'Discard the new instance', { source, instance })
 }
 

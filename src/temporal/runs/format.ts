@@ -40,13 +40,13 @@ function formatBackupResult({
   warnings,
   omissions,
   notes = [],
-  proof,
-  copies = [],
+  verification,
+  replicas = [],
 }: BackupResult): (string | undefined)[] {
   return [
     `Recovery point ${id}: ${formatBytes(storedBytes)} stored in ${formatDuration(seconds)}`,
-    proof && `Verification ${proof.ok ? 'passed' : 'FAILED'}`,
-    copies.length > 0 ? `Copied to ${copies.join(', ')}` : undefined,
+    verification && `Verification ${verification.ok ? 'passed' : 'FAILED'}`,
+    replicas.length > 0 ? `Copied to ${replicas.join(', ')}` : undefined,
     ...warnings.map((warning) => `Warning: ${warning}`),
     ...omissionLines(omissions),
     ...notes.map((note) => `Note: ${note}`),
@@ -54,10 +54,10 @@ function formatBackupResult({
 }
 
 function formatVerificationResult(result: VerificationResult): string[] {
-  const { id, depth, passed, assertions, seconds, failures, notes = [], warnings = [] } = result
+  const { id, depth, passed, checks, seconds, failures, notes = [], warnings = [] } = result
   const action = depth === 'list' || depth === 'read' ? 'was checked without a restore' : 'was restored and compared'
   return [
-    `${id} ${action}: ${passed} of ${assertions} checks passed, in ${formatDuration(seconds)}`,
+    `${id} ${action}: ${passed} of ${checks} checks passed, in ${formatDuration(seconds)}`,
     ...failures.map((failure) => `FAILED ${failure}`),
     ...notes.map((note) => `Note: ${note}`),
     ...warnings.map((warning) => `Warning: ${warning}`),
@@ -67,7 +67,7 @@ function formatVerificationResult(result: VerificationResult): string[] {
 /** Formats the report of a restore. Undefined entries are skipped on output. */
 export function formatRestoreReport(result: RestoreReport): (string | undefined)[] {
   const { source, id, target, repository, warnings = [], host, connection, connect, safetyBackup, notes = [], instance } = result
-  const isInPlace = target === 'live'
+  const isInPlace = target === 'in-place'
   return [
     `restored ${id} ${repository ? `from ${repository} ` : ''}${isInPlace ? 'in place' : 'to a new instance'}`,
     ...warnings.map((warning) => `warning: ${warning}`),
@@ -128,7 +128,7 @@ const DISPLAY_NAMES: Record<string, string> = {
   backupSet: 'Backup of the set',
   checkKeys: 'Key check',
   copyBack: 'Copy-back',
-  copyPoints: 'Copy',
+  replicate: 'Copy',
   discardInstance: 'Removal of an instance',
   evaluateReadiness: 'Readiness check',
   pointInTimeRecovery: 'Point-in-time recovery',

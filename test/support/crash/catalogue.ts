@@ -31,13 +31,13 @@ const POSTGRES = [
 ] as const
 /** Scenarios that manage existing recovery points. */
 const POINTS = [
-  ['keeping', 'copyPoints'],
+  ['keeping', 'replicate'],
   ['keeping', 'rotateKeys'],
   ['keeping', 'checkKeys'],
   ['keeping', 'holdRecoveryPoint'],
   ['keeping', 'holdRecoveryPoint release'],
   ['keeping', 'deleteRecoveryPoint'],
-  ['keeping', 'adopt'],
+  ['keeping', 'import'],
 ] as const
 /** Scenarios for sets of sources, migrations and projection rebuilds. */
 const SITES = [

@@ -30,7 +30,7 @@ export interface CrashOptions {
   /** Valid only if `when` kills the first worker. A third worker then finishes the run. */
   secondKill?: SecondKill | undefined
   /** Resumes a frozen worker when it returns true. The worker also resumes when the activity is retried or the run ends. */
-  thawWhen?(): boolean | Promise<boolean>
+  resumeWhen?(): boolean | Promise<boolean>
   /** Timeout for the entire run; 120 s by default. */
   timeoutMs?: number
   /** Aborts the wait and stops the workers. */
@@ -144,9 +144,9 @@ class CrashRun {
     await this.#startWorker(secondKill ? 'third' : 'second', this.#plan)
     if (!this.#frozen) return
     const again = () => this.#options.when !== 'freeze-late' && existsSync(this.#files.again)
-    await this.#wait('the activity to begin again', async () => over() || again() || (await this.#options.thawWhen?.()))
+    await this.#wait('the activity to begin again', async () => over() || again() || (await this.#options.resumeWhen?.()))
     process.kill(first.pid, 'SIGCONT')
-    await this.#wait('the thawed activity to end', () => existsSync(this.#files.late))
+    await this.#wait('the resumed activity to end', () => existsSync(this.#files.late))
   }
 
   /** Returns the last lines of each worker's log. */

@@ -38,7 +38,7 @@ export const put = async (name: string, text = name): Promise<void> => {
 }
 export const text = (name: string) => readFile(join(root, name), 'utf8').catch(() => undefined)
 export const take = (driver = driverOf()): Promise<Manifest> => takePoint(driver, repository, nextRequest())
-export const live = (driver = driverOf()) => driver.live as InPlaceRestore
+export const live = (driver = driverOf()) => driver.inPlace as InPlaceRestore
 export const commitOptions = (choice: DriverRestoreOptions, run = 'restore-1') => ({
   context: contextFor(),
   source: source(),
@@ -50,8 +50,8 @@ export const commitOptions = (choice: DriverRestoreOptions, run = 'restore-1') =
 export async function restoreOver(manifest: Manifest, choice: DriverRestoreOptions = {}, driver = driverOf()) {
   const confirm = await live(driver).fingerprint()
   await live(driver).check(manifest, confirm, choice)
-  const { oid } = await live(driver).restoreAside(contextFor(), manifest, source(), { dir: join(dir, 'restore-1'), choice })
-  return { swap: () => live(driver).swap(manifest, confirm, oid, commitOptions(choice)), confirm, oid }
+  const { stagedId } = await live(driver).stage(contextFor(), manifest, source(), { dir: join(dir, 'restore-1'), choice })
+  return { swap: () => live(driver).commit(manifest, confirm, stagedId, commitOptions(choice)), confirm, stagedId }
 }
 export const diff = (manifest: Manifest, choice: DriverRestoreOptions = {}, driver = driverOf()) =>
   driver.diff?.(manifest, choice, { context: contextFor(), source: source() })

@@ -28,7 +28,7 @@ const store = {
 const driver = createFilesDriver(filesSource.parse({ driver: 'files', repository: 'hot', root }))
 const sink = createArtifactSink({ store, prefix: 'probe/', attempt: 1, recipients: [] })
 const context = { signal: new AbortController().signal, onProgress: () => {} }
-const { inventory } = await driver.capture(context, { id: '20260101_000000_manual', kind: 'manual', attempt: 1 }, sink)
+const { inventory } = await driver.backup(context, { id: '20260101_000000_manual', kind: 'manual', attempt: 1 }, sink)
 process.stdout.write(
   JSON.stringify({ files: inventory?.['tree']?.['files'], mebibytes: Math.round(process.resourceUsage().maxRSS / 1024) }),
 )

@@ -41,10 +41,10 @@ export async function archivedSource(
   s3: ArchivingS3,
   bucket: string,
   transitions: string,
-  { copies = [], ...options }: { versions?: boolean; copies?: Copies[] } = {},
+  { replicas = [], ...options }: { versions?: boolean; replicas?: Copies[] } = {},
 ): Promise<ArchivedSource> {
   await s3.createBucket(bucket, options)
-  if (copies.includes('icy')) await s3.createBucket(`${bucket}-icy`)
+  if (replicas.includes('icy')) await s3.createBucket(`${bucket}-icy`)
   const [store, icy] = [s3.open(bucket), s3.open(`${bucket}-icy`)]
   const scratch = await mkdtemp(join(tmpdir(), 'hf-archived-'))
   const config = parseConfig(
@@ -60,7 +60,7 @@ repositories:
   offsite: { type: folder, path: ${scratch}/offsite }
 encryption: { recipients: [age1abc] }
 signing: { keyId: a, publicKeys: { a: QQ== } }
-sources: { orders: { driver: files, root: /srv/orders, repository: cold, copies: [${copies.join(', ')}], retention: { keepLast: 100 } } }
+sources: { orders: { driver: files, root: /srv/orders, repository: cold, replicas: [${replicas.join(', ')}], retention: { keepLast: 100 } } }
 `,
     'holdfast.yaml',
   )

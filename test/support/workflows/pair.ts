@@ -14,7 +14,7 @@ export const PLAN: FailoverPlan = {
   fromRunning: false,
   lag: { known: true, bytes: 0, text: '0 bytes of WAL behind' },
   maxLagBytes: 1000,
-  findings: [],
+  checks: [],
   text: ['fence east', 'promote west'],
   hash: 'abc123',
   traffic: [],
@@ -61,7 +61,7 @@ export function failoverGroupFakes(plan: Partial<FailoverPlan> = {}, own: Fakes 
     unfence: async () => undefined,
     rejoinStandby: async () => undefined,
     awaitStreaming: async () => ({ streaming: true, slot: 'slot' }),
-    writeEvidence: async () => ({ writer: 'test', number: 1 }),
+    writeAuditRecord: async () => ({ writer: 'test', number: 1 }),
     ...own,
   }
 }

@@ -24,24 +24,24 @@ export function sourceFakes(own: Fakes = {}): Fakes {
     checksum: async () => ({ objects: 200, bytes: 400 }),
     publish: async () => ({ id: POINT }),
     discard: async () => undefined,
-    discardCapture: async () => undefined,
+    discardBackup: async () => undefined,
     resolvePoint: async () => ({ id: POINT }),
-    otherPlace: async () => ({}),
-    copyTargets: async () => ({ targets: [{ to: 'dr', verify: 'read' }] }),
-    planCopies: async () => ({ points: [{ id: POINT }], unproved: [], passedOver: [], left: 0 }),
-    copyPoint: async ({ id }) => ({ id, objects: 1, bytes: 400, problems: [] }),
-    bringNotes: async () => ({ problems: [] }),
-    sweepCopies: async () => ({ removed: 0 }),
-    proveRestore: async ({ source, id, depth }) => ({ ok: true, source, id, depth, seconds: 1, assertions: 3, passed: 3, failures: [] }),
+    findNextReplica: async () => ({}),
+    listReplicaTargets: async () => ({ targets: [{ to: 'dr', verify: 'read' }] }),
+    planReplication: async () => ({ points: [{ id: POINT }], unverified: [], skipped: [], left: 0 }),
+    replicatePoint: async ({ id }) => ({ id, objects: 1, bytes: 400, problems: [] }),
+    replicateAnnotations: async () => ({ problems: [] }),
+    removeIncompleteReplicas: async () => ({ removed: 0 }),
+    verifyPoint: async ({ source, id, depth }) => ({ ok: true, source, id, depth, seconds: 1, checks: 3, passed: 3, failures: [] }),
     planRetention: async ({ source }) => ({ source, keep: [{ id: POINT, reasons: ['newest'] }], delete: [], locked: [], held: [] }),
     deletePoints: async (report) => report,
-    mayDelete: async () => ({}),
+    checkDeletable: async () => ({}),
     holdPoint: async () => undefined,
     rotateKeys: async ({ source }) => ({ source, recipients: ['age1new'], points: 3, rotated: 2, ids: [POINT], former: {}, problems: [] }),
     checkKeys: async ({ source }) => ({ source, point: POINT, part: 'database', looked: 'whole' }),
     switchWal: async () => ({ segment: '000000010000000000000003' }),
     checkRestore: async ({ target, confirm }) => {
-      if (target === 'live' && confirm !== FINGERPRINT)
+      if (target === 'in-place' && confirm !== FINGERPRINT)
         throw nonRetryableFailure(
           'CONFIRM_MISMATCH',
           `confirm is "${confirm ?? ''}", the live target is ${FINGERPRINT}`,
@@ -51,11 +51,11 @@ export function sourceFakes(own: Fakes = {}): Fakes {
             confirms: { recoveryPoint: POINT, meaning: 'so' },
           },
         )
-      return { fingerprint: target === 'live' ? FINGERPRINT : '' }
+      return { fingerprint: target === 'in-place' ? FINGERPRINT : '' }
     },
-    restoreAside: async ({ source, id, target, instance }) => ({ source, id, target, instance, database: 'shop', bytes: 1000 }),
-    swapIn: async () => ({ database: 'shop', keptAs: 'shop_pre_restore' }),
-    removeAside: async () => undefined,
+    stageRestore: async ({ source, id, target, instance }) => ({ source, id, target, instance, database: 'shop', bytes: 1000 }),
+    commitRestore: async () => ({ database: 'shop', keptAs: 'shop_pre_restore' }),
+    rollBackRestore: async () => undefined,
     planMigration: async () => ({ checked: true }),
     runMigration: async () => ({ said: 'migrated' }),
     checkMigration: async () => ({ said: '' }),
@@ -75,10 +75,10 @@ export function sourceFakes(own: Fakes = {}): Fakes {
       walSwitched: true,
     }),
     copyBack: async ({ source, instance }) => ({ source, instance, tables: [], warnings: [] }),
-    hostsOf: async () => ({ hosts: [] }),
+    listInstanceHosts: async () => ({ hosts: [] }),
     findInstance: async () => ({ found: true }),
     discardInstance: async () => undefined,
-    writeEvidence: async () => ({ writer: 'test', number: 1 }),
+    writeAuditRecord: async () => ({ writer: 'test', number: 1 }),
     ...own,
   }
 }

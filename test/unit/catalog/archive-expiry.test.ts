@@ -31,11 +31,11 @@ const GONE: ArchiveExpiry = { segments: 3, bytes: 48 }
 
 let store: MemoryStore
 let asked: WalRetentionRequest[]
-let preflight: () => Promise<{ findings: (HealthCheckResult & { required: boolean })[] }>
+let preflight: () => Promise<{ checks: (HealthCheckResult & { required: boolean })[] }>
 beforeEach(async () => {
   store = createMemoryStore()
   asked = []
-  preflight = async () => ({ findings: [{ name: 'archive_timeout', required: false, ok: false, detail: 'archive_timeout is 0' }] })
+  preflight = async () => ({ checks: [{ name: 'archive_timeout', required: false, ok: false, detail: 'archive_timeout is 0' }] })
   for (const source of Object.keys(sources)) for (const id of [OLD, NEWEST]) await addPoint(store, id, { source })
 })
 
@@ -56,7 +56,7 @@ async function expire(options: { source?: string; leaving?: string[] } = {}): Pr
 async function recordVerification(source: string, id: string, ok: boolean): Promise<void> {
   const catalog = catalogOn(store)
   const { manifest, digest } = await catalog.readManifest(source, id)
-  await catalog.appendProof(
+  await catalog.appendVerification(
     buildTestVerificationRecord(manifest, digest, { depth: 'full', ok, completedAt: `2026-01-02T03:0${ok ? 5 : 1}:00.000Z` }),
   )
 }
@@ -84,7 +84,7 @@ describe('WAL expiry', () => {
     expect(await expire()).toEqual({ segments: 0, bytes: 0, unhealthy: true, left: `the verification of ${OLD} failed` })
     await recordVerification('reports', NEWEST, true)
     expect(await expire()).toEqual(GONE)
-    expect(asked[0]?.points.filter(({ sound }) => !sound).map(({ manifest }) => manifest.id)).toEqual([OLD])
+    expect(asked[0]?.points.filter(({ usable }) => !usable).map(({ manifest }) => manifest.id)).toEqual([OLD])
   })
 
   it('expires nothing while an untrusted recovery point exists, because it may need the WAL', async () => {
@@ -94,7 +94,7 @@ describe('WAL expiry', () => {
   })
 
   it('expires nothing if archiving fails or its state cannot be checked', async () => {
-    preflight = async () => ({ findings: [{ name: 'archiver', required: true, ok: false, detail: 'archiving fails now' }] })
+    preflight = async () => ({ checks: [{ name: 'archiver', required: true, ok: false, detail: 'archiving fails now' }] })
     expect(await expire()).toMatchObject({ segments: 0, unhealthy: true, left: 'archiving fails now' })
     preflight = async () => {
       throw new Error('connection refused')

@@ -67,7 +67,7 @@ const hold = (held: boolean, at: string) =>
   catalogOn(here).addHold({ format: 'holdfast/v1', type: 'hold', source: 'orders', id: ID, held, actor: 'ana', reason: 'audit', at })
 const recordVerification = async (depth: 'list' | 'read' | 'restore' | 'full', completedAt: string, ok = true, on = here) => {
   const { manifest, digest } = await catalogOn(on).readManifest('orders', ID)
-  await catalogOn(on).appendProof(buildTestVerificationRecord(manifest, digest, { depth, completedAt, ok }))
+  await catalogOn(on).appendVerification(buildTestVerificationRecord(manifest, digest, { depth, completedAt, ok }))
 }
 
 describe('replicating a recovery point', () => {
@@ -145,8 +145,8 @@ describe('replicating a recovery point', () => {
 
   it('does not write the manifest if the run was abandoned in the meantime', async () => {
     await takePoint()
-    const stillWanted = () => Promise.reject(new Error('given up'))
-    await expect(copy(ID, { stillWanted })).rejects.toThrow('given up')
+    const requireCurrent = () => Promise.reject(new Error('given up'))
+    await expect(copy(ID, { requireCurrent })).rejects.toThrow('given up')
     expect(await keysIn(there)).not.toContain(manifestKey('orders', ID))
   })
 })
@@ -224,8 +224,8 @@ describe('replicating annotations', () => {
     await recordVerification('full', '2026-01-16T02:00:00Z')
     await copy()
     expect(await catalogOn(there).holdsOf('orders', ID)).toEqual(await catalogOn(here).holdsOf('orders', ID))
-    expect((await catalogOn(there).proofsOf('orders', ID)).map(({ depth }) => depth)).toEqual(['full'])
-    expect(await catalogOn(there).listPoints('orders')).toMatchObject([{ held: true, good: true }])
+    expect((await catalogOn(there).listVerifications('orders', ID)).map(({ depth }) => depth)).toEqual(['full'])
+    expect(await catalogOn(there).listPoints('orders')).toMatchObject([{ held: true, verified: true }])
   })
 
   it('updates an existing replica with a hold, its release and a failed restore verification', async () => {
@@ -234,12 +234,14 @@ describe('replicating annotations', () => {
     await hold(true, '2026-01-17T00:00:00Z')
     await recordVerification('full', '2026-01-17T01:00:00Z')
     await replicateSourceAnnotations({ store: here, verifier }, there, 'orders')
-    expect(await catalogOn(there).listPoints('orders')).toMatchObject([{ held: true, good: true }])
+    expect(await catalogOn(there).listPoints('orders')).toMatchObject([{ held: true, verified: true }])
     await hold(false, '2026-01-18T00:00:00Z')
     await recordVerification('full', '2026-01-18T01:00:00Z', false)
     await recordVerification('read', '2026-01-18T02:00:00Z', false)
     expect(await replicateSourceAnnotations({ store: here, verifier }, there, 'orders')).toEqual([])
-    expect(await catalogOn(there).listPoints('orders')).toMatchObject([{ held: false, good: false, proof: { depth: 'full', ok: false } }])
+    expect(await catalogOn(there).listPoints('orders')).toMatchObject([
+      { held: false, verified: false, verification: { depth: 'full', ok: false } },
+    ])
     const before = await contentOf(there)
     await replicateSourceAnnotations({ store: here, verifier }, there, 'orders')
     expect(await contentOf(there)).toEqual(before)
@@ -248,13 +250,13 @@ describe('replicating annotations', () => {
   it('skips and reports untrusted records', async () => {
     await takePoint()
     const { manifest, digest } = await catalogOn(here).readManifest('orders', ID)
-    await catalogOn(here, stranger).appendProof(buildTestVerificationRecord(manifest, digest))
+    await catalogOn(here, stranger).appendVerification(buildTestVerificationRecord(manifest, digest))
     await here.put(`${verificationsPrefix('orders', ID)}20250101T000000000Z.json`, await verificationWithOtherTimestamp(), {
       ifAbsent: true,
     })
     const { problems } = await copy()
     expect(problems).toEqual([expect.stringContaining('it is from'), expect.stringContaining('changed after it was signed')])
-    expect(await catalogOn(there).proofsOf('orders', ID)).toEqual([])
+    expect(await catalogOn(there).listVerifications('orders', ID)).toEqual([])
   })
 
   it('reports which replicas were verified in their own repository', async () => {
@@ -287,10 +289,10 @@ it('replicates a set record once its recovery points are replicated', async () =
   const [known, other] = [record('20260115_120000_all', ID), record('20260116_120000_all', CHILD)]
   for (const set of [known, other]) await catalogOn(here).publishSet(set)
   await catalogOn(here, stranger).publishSet(record('20260117_120000_all', ID))
-  expect(await catalogOn(here).bringNotes(there, 'orders')).toEqual([expect.stringContaining('20260117_120000_all')])
+  expect(await catalogOn(here).replicateAnnotations(there, 'orders')).toEqual([expect.stringContaining('20260117_120000_all')])
   expect(await catalogOn(there).listSets('all')).toEqual([])
   await copy()
-  for (const _ of [1, 2]) expect(await catalogOn(here).bringNotes(there, 'orders')).toHaveLength(1)
+  for (const _ of [1, 2]) expect(await catalogOn(here).replicateAnnotations(there, 'orders')).toHaveLength(1)
   expect(await catalogOn(there).listSets('all')).toMatchObject([known])
 })
 

@@ -11,7 +11,7 @@ import { createFaultyStore } from '../../support/faulty.ts'
 
 const WRITER = 'worker-1'
 const key = (number: number) => numberedKey(auditLogPrefix(WRITER), number)
-const evidence = (run: number, outcome = 'ok'): NewAuditRecord => ({
+const audit = (run: number, outcome = 'ok'): NewAuditRecord => ({
   at: '2026-01-02T03:04:05Z',
   workflow: 'failover',
   workflowId: 'failover-orders',
@@ -27,22 +27,22 @@ beforeEach(() => {
   catalog = catalogOn(store)
 })
 const write = async (count: number) => {
-  for (let run = 1; run <= count; run++) await catalog.appendEvidence(WRITER, evidence(run))
+  for (let run = 1; run <= count; run++) await catalog.appendAuditRecord(WRITER, audit(run))
 }
 const json = async (number: number) => JSON.parse(String(await readObject(store, key(number)))) as Record<string, unknown>
-const problems = async (headsIn?: MemoryStore) => (await catalog.verifyEvidence(WRITER, headsIn)).problems
+const problems = async (headsIn?: MemoryStore) => (await catalog.verifyAuditLog(WRITER, headsIn)).problems
 
 describe('the audit log chain', () => {
   it('verifies without problems if it is unmodified', async () => {
     await write(12)
-    expect(await catalog.verifyEvidence(WRITER)).toMatchObject({ records: 12, problems: [], head: { number: 12 } })
-    expect(await catalog.verifyEvidence('nobody')).toEqual({ records: 0, problems: [] })
+    expect(await catalog.verifyAuditLog(WRITER)).toMatchObject({ records: 12, problems: [], head: { number: 12 } })
+    expect(await catalog.verifyAuditLog('nobody')).toEqual({ records: 0, problems: [] })
   })
 
   it('stores a repeated record of the same run only once', async () => {
     await write(3)
-    expect(await catalog.appendEvidence(WRITER, { ...evidence(2), at: '2027-01-01T00:00:00Z' })).toBe(2)
-    expect(await catalog.appendEvidence(WRITER, evidence(2, 'failed'))).toBe(4)
+    expect(await catalog.appendAuditRecord(WRITER, { ...audit(2), at: '2027-01-01T00:00:00Z' })).toBe(2)
+    expect(await catalog.appendAuditRecord(WRITER, audit(2, 'failed'))).toBe(4)
     expect(await problems()).toEqual([])
   })
 
@@ -50,9 +50,9 @@ describe('the audit log chain', () => {
     const faulty = createFaultyStore(store)
     faulty.failNext('put', 'lost reply', 2)
     const patient = catalogOn(createRetryingStore(faulty, { firstPauseMs: 1 }))
-    const numbers = await Promise.all(Array.from({ length: 6 }, (_, run) => patient.appendEvidence(WRITER, evidence(run))))
+    const numbers = await Promise.all(Array.from({ length: 6 }, (_, run) => patient.appendAuditRecord(WRITER, audit(run))))
     expect(numbers.sort()).toEqual([1, 2, 3, 4, 5, 6])
-    expect(await catalog.verifyEvidence(WRITER)).toMatchObject({ records: 6, problems: [] })
+    expect(await catalog.verifyAuditLog(WRITER)).toMatchObject({ records: 6, problems: [] })
   })
 
   it('detects an edited record', async () => {
@@ -88,7 +88,7 @@ describe('the audit log chain', () => {
     const elsewhere = createMemoryStore()
     await catalog.publishHead(WRITER, elsewhere)
     for (const number of [3, 4]) await store.delete(key(number))
-    for (const run of [13, 14]) await catalog.appendEvidence(WRITER, evidence(run))
+    for (const run of [13, 14]) await catalog.appendAuditRecord(WRITER, audit(run))
     expect(await problems()).toEqual([])
     expect(await problems(elsewhere)).toMatchObject([{ key: key(4), problem: expect.stringContaining('not the record that') }])
   })
@@ -98,7 +98,7 @@ describe('the audit log chain', () => {
     const elsewhere = createMemoryStore()
     expect(await catalog.publishHead(WRITER, elsewhere)).toMatchObject({ number: 5 })
     await catalog.publishHead(WRITER, elsewhere)
-    await catalog.appendEvidence(WRITER, evidence(6))
+    await catalog.appendAuditRecord(WRITER, audit(6))
     expect(await problems(elsewhere)).toEqual([])
     for (const number of [5, 6]) await store.delete(key(number))
     expect(await problems()).toEqual([])
@@ -108,7 +108,7 @@ describe('the audit log chain', () => {
   it('can be appended to after an untrusted record, which is still reported', async () => {
     await write(2)
     store.overwrite(key(2), canonicalBytes({ ...(await json(2)), outcome: 'failed' }))
-    expect(await catalog.appendEvidence(WRITER, evidence(3))).toBe(3)
+    expect(await catalog.appendAuditRecord(WRITER, audit(3))).toBe(3)
     expect(await problems()).toMatchObject([{ key: key(2) }])
   })
 })

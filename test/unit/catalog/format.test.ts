@@ -140,7 +140,7 @@ describe('FORMAT.md', () => {
     ]) {
       for (const field of Object.keys(schema.shape)) expect(text).toContain(`\`${field}`)
     }
-    for (const kind of ['manifest', 'data', 'proof', 'hold', 'keys', 'reservation']) {
+    for (const kind of ['manifest', 'data', 'verification', 'hold', 'keys', 'reservation']) {
       const keys = [...text.matchAll(/^holdfast\/v1\/<source>\/<id>\/(\S+)/gm)].map(
         ([, rest = '']) => parsePointKey(`holdfast/v1/orders/${ID}/${rest.replace(/<[^>]+>/g, 'x')}`)?.kind,
       )

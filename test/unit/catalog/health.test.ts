@@ -26,7 +26,7 @@ async function recordVerification(minute: number, id: string, depth: Verificatio
   const catalog = catalogOn(store)
   const { manifest, digest } = await catalog.readManifest('orders', id)
   const completedAt = new Date(Date.UTC(2026, 0, 2, 3, minute)).toISOString()
-  await catalog.appendProof(buildTestVerificationRecord(manifest, digest, { depth, ok, completedAt }))
+  await catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { depth, ok, completedAt }))
 }
 async function deleted(): Promise<string[]> {
   const services = { config: { sources: { orders }, repositories: {} }, catalog: async () => catalogOn(store) } as unknown as Services

@@ -71,7 +71,7 @@ describe('the catalog index', () => {
   it('gives the same listing after it is rebuilt from scratch', async () => {
     await fill(MANY)
     const { digest, manifest } = await catalog.readManifest('orders', idOf(3))
-    await catalog.appendProof(buildTestVerificationRecord(manifest, digest))
+    await catalog.appendVerification(buildTestVerificationRecord(manifest, digest))
     await addPoint(store, idOf(3), { source: 'users' })
     const before = await catalog.listPoints()
     await catalog.listPoints('users')
@@ -79,7 +79,7 @@ describe('the catalog index', () => {
     expect((await catalog.rebuildIndex()).points).toEqual(before)
     expect(await catalog.listPoints()).toEqual(before)
     expect(before).toHaveLength(MANY + 1)
-    expect(before.filter(({ good }) => good).map(({ id }) => id)).toEqual([idOf(3)])
+    expect(before.filter(({ verified }) => verified).map(({ id }) => id)).toEqual([idOf(3)])
   })
 
   it('does not hide later changes: new and deleted recovery points, verifications and holds', async () => {
@@ -88,7 +88,7 @@ describe('the catalog index', () => {
     await addPoint(store, idOf(100))
     await catalog.deletePoint('orders', idOf(0))
     const { digest, manifest } = await catalog.readManifest('orders', idOf(1))
-    await catalog.appendProof(buildTestVerificationRecord(manifest, digest))
+    await catalog.appendVerification(buildTestVerificationRecord(manifest, digest))
     await catalog.addHold({
       format: 'holdfast/v1',
       type: 'hold',
@@ -101,7 +101,7 @@ describe('the catalog index', () => {
     })
     const points = await catalog.listPoints()
     expect(points).toHaveLength(MANY)
-    expect(points[0]).toMatchObject({ id: idOf(1), good: true })
+    expect(points[0]).toMatchObject({ id: idOf(1), verified: true })
     expect(points[1]).toMatchObject({ id: idOf(2), held: true })
     expect(points.at(-1)).toMatchObject({ id: idOf(100) })
     expect(await cost(() => catalog.listPoints())).toMatchObject({ get: 1 + 3 + 2, put: 0 })
@@ -127,7 +127,7 @@ describe('the catalog index', () => {
     const [key = ''] = await keysIn(store, indexPrefix)
     const truth = await catalog.listPoints()
     const text = String(await readObject(store, key))
-    const lies = text.replaceAll('"good":false', '"good":true')
+    const lies = text.replaceAll('"verified":false', '"verified":true')
     expect(lies).not.toBe(text)
     for (const bytes of [
       Buffer.from(lies),
@@ -178,24 +178,24 @@ describe('repeated listings with a cache', () => {
     await fill(MANY)
     const seen = createListingCache()
     const { digest, manifest } = await catalog.readManifest('orders', idOf(1))
-    const proof = await catalog.appendProof(buildTestVerificationRecord(manifest, digest, { ok: false }))
+    const verification = await catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { ok: false }))
     await catalog.survey(undefined, seen)
     await new Promise((resolve) => setTimeout(resolve, 5))
-    const planted = await catalogOn(store, stranger).appendProof(
+    const planted = await catalogOn(store, stranger).appendVerification(
       buildTestVerificationRecord(manifest, digest, { completedAt: '2026-02-02T00:00:00.000Z' }),
     )
     const altered = manifestKey('orders', idOf(5))
     for (const [key, from, to] of [
       [altered, '"sizeBytes":100', '"sizeBytes":999'],
-      [proof, '"ok":false', '"ok":true '],
+      [verification, '"ok":false', '"ok":true '],
     ] as const)
       store.overwrite(key, Buffer.from(String(await readObject(store, key)).replace(from, to)))
     for (let round = 0; round < 2; round++) {
       const { points, problems } = await catalog.survey(undefined, seen)
-      expect(problems.map(({ key }) => key).sort()).toEqual([altered, planted, proof].sort())
+      expect(problems.map(({ key }) => key).sort()).toEqual([altered, planted, verification].sort())
       expect(points).toHaveLength(MANY - 1)
     }
-    for (const key of [altered, planted, proof]) await store.delete(key)
+    for (const key of [altered, planted, verification]) await store.delete(key)
     expect((await catalog.survey(undefined, seen)).problems).toEqual([])
   })
 })
@@ -220,7 +220,7 @@ describe('a forged or modified recovery point', () => {
   it('is reported on every listing if its verification record is untrusted, even after indexing', async () => {
     await fill(MANY)
     const { digest, manifest } = await catalog.readManifest('orders', idOf(5))
-    const key = await catalogOn(store, stranger).appendProof(buildTestVerificationRecord(manifest, digest))
+    const key = await catalogOn(store, stranger).appendVerification(buildTestVerificationRecord(manifest, digest))
     await catalog.rebuildIndex()
     for (let round = 0; round < 2; round++) expect((await catalog.survey()).problems).toMatchObject([{ key, code: 'SIGNATURE_INVALID' }])
     expect(await cost(() => catalog.listPoints())).toMatchObject({ get: 1 + 2, put: 0 })

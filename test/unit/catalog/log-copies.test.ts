@@ -40,12 +40,12 @@ afterEach(async () => {
   await under.destroy()
   await rm(dir, { recursive: true, force: true })
 })
-function use(copies: unknown[]): void {
-  services = pagesServices(dir, LOG, copies)
+function use(replicas: unknown[]): void {
+  services = pagesServices(dir, LOG, replicas)
 }
 const point = async (repository: string, id: string, index: number, archive = 'pages-2') =>
   addPoint(await store(repository), id, { source: 'pages', inventory: { wal: { archive }, snapshot: { index } } })
-const copyLogs = (to = 'dr') => inActivity(() => createReplicationActivities(services).copyLogs({ source: 'pages', to }))
+const replicateLogs = (to = 'dr') => inActivity(() => createReplicationActivities(services).replicateLogs({ source: 'pages', to }))
 const heldOf = async (repository: string, wanted: string) =>
   (await listWalFiles({ archive: 'pages-2', store: await store(repository) })).held.filter(({ name }) => name === wanted)
 const removeFrom = async (repository: string, name: string) =>
@@ -60,7 +60,7 @@ const inDr = async (archive = 'pages-2') => (await listWalFiles({ archive, store
 
 describe('WAL replication', () => {
   it('is enabled for a source whose archive is in another repository, unless log is false', async () => {
-    const targets = () => createReplicationActivities(services).copyTargets({ source: 'pages' })
+    const targets = () => createReplicationActivities(services).listReplicaTargets({ source: 'pages' })
     expect(await targets()).toEqual({ targets: [{ to: 'dr', verify: 'read', log: true }] })
     use([{ to: 'dr', log: false }])
     expect(await targets()).toEqual({ targets: [{ to: 'dr', verify: 'read' }] })
@@ -68,16 +68,16 @@ describe('WAL replication', () => {
 
   it('starts at the oldest replicated recovery point and later copies only new segments', async () => {
     await point('hot', OLD, 5)
-    expect(await copyLogs()).toMatchObject([{ segments: 0 }, { segments: 0 }])
+    expect(await replicateLogs()).toMatchObject([{ segments: 0 }, { segments: 0 }])
     await point('dr', NEWEST, 15)
-    expect(await copyLogs()).toMatchObject([
+    expect(await replicateLogs()).toMatchObject([
       { archive: 'pages-2', segments: 2, bytes: expect.any(Number) },
       { archive: 'pages-1', segments: 0 },
     ])
     expect(await inDr()).toEqual(['11-20.wal', '21-30.wal'])
     expect(await inDr('pages-1')).toEqual([])
     await pushWal(under.on(await store('logs'), 'pages-2'), await under.file('31-40.wal', 'new'))
-    expect(await copyLogs()).toMatchObject([{ segments: 1 }, { segments: 0 }])
+    expect(await replicateLogs()).toMatchObject([{ segments: 1 }, { segments: 0 }])
     expect(await inDr()).toEqual(['11-20.wal', '21-30.wal', '31-40.wal'])
   })
 
@@ -88,7 +88,7 @@ describe('WAL replication', () => {
     const plan = () =>
       inActivity(() => createRetentionActivities(services).planLog({ source: 'pages', archive: 'pages-2', keep: '0s', leaving: [] }))
     expect(await plan()).toMatchObject({ segments: 1, needed: { by: `${OLD} in dr, which lacks them,` } })
-    expect(await copyLogs()).toMatchObject([{ archive: 'pages-2', segments: 2 }, {}])
+    expect(await replicateLogs()).toMatchObject([{ archive: 'pages-2', segments: 2 }, {}])
     expect(await plan()).toMatchObject({ segments: 3 })
   })
 
@@ -96,26 +96,26 @@ describe('WAL replication', () => {
     await removeFrom('logs', '11-20.wal')
     await point('dr', OLD, 5)
     const gap = `entries 11 to 20 of pages-2 are missing: later moments cannot be recovered from ${OLD}`
-    expect(await copyLogs()).toEqual([
+    expect(await replicateLogs()).toEqual([
       { archive: 'pages-2', segments: 2, bytes: expect.any(Number), problems: [gap] },
       { archive: 'pages-1', segments: 0, bytes: 0 },
     ])
-    expect(await copyLogs()).toMatchObject([{ segments: 0, problems: [gap] }, {}])
+    expect(await replicateLogs()).toMatchObject([{ segments: 0, problems: [gap] }, {}])
     await (await catalogOn(await store('dr'))).deletePoint('pages', OLD)
     await point('dr', NEWEST, 20)
-    expect((await copyLogs())[0]).not.toHaveProperty('problems')
+    expect((await replicateLogs())[0]).not.toHaveProperty('problems')
   })
 
   it('reports a gap if the WAL starts after the oldest replica', async () => {
     await removeFrom('logs', '1-10.wal')
     await point('dr', OLD, 5)
-    expect(await copyLogs()).toMatchObject([{ problems: [expect.stringContaining('entries 6 to 10 of pages-2')] }, {}])
+    expect(await replicateLogs()).toMatchObject([{ problems: [expect.stringContaining('entries 6 to 10 of pages-2')] }, {}])
   })
 
   it('skips and reports a segment that is corrupt in the original archive', async () => {
     await damage('logs', '11-20.wal')
     await point('dr', OLD, 5)
-    expect(await copyLogs()).toMatchObject([
+    expect(await replicateLogs()).toMatchObject([
       {
         segments: 2,
         problems: [
@@ -132,21 +132,21 @@ describe('WAL replication', () => {
     await mkdir(join(dir, 'far'))
     use(['dr', 'far'])
     for (const repository of ['dr', 'far']) await point(repository, OLD, 5)
-    await copyLogs('far')
+    await replicateLogs('far')
     await removeFrom('logs', '1-10.wal')
     await damage('logs', '21-30.wal')
-    expect((await copyLogs())[0]).toEqual({ archive: 'pages-2', segments: 3, bytes: expect.any(Number) })
+    expect((await replicateLogs())[0]).toEqual({ archive: 'pages-2', segments: 3, bytes: expect.any(Number) })
     expect(await inDr()).toEqual(['1-10.wal', '11-20.wal', '21-30.wal'])
     // If that repository is unavailable too, the missing entries are reported.
     await removeFrom('dr', '1-10.wal')
     await rm(join(dir, 'far'), { recursive: true })
-    expect(await copyLogs()).toMatchObject([{ segments: 0, problems: [expect.stringContaining('entries 6 to 10')] }, {}])
+    expect(await replicateLogs()).toMatchObject([{ segments: 0, problems: [expect.stringContaining('entries 6 to 10')] }, {}])
   })
 
   it('retains WAL in the replica repository for its own recovery points, using the keep setting of the archive', async () => {
     await point('hot', NEWEST, 30)
     await point('dr', OLD, 15)
-    await copyLogs()
+    await replicateLogs()
     const retention = createRetentionActivities(services)
     expect(await retention.planRetention({ source: 'pages', repository: 'dr' })).toMatchObject({
       repository: 'dr',
@@ -185,7 +185,7 @@ describe('WAL replication', () => {
     await rename(join(dir, 'dr'), join(dir, 'dr-away'))
     expect(await plan()).toMatchObject({ segments: 0, unhealthy: true, left: expect.stringContaining('whether its copies have it') })
     await rename(join(dir, 'dr-away'), join(dir, 'dr'))
-    await copyLogs()
+    await replicateLogs()
     expect(await plan()).toMatchObject({ segments: 3, last: '21-30.wal' })
   })
 
@@ -207,12 +207,12 @@ describe('WAL replication', () => {
 
   it('offers every reachable repository as a location to read WAL from', async () => {
     await point('dr', OLD, 5)
-    await copyLogs()
-    const places = async () => (await (await openWalArchive(services.config, 'pages-2')).places?.())?.map(({ copyIn }) => copyIn)
+    await replicateLogs()
+    const places = async () => (await (await openWalArchive(services.config, 'pages-2')).replicas?.())?.map(({ copyIn }) => copyIn)
     expect(await places()).toEqual([undefined, 'dr'])
     const opened = await openWalArchive(services.config, 'pages-2')
     await rename(join(dir, 'logs'), join(dir, 'gone'))
-    expect((await opened.places?.())?.map(({ copyIn }) => copyIn)).toEqual(['dr'])
+    expect((await opened.replicas?.())?.map(({ copyIn }) => copyIn)).toEqual(['dr'])
     use([{ to: 'dr', log: false }])
     await rename(join(dir, 'gone'), join(dir, 'logs'))
     expect(await places()).toBeUndefined()
@@ -220,7 +220,7 @@ describe('WAL replication', () => {
 
   it('reads from the replica repository, and reports that, only if the original archive is missing or empty', async () => {
     await point('dr', OLD, 5)
-    await copyLogs()
+    await replicateLogs()
     const where = async () => {
       const { store: opened, copyIn } = await openWalArchive(services.config, 'pages-2')
       return [(opened as Store).name, copyIn]

@@ -41,11 +41,11 @@ let points: MemoryStore
 let log: MemoryStore
 /** The current time as seen by the WAL store. */
 let now: Date
-let preflight: () => Promise<{ findings: object[] }>
+let preflight: () => Promise<{ checks: object[] }>
 beforeEach(() => {
   points = createMemoryStore()
   log = createMemoryStore({ now: () => now })
-  preflight = async () => ({ findings: [] })
+  preflight = async () => ({ checks: [] })
 })
 
 /** Archives one segment of ten entries per day, the last one today. */
@@ -139,7 +139,7 @@ describe('pruning the WAL of a source', () => {
     // A removed source is never verified again, so its failed verification must not block pruning.
     const catalog = catalogOn(points)
     const { manifest, digest } = await catalog.readManifest('pages-of-old', OLD)
-    await catalog.appendProof(buildTestVerificationRecord(manifest, digest, { ok: false }))
+    await catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { ok: false }))
     expect(await plan('pages-1')).toMatchObject({ segments: 2 })
     await catalog.deletePoint('pages-of-old', OLD)
     expect(await plan('pages-1')).toMatchObject({ segments: 6 })
@@ -164,10 +164,10 @@ describe('pruning the WAL of a source', () => {
       throw new Error('connection refused')
     }
     expect(await plan()).toMatchObject({ segments: 0, unhealthy: true, left: expect.stringContaining('connection refused') })
-    preflight = async () => ({ findings: [] })
+    preflight = async () => ({ checks: [] })
     const catalog = catalogOn(points)
     const { manifest, digest } = await catalog.readManifest('pages', NEWEST)
-    await catalog.appendProof(buildTestVerificationRecord(manifest, digest, { ok: false }))
+    await catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { ok: false }))
     expect(await plan()).toEqual({
       ...request('pages-2'),
       source: undefined,

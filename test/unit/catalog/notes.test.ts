@@ -23,7 +23,7 @@ beforeEach(async () => {
 })
 const at = (minute: number) => new Date(Date.UTC(2026, 0, 2, 3, minute)).toISOString()
 const recordVerification = (minute: number, depth: VerificationRecord['depth'], ok = true) =>
-  catalog.appendProof(buildTestVerificationRecord(manifest, digest, { depth, ok, completedAt: at(minute) }))
+  catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { depth, ok, completedAt: at(minute) }))
 const shown = async () => (await catalog.survey('orders')).points.find(({ id }) => id === ID)
 const hold = (minute: number, held: boolean): Hold => ({
   format: 'holdfast/v1',
@@ -38,24 +38,24 @@ const hold = (minute: number, held: boolean): Hold => ({
 
 describe('verification records', () => {
   it('mark a recovery point as verified only at restore depth or deeper', async () => {
-    expect(await shown()).toMatchObject({ good: false })
+    expect(await shown()).toMatchObject({ verified: false })
     await recordVerification(1, 'list')
     await recordVerification(2, 'read')
-    expect(await shown()).toMatchObject({ good: false, proof: { depth: 'read', ok: true } })
+    expect(await shown()).toMatchObject({ verified: false, verification: { depth: 'read', ok: true } })
     await recordVerification(3, 'restore')
-    expect(await shown()).toMatchObject({ good: true, proof: { depth: 'restore', at: at(3) } })
+    expect(await shown()).toMatchObject({ verified: true, verification: { depth: 'restore', at: at(3) } })
     await recordVerification(4, 'list')
-    expect(await shown()).toMatchObject({ good: true, proof: { depth: 'restore', at: at(3) } })
+    expect(await shown()).toMatchObject({ verified: true, verification: { depth: 'restore', at: at(3) } })
   })
 
   it('that failed invalidate earlier passes until a new restore verification passes', async () => {
     await recordVerification(1, 'full')
     await recordVerification(2, 'list', false)
-    expect(await shown()).toMatchObject({ good: false, proof: { depth: 'list', ok: false } })
+    expect(await shown()).toMatchObject({ verified: false, verification: { depth: 'list', ok: false } })
     await recordVerification(3, 'list')
-    expect(await shown()).toMatchObject({ good: false, proof: { depth: 'list', ok: true } })
+    expect(await shown()).toMatchObject({ verified: false, verification: { depth: 'list', ok: true } })
     await recordVerification(4, 'restore')
-    expect(await shown()).toMatchObject({ good: true, proof: { depth: 'restore', ok: true } })
+    expect(await shown()).toMatchObject({ verified: true, verification: { depth: 'restore', ok: true } })
   })
 
   it('that failed are superseded only by a pass of at least the same depth', async () => {
@@ -66,31 +66,31 @@ describe('verification records', () => {
       [4, 'restore'],
     ] as const) {
       await recordVerification(minute, depth)
-      expect(await shown()).toMatchObject({ good: false, proof: { depth: 'full', ok: false, at: at(1) } })
+      expect(await shown()).toMatchObject({ verified: false, verification: { depth: 'full', ok: false, at: at(1) } })
     }
     await recordVerification(5, 'full')
-    expect(await shown()).toMatchObject({ good: true, proof: { depth: 'full', ok: true, at: at(5) } })
+    expect(await shown()).toMatchObject({ verified: true, verification: { depth: 'full', ok: true, at: at(5) } })
     await recordVerification(6, 'read', false)
     await recordVerification(7, 'full')
-    expect(await shown()).toMatchObject({ good: true, proof: { depth: 'full', at: at(7) } })
+    expect(await shown()).toMatchObject({ verified: true, verification: { depth: 'full', at: at(7) } })
   })
 
   it('that failed at two depths apply until both are superseded', async () => {
     await recordVerification(1, 'full', false)
     await recordVerification(2, 'list', false)
-    expect(await shown()).toMatchObject({ good: false, proof: { depth: 'full', ok: false, at: at(2) } })
+    expect(await shown()).toMatchObject({ verified: false, verification: { depth: 'full', ok: false, at: at(2) } })
     await recordVerification(3, 'read')
-    expect(await shown()).toMatchObject({ good: false, proof: { depth: 'full', ok: false, at: at(1) } })
+    expect(await shown()).toMatchObject({ verified: false, verification: { depth: 'full', ok: false, at: at(1) } })
   })
 
   it('are ignored if they contain no checks', async () => {
     const empty = (minute: number, depth: VerificationRecord['depth']) =>
-      catalog.appendProof(buildTestVerificationRecord(manifest, digest, { depth, assertions: [], completedAt: at(minute) }))
+      catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { depth, checks: [], completedAt: at(minute) }))
     await empty(1, 'full')
-    expect((await shown())?.proof).toBeUndefined()
+    expect((await shown())?.verification).toBeUndefined()
     await recordVerification(2, 'read', false)
     await empty(3, 'full')
-    expect(await shown()).toMatchObject({ good: false, proof: { depth: 'read', ok: false } })
+    expect(await shown()).toMatchObject({ verified: false, verification: { depth: 'read', ok: false } })
   })
 
   it('are evaluated again if an older Holdfast version stored a different result in the index', async () => {
@@ -103,9 +103,9 @@ describe('verification records', () => {
       for await (const { key, size } of store.list(prefix)) objects.push(`${key} ${size}`)
     const modified = (await store.head(manifestKey('orders', ID)))?.modified.getTime()
     const fingerprint = blake3Hex(Buffer.from([...objects, modified].join('\n'))).slice(0, 32)
-    const summary = { ...point, good: true, proof: { depth: 'read', ok: true, at: at(1) } as const }
+    const summary = { ...point, verified: true, verification: { depth: 'read', ok: true, at: at(1) } as const }
     await writeGeneration({ store, signer, verifier }, number + 1, [{ fingerprint, summary }])
-    expect(await shown()).toMatchObject({ good: false, proof: { depth: 'full', ok: false } })
+    expect(await shown()).toMatchObject({ verified: false, verification: { depth: 'full', ok: false } })
   })
 
   it('are both kept if they differ but share a timestamp, and duplicates are stored once', async () => {
@@ -113,26 +113,26 @@ describe('verification records', () => {
     await recordVerification(1, 'full')
     await recordVerification(1, 'list')
     expect(await keysIn(store, verificationsPrefix('orders', ID))).toHaveLength(2)
-    expect((await catalog.proofsOf('orders', ID)).map(({ depth }) => depth).sort()).toEqual(['full', 'list'])
+    expect((await catalog.listVerifications('orders', ID)).map(({ depth }) => depth).sort()).toEqual(['full', 'list'])
   })
 
   it('are ignored and reported if the manifest, recovery point, timestamp or signer does not match', async () => {
     await addPoint(store, OTHER)
     const otherDigest = (await catalog.readManifest('orders', OTHER)).digest
-    await catalog.appendProof(buildTestVerificationRecord({ ...manifest, id: OTHER }, otherDigest))
+    await catalog.appendVerification(buildTestVerificationRecord({ ...manifest, id: OTHER }, otherDigest))
     const [moved = ''] = await keysIn(store, verificationsPrefix('orders', OTHER))
     const plant = async (name: string, bytes: Buffer) => store.put(`${verificationsPrefix('orders', ID)}${name}`, bytes, { ifAbsent: true })
 
-    await catalog.appendProof(buildTestVerificationRecord(manifest, otherDigest, { completedAt: at(1) }))
+    await catalog.appendVerification(buildTestVerificationRecord(manifest, otherDigest, { completedAt: at(1) }))
     await plant('20260102T030405678Z.json', await readObject(store, moved))
-    await catalogOn(store, stranger).appendProof(buildTestVerificationRecord(manifest, digest, { completedAt: at(2) }))
+    await catalogOn(store, stranger).appendVerification(buildTestVerificationRecord(manifest, digest, { completedAt: at(2) }))
     await plant('20990101T000000000Z.json', await readObject(store, `${verificationsPrefix('orders', ID)}20260102T030100000Z.json`))
 
     const { points, problems } = await catalog.survey('orders')
-    expect(points.find(({ id }) => id === ID)).toMatchObject({ good: false })
+    expect(points.find(({ id }) => id === ID)).toMatchObject({ verified: false })
     expect(problems.map(({ code }) => code).sort()).toEqual(['INTEGRITY', 'INTEGRITY', 'INTEGRITY', 'SIGNATURE_INVALID'])
     expect(problems.every(({ key, message }) => key.startsWith(verificationsPrefix('orders', ID)) && message.includes(key))).toBe(true)
-    await expect(catalog.proofsOf('orders', ID)).rejects.toMatchObject({ object: expect.stringContaining('/proofs/') })
+    await expect(catalog.listVerifications('orders', ID)).rejects.toMatchObject({ object: expect.stringContaining('/verifications/') })
   })
 
   it('cannot be added to a recovery point that does not exist', async () => {

@@ -48,7 +48,7 @@ it('a recovery point can be published, listed, verified, held and deleted on S3'
 
   const [id = ''] = ids
   const { manifest, digest } = await catalog.readManifest('orders', id)
-  await catalog.appendProof(buildTestVerificationRecord(manifest, digest))
+  await catalog.appendVerification(buildTestVerificationRecord(manifest, digest))
   await catalog.addHold({
     format: 'holdfast/v1',
     type: 'hold',
@@ -59,7 +59,7 @@ it('a recovery point can be published, listed, verified, held and deleted on S3'
     reason: 'audit',
     at: '2026-01-01T00:00:00Z',
   })
-  expect((await catalog.listPoints())[0]).toMatchObject({ id, good: true, held: true })
+  expect((await catalog.listPoints())[0]).toMatchObject({ id, verified: true, held: true })
   expect((await catalog.rebuildIndex()).points).toEqual(await catalog.listPoints())
   await expect(catalog.deletePoint('orders', id)).rejects.toMatchObject({ code: 'POINT_PROTECTED' })
 
@@ -73,7 +73,7 @@ it('a recovery point can be published, listed, verified, held and deleted on S3'
 
   const numbers = await Promise.all(
     [1, 2, 3].map((run) =>
-      catalog.appendEvidence('worker', {
+      catalog.appendAuditRecord('worker', {
         at: '2026-01-01T00:00:00Z',
         workflow: 'backup',
         workflowId: 'w',
@@ -84,7 +84,7 @@ it('a recovery point can be published, listed, verified, held and deleted on S3'
     ),
   )
   expect(numbers.sort()).toEqual([1, 2, 3])
-  expect(await catalog.verifyEvidence('worker')).toMatchObject({ records: 3, problems: [] })
+  expect(await catalog.verifyAuditLog('worker')).toMatchObject({ records: 3, problems: [] })
 })
 
 // Replicates from S3 to a folder and on to another bucket. S3 stores checksums and a folder does not.

@@ -20,7 +20,7 @@ beforeEach(() => {
 async function fullPoint(id: string): Promise<void> {
   const artifacts = [await putArtifact(store, 'orders', id, 'database'), await putArtifact(store, 'orders', id, 'globals')]
   const { manifest, digest } = await catalog.publishManifest(manifestOf('orders', id, artifacts))
-  await catalog.appendProof(buildTestVerificationRecord(manifest, digest))
+  await catalog.appendVerification(buildTestVerificationRecord(manifest, digest))
   await catalog.addHold({
     format: 'holdfast/v1',
     type: 'hold',

@@ -33,8 +33,8 @@ async function writeAttemptLeftovers(attempt: number): Promise<void> {
 async function publish(): Promise<string[]> {
   const artifact = await putArtifact(store, 'orders', ID)
   const { manifest, digest } = await catalog.publishManifest(manifestOf('orders', ID, [artifact]))
-  const proof = await catalog.appendProof(buildTestVerificationRecord(manifest, digest))
-  return [artifact.key, manifestKey('orders', ID), proof].sort()
+  const verification = await catalog.appendVerification(buildTestVerificationRecord(manifest, digest))
+  return [artifact.key, manifestKey('orders', ID), verification].sort()
 }
 
 it('keeps only the manifest, its artifacts and the annotations of a published recovery point', async () => {

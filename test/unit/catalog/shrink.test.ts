@@ -47,7 +47,7 @@ function openRepository(settings: object = {}) {
     const input = { ...place, digest, kind, tags: [], description: 'by hand', workflowId: 'w', runId: 'r' }
     await inActivity(() => createPublishActivities(services).publish(input))
     const published = await catalog.readManifest(source, place.id)
-    await catalog.appendProof(
+    await catalog.appendVerification(
       buildTestVerificationRecord(published.manifest, published.digest, { depth: 'full', ok: passes, completedAt: time }),
     )
     await inActivity(async () => retention.deletePoints(await retention.planRetention({ source })))
@@ -58,7 +58,8 @@ function openRepository(settings: object = {}) {
     retention,
     request,
     accept: (id: string) => retention.holdPoint({ ...request(id), acceptShrink: true }),
-    latest: () => inActivity(() => createPointSelectionActivities(services).resolvePoint({ source, recoveryPoint: 'latest', sound: true })),
+    latest: () =>
+      inActivity(() => createPointSelectionActivities(services).resolvePoint({ source, recoveryPoint: 'latest', usable: true })),
     ids: async () => (await points()).map(({ id }) => id),
     held: async () => (await points()).filter(({ held }) => held).map(({ id }) => id),
     shrink: async () => computeSourceStatus(source, await points()).shrink,
@@ -201,7 +202,7 @@ describe('the shrink guard', () => {
     const id = await backUp(10)
     const empty = await backUp(0)
     const next = `holdfast accept-shrink orders ${id} --reason "…"`
-    await expect(retention.mayDelete({ source, id })).rejects.toMatchObject({ code: 'POINT_PROTECTED', next })
+    await expect(retention.checkDeletable({ source, id })).rejects.toMatchObject({ code: 'POINT_PROTECTED', next })
     await expect(retention.holdPoint(request(id))).rejects.toMatchObject({ code: 'POINT_PROTECTED', next })
     await expect(accept(empty)).rejects.toMatchObject({ code: 'NOT_FOUND', next })
     const stalePlan = { source, keep: [], delete: [{ id, reason: 'old' }], locked: [], held: [] }

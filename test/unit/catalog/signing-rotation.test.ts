@@ -10,7 +10,7 @@ const NEW = { keyId: 'key-2027', ...generateSigningKey() }
 const BEFORE = '20260102_030405_scheduled'
 const AFTER = '20270102_030405_scheduled'
 const WRITER = 'worker-1'
-const EVIDENCE = { at: '2026-01-02T03:04:05Z', workflow: 'backup', workflowId: 'backup/orders', outcome: 'ok', report: {} }
+const AUDIT_RECORD = { at: '2026-01-02T03:04:05Z', workflow: 'backup', workflowId: 'backup/orders', outcome: 'ok', report: {} }
 
 type Key = typeof OLD
 const publicKeys = (...keys: Key[]) => createVerifier(Object.fromEntries(keys.map(({ keyId, publicKey }) => [keyId, publicKey])))
@@ -24,34 +24,34 @@ beforeEach(async () => {
   const former = worker(OLD, OLD)
   await addPoint(store, BEFORE, {}, former)
   const { manifest, digest } = await former.readManifest('orders', BEFORE)
-  await former.appendProof(buildTestVerificationRecord(manifest, digest))
-  await former.appendEvidence(WRITER, { ...EVIDENCE, runId: 'before' })
+  await former.appendVerification(buildTestVerificationRecord(manifest, digest))
+  await former.appendAuditRecord(WRITER, { ...AUDIT_RECORD, runId: 'before' })
   await former.rebuildIndex()
   const present = worker(NEW, OLD, NEW)
   await addPoint(store, AFTER, {}, present)
-  await present.appendEvidence(WRITER, { ...EVIDENCE, runId: 'after' })
+  await present.appendAuditRecord(WRITER, { ...AUDIT_RECORD, runId: 'after' })
 })
 
 describe('after a rotation of the signing key', () => {
   it('a worker that signs with the new key still trusts records signed with the old key', async () => {
     const present = worker(NEW, OLD, NEW)
     const { points, problems } = await present.survey()
-    expect([points.map(({ id, good, signers }) => ({ id, good, signers })), problems]).toEqual([
+    expect([points.map(({ id, verified, signers }) => ({ id, verified, signers })), problems]).toEqual([
       [
-        { id: BEFORE, good: true, signers: ['key-2026'] },
-        { id: AFTER, good: false, signers: ['key-2027'] },
+        { id: BEFORE, verified: true, signers: ['key-2026'] },
+        { id: AFTER, verified: false, signers: ['key-2027'] },
       ],
       [],
     ])
     expect((await present.readManifest('orders', BEFORE)).manifest.signature?.keyId).toBe('key-2026')
-    expect(await present.verifyEvidence(WRITER)).toMatchObject({ records: 2, problems: [] })
+    expect(await present.verifyAuditLog(WRITER)).toMatchObject({ records: 2, problems: [] })
   })
 
   it('a verification signed with the new key applies to an old recovery point, and both signers are listed', async () => {
     const present = worker(NEW, OLD, NEW)
     const { manifest, digest } = await present.readManifest('orders', BEFORE)
-    await present.appendProof(buildTestVerificationRecord(manifest, digest, { completedAt: '2027-01-02T03:04:05.678Z' }))
-    expect((await present.survey()).points[0]).toMatchObject({ good: true, signers: ['key-2026', 'key-2027'] })
+    await present.appendVerification(buildTestVerificationRecord(manifest, digest, { completedAt: '2027-01-02T03:04:05.678Z' }))
+    expect((await present.survey()).points[0]).toMatchObject({ verified: true, signers: ['key-2026', 'key-2027'] })
   })
 
   it('a worker without the new public key omits and reports recovery points signed with it', async () => {

@@ -72,10 +72,10 @@ describe('a manifest that is written after its objects were discarded', () => {
   })
 
   it('is not written if the attempt learns in time that the run was abandoned', async () => {
-    const stillWanted = async () => {
+    const requireCurrent = async () => {
       throw new Error('given up')
     }
-    await expect(catalogOn(store).publishManifest(manifest, { stillWanted })).rejects.toThrow('given up')
+    await expect(catalogOn(store).publishManifest(manifest, { requireCurrent })).rejects.toThrow('given up')
     expect(await store.head(KEY)).toBeUndefined()
   })
 })

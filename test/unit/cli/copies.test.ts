@@ -21,7 +21,7 @@ beforeEach(async () => {
     repositories: { hot: { type: 'folder', path: join(dir, 'hot') }, dr: { type: 'folder', path: join(dir, 'dr') } },
     encryption: { recipients: ['age1unused'] },
     signing: { keyId: SIGNING.keyId, publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
-    sources: { orders: { driver: 'postgres-logical', connection: 'host=/nowhere', repository: 'hot', copies: ['dr'] } },
+    sources: { orders: { driver: 'postgres-logical', connection: 'host=/nowhere', repository: 'hot', replicas: ['dr'] } },
   }
   await writeFile(join(dir, 'holdfast.yaml'), JSON.stringify(config))
 })
@@ -39,7 +39,7 @@ async function fill(): Promise<void> {
 async function recordVerification(repository: string, id: string, ok = true, completedAt = new Date().toISOString()): Promise<void> {
   const catalog = catalogOn(await storeOf(repository))
   const { manifest, digest } = await catalog.readManifest('orders', id)
-  await catalog.appendProof(buildTestVerificationRecord(manifest, digest, { ok, completedAt }))
+  await catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { ok, completedAt }))
 }
 
 async function run(...args: string[]) {
@@ -62,12 +62,12 @@ describe('list', () => {
     expect(lines[1]).toMatch(new RegExp(`${OLD}.* dr$`))
     expect(lines[2]).toMatch(new RegExp(`${YOUNG}.* hot,dr$`))
     expect(lines).toHaveLength(4)
-    const { points, copies } = JSON.parse((await run('--json', 'list')).stdout)
+    const { points, replicas } = JSON.parse((await run('--json', 'list')).stdout)
     expect(points).toMatchObject([
       { id: OLD, repositories: ['dr'] },
       { id: YOUNG, repositories: ['hot', 'dr'] },
     ])
-    expect(copies).toMatchObject({ orders: [{ repository: 'dr', points: 2, newest: YOUNG }] })
+    expect(replicas).toMatchObject({ orders: [{ repository: 'dr', points: 2, newest: YOUNG }] })
   })
 
   it('lists replicas and exits as degraded if the source repository is missing', async () => {
@@ -93,7 +93,7 @@ describe('list', () => {
   it('takes the verification state from the source repository, not from a replica', async () => {
     await fill()
     await recordVerification('dr', YOUNG, false, '2100-01-01T00:00:00Z')
-    expect(JSON.parse((await run('--json', 'list', 'orders')).stdout).points[1]).toMatchObject({ id: YOUNG, good: true })
+    expect(JSON.parse((await run('--json', 'list', 'orders')).stdout).points[1]).toMatchObject({ id: YOUNG, verified: true })
   })
 })
 
@@ -101,14 +101,14 @@ describe('status', () => {
   it('shows the age of the newest replica', async () => {
     await fill()
     const { code, stdout } = await run('status', '--repo-only')
-    expect(stdout).toMatch(new RegExp(`^copies of orders in dr: 2, the newest ${YOUNG}, 24\\.\\d h old$`, 'm'))
+    expect(stdout).toMatch(new RegExp(`^replicas of orders in dr: 2, the newest ${YOUNG}, 24\\.\\d h old$`, 'm'))
     expect(code).toBe(0)
   })
 
   it('is degraded if there is no replica or a replica failed verification', async () => {
     await addPoint(await storeOf('hot'), YOUNG)
     await recordVerification('hot', YOUNG)
-    expect(await run('status', '--repo-only')).toMatchObject({ code: 3, stdout: expect.stringContaining('copies of orders in dr: NONE') })
+    expect(await run('status', '--repo-only')).toMatchObject({ code: 3, stdout: expect.stringContaining('replicas of orders in dr: NONE') })
     await addPoint(await storeOf('dr'), YOUNG)
     expect(await run('status', '--repo-only')).toMatchObject({ code: 0 })
     await recordVerification('dr', YOUNG, false)
@@ -124,7 +124,7 @@ describe('show', () => {
     await fill()
     expect((await run('show', 'orders', YOUNG)).stdout).toContain('in hot; also in dr')
     expect((await run('show', 'orders', YOUNG, '--repository', 'dr')).stdout).toContain('in dr; also in hot')
-    expect(JSON.parse((await run('--json', 'show', 'orders', OLD)).stdout)).toMatchObject({ repository: 'dr', copies: [] })
+    expect(JSON.parse((await run('--json', 'show', 'orders', OLD)).stdout)).toMatchObject({ repository: 'dr', replicas: [] })
     expect(await run('show', 'orders', OLD, '--repository', 'hot')).toMatchObject({ code: 6 })
     expect(await run('show', 'orders', OLD, '--repository', 'cold')).toMatchObject({ code: 6, stderr: expect.stringContaining('hot, dr') })
   })

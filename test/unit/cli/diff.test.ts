@@ -39,7 +39,7 @@ beforeAll(async () => {
     encryption: { recipients: [recipient], identityFile },
     signing: { keyId: 'test', privateKeyFile, publicKeys: { test: publicKey } },
     sources: {
-      conf: { ...files, copies: ['dr'] },
+      conf: { ...files, replicas: ['dr'] },
       empty: files,
       orders: { driver: 'postgres-logical', connection: 'host=none', repository: 'hot' },
     },
@@ -56,10 +56,10 @@ beforeAll(async () => {
     attempt: 1,
     recipients: [recipient],
   })
-  const captured = await driver.capture(contextFor(), request, sink)
+  const captured = await driver.backup(contextFor(), request, sink)
   const manifest = { ...manifestOf('files', request, captured, {}), source: 'conf' }
   await (await services.catalog('hot')).publishManifest(manifest)
-  await (await services.catalog('hot')).copyPoint(await services.store('dr'), 'conf', ID)
+  await (await services.catalog('hot')).replicatePoint(await services.store('dr'), 'conf', ID)
   await (await services.catalog('dr')).publishManifest({ ...manifest, id: OLD, artifacts: [] })
   await services.close()
   await writeFile(join(root(), 'changed'), 'other text')

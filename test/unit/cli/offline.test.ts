@@ -163,7 +163,7 @@ describe('a forged recovery point', () => {
     const catalog = catalogOn(store)
     // The genuine recovery point is verified, so the forged one is the only cause of exit code 3.
     const manifest = await addPoint(store, OLD, { source: 'orders' })
-    await catalog.appendProof(buildTestVerificationRecord(manifest, (await catalog.readManifest('orders', OLD)).digest))
+    await catalog.appendVerification(buildTestVerificationRecord(manifest, (await catalog.readManifest('orders', OLD)).digest))
     await addPoint(store, NEW, { source: 'orders' }, catalogOn(store, stranger))
     const { openServices } = await import('../../../workers/services.ts')
     const { createProgram } = await import('../../../src/cli/program.ts')
@@ -238,7 +238,7 @@ it('restore --offline skips newer recovery points that failed verification and e
   const newer = (await catalog.listPoints('orders')).map(({ id }) => id).filter((id) => id !== OLD)
   for (const id of newer) {
     const { manifest, digest } = await catalog.readManifest('orders', id)
-    await catalog.appendProof(buildTestVerificationRecord(manifest, digest, { ok: false }))
+    await catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { ok: false }))
   }
   const { code, stdout } = await offline(fresh(), '--public-key', signed, 'orders')
   const warnings = newer.map((id) => expect.stringMatching(`${id} is newer, but was not used`))

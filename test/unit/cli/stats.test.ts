@@ -5,7 +5,7 @@ import type { PointSummary } from '../../../src/core/records.ts'
 
 const NOW = Date.parse('2025-10-18T22:00:00Z')
 const point = (createdAt: string, kind: string, good = true, storedBytes = 100): PointSummary =>
-  ({ createdAt, kind, good, sizeBytes: 1000, storedBytes }) as PointSummary
+  ({ createdAt, kind, verified: good, sizeBytes: 1000, storedBytes }) as PointSummary
 const POINTS = [
   point('2025-10-11T02:00:00.000Z', 'scheduled'),
   point('2025-10-18T21:45:30Z', 'manual'),

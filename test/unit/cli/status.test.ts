@@ -7,13 +7,13 @@ import { overviewOf, well } from '../notify/support.ts'
 const NOW = Date.parse('2026-01-15T12:00:00Z')
 const point = (hoursAgo: number, good = false, source = 'orders'): PointSummary => {
   const createdAt = new Date(NOW - hoursAgo * 3_600_000).toISOString()
-  return { source, id: `point-${hoursAgo}`, createdAt, good } as PointSummary
+  return { source, id: `point-${hoursAgo}`, createdAt, verified: good } as PointSummary
 }
 
 describe('the status of a source', () => {
   it('has the newest recovery point, the newest verified one and the freshness', () => {
     const status = computeSourceStatus('orders', [point(30, true), point(2), point(1, true, 'others')], '25h', NOW)
-    expect(status).toEqual({ source: 'orders', points: 2, newest: 'point-2', ageHours: 2, newestGood: 'point-30', fresh: true })
+    expect(status).toEqual({ source: 'orders', points: 2, newest: 'point-2', ageHours: 2, newestVerified: 'point-30', fresh: true })
   })
 
   it('is stale if the freshness limit is exceeded or there is no recovery point', () => {
@@ -23,13 +23,13 @@ describe('the status of a source', () => {
   })
 
   it('lists a failed verification until a newer one passes, even if an older recovery point is verified', () => {
-    const proved = (hoursAgo: number, ok: boolean): PointSummary => {
+    const verified = (hoursAgo: number, ok: boolean): PointSummary => {
       const at = new Date(NOW - (hoursAgo - 1) * 3_600_000).toISOString()
-      return { ...point(hoursAgo, ok), proof: { depth: 'full', at, ok } }
+      return { ...point(hoursAgo, ok), verification: { depth: 'full', at, ok } }
     }
-    const status = computeSourceStatus('orders', [proved(30, true), proved(4, false)], '25h', NOW)
-    expect(status).toMatchObject({ newestGood: 'point-30', fresh: true, failed: ['point-4'] })
-    expect(computeSourceStatus('orders', [proved(30, true), proved(4, false), proved(2, true)], '25h', NOW).failed).toBeUndefined()
+    const status = computeSourceStatus('orders', [verified(30, true), verified(4, false)], '25h', NOW)
+    expect(status).toMatchObject({ newestVerified: 'point-30', fresh: true, failed: ['point-4'] })
+    expect(computeSourceStatus('orders', [verified(30, true), verified(4, false), verified(2, true)], '25h', NOW).failed).toBeUndefined()
   })
 
   it('shows UNVERIFIED, NONE and STALE in the table', () => {

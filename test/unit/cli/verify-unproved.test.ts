@@ -16,7 +16,7 @@ import { catchStreams } from './support.ts'
 
 let dir: string
 beforeAll(async () => {
-  dir = await mkdtemp(join(tmpdir(), 'holdfast-unproved-'))
+  dir = await mkdtemp(join(tmpdir(), 'holdfast-unverified-'))
   await writeFile(
     join(dir, 'holdfast.yaml'),
     `repositories: { hot: { type: folder, path: repository } }
@@ -32,7 +32,7 @@ const cold = point(40, { storageClasses: ['GLACIER'] })
 const onCold = point(20, { parents: [cold.id] })
 const warm = point(1)
 
-async function run({ problems = [] as CatalogProblem[], thaw = false, fails = [] as string[] } = {}) {
+async function run({ problems = [] as CatalogProblem[], retrieve = false, fails = [] as string[] } = {}) {
   const streams = catchStreams()
   const asked: string[] = []
   const catalog = async () => ({ survey: async () => ({ points: [cold, onCold, warm], problems }) })
@@ -41,10 +41,10 @@ async function run({ problems = [] as CatalogProblem[], thaw = false, fails = []
     output: createOutput(false, streams),
     wiring: { openServices: () => ({ catalog, close: async () => {} }) },
   } as unknown as CommandContext
-  const ended = verifyUnverifiedPoints(context, { source: 'orders', depth: 'full', thaw }, async (id) => {
+  const ended = verifyUnverifiedPoints(context, { source: 'orders', depth: 'full', retrieve }, async (id) => {
     asked.push(id)
     if (fails.includes(id)) throw new HoldfastError('TEMPORAL_UNREACHABLE', 'nobody answers')
-    return { id, depth: 'full', passed: 1, assertions: 1 }
+    return { id, depth: 'full', passed: 1, checks: 1 }
   })
   return { asked, exit: await ended.catch((error: HoldfastError) => error.code), stdout: streams.stdout }
 }
@@ -53,17 +53,17 @@ it('skips and reports archived recovery points and their dependents, unless retr
   const { asked, exit, stdout } = await run()
   expect([asked, exit]).toEqual([[warm.id], EXIT.degraded])
   for (const { id } of [cold, onCold]) expect(stdout).toContain(`Skipped ${id}: it is in an archive storage class`)
-  expect(await run({ thaw: true })).toMatchObject({ asked: [warm.id, onCold.id, cold.id], exit: EXIT.ok })
+  expect(await run({ retrieve: true })).toMatchObject({ asked: [warm.id, onCold.id, cold.id], exit: EXIT.ok })
 })
 
 it('reports an untrusted record and exits as degraded', async () => {
   const problem = { key: 'holdfast/v1/orders/x/manifest.json', code: 'SIGNATURE_INVALID', message: 'planted' }
-  expect(await run({ thaw: true, problems: [problem] })).toMatchObject({
+  expect(await run({ retrieve: true, problems: [problem] })).toMatchObject({
     exit: EXIT.degraded,
     stdout: expect.stringContaining('NOT TRUSTED holdfast/v1/orders/x/manifest.json: SIGNATURE_INVALID: planted'),
   })
 })
 
 it('stops after the first recovery point if Temporal is unreachable', async () => {
-  expect(await run({ thaw: true, fails: [warm.id] })).toMatchObject({ asked: [warm.id], exit: 'TEMPORAL_UNREACHABLE' })
+  expect(await run({ retrieve: true, fails: [warm.id] })).toMatchObject({ asked: [warm.id], exit: 'TEMPORAL_UNREACHABLE' })
 })

@@ -42,13 +42,13 @@ describe('the replica targets of a source', () => {
   })
 
   it('default to replication after each backup, with WAL and read verification', () => {
-    expect(listReplicaTargets(sourceOf('copies: [dr]'))).toEqual([{ to: 'dr', log: true, verify: 'read' }])
+    expect(listReplicaTargets(sourceOf('replicas: [dr]'))).toEqual([{ to: 'dr', log: true, verify: 'read' }])
   })
 
   it('can each have their own schedule, kinds and retention', () => {
     const source = sourceOf(
       'schedules: { scheduled: { calendar: "daily 02:00" } }',
-      'copies: [dr, { to: offsite, kinds: [scheduled], newest: 1, schedule: { calendar: "Sun 04:00" } }]',
+      'replicas: [dr, { to: offsite, kinds: [scheduled], newest: 1, schedule: { calendar: "Sun 04:00" } }]',
       'retention: { keepWithin: 30d, repositories: { offsite: { keepLast: 1, keepWithin: 365d } } }',
     )
     expect(listReplicaTargets(source)).toEqual([
@@ -61,9 +61,9 @@ describe('the replica targets of a source', () => {
   })
 
   it('get a Temporal schedule only if they have a calendar', () => {
-    const text = config('copies: [dr, { to: offsite, schedule: { calendar: "Sun 04:00", timezone: Europe/Berlin } }]')
-    const copies = planSchedules(parseConfig(text, 'holdfast.yaml')).filter(({ workflowType }) => workflowType === 'copyPoints')
-    expect(copies).toMatchObject([
+    const text = config('replicas: [dr, { to: offsite, schedule: { calendar: "Sun 04:00", timezone: Europe/Berlin } }]')
+    const replicas = planSchedules(parseConfig(text, 'holdfast.yaml')).filter(({ workflowType }) => workflowType === 'replicate')
+    expect(replicas).toMatchObject([
       {
         id: 'holdfast/store/copy-offsite',
         input: { source: 'store', to: 'offsite' },
@@ -74,30 +74,36 @@ describe('the replica targets of a source', () => {
   })
 
   it('must be existing, distinct repositories other than the source repository', () => {
-    expect(problemsOf(config('copies: [rd, hot, dr, { to: dr }]'))).toMatchObject([
-      { path: 'sources.store.copies[0]', message: expect.stringContaining('dr') },
-      { path: 'sources.store.copies[1]', message: expect.stringContaining('repository of the source itself') },
-      { path: 'sources.store.copies[3]', message: expect.stringContaining('twice') },
+    expect(problemsOf(config('replicas: [rd, hot, dr, { to: dr }]'))).toMatchObject([
+      { path: 'sources.store.replicas[0]', message: expect.stringContaining('dr') },
+      { path: 'sources.store.replicas[1]', message: expect.stringContaining('repository of the source itself') },
+      { path: 'sources.store.replicas[3]', message: expect.stringContaining('twice') },
     ])
   })
 
   it('must have a valid calendar and time zone', () => {
-    const problems = problemsOf(config('copies: [{ to: dr, schedule: { calendar: "someday", timezone: "Moon/Sea" } }]'))
+    const problems = problemsOf(config('replicas: [{ to: dr, schedule: { calendar: "someday", timezone: "Moon/Sea" } }]'))
     expect(problems.map(({ path }) => path)).toEqual([
-      'sources.store.copies[0].schedule.calendar',
-      'sources.store.copies[0].schedule.timezone',
+      'sources.store.replicas[0].schedule.calendar',
+      'sources.store.replicas[0].schedule.timezone',
     ])
   })
 
   it('are refused for pgBackRest sources, with a hint to use repo2-path', () => {
-    const physical = config('host: db1', 'stanza: orders', 'connection: host=db1', 'pgbackrestConfig: /etc/pgbackrest.conf', 'copies: [dr]')
+    const physical = config(
+      'host: db1',
+      'stanza: orders',
+      'connection: host=db1',
+      'pgbackrestConfig: /etc/pgbackrest.conf',
+      'replicas: [dr]',
+    )
       .replace('driver: files', 'driver: postgres-physical')
       .replace('    root: /var/lib/store\n', '')
-    expect(problemsOf(physical)).toMatchObject([{ path: 'sources.store.copies', message: expect.stringContaining('repo2-path') }])
+    expect(problemsOf(physical)).toMatchObject([{ path: 'sources.store.replicas', message: expect.stringContaining('repo2-path') }])
   })
 
   it('are the only other repositories that a command can select', () => {
-    const source = sourceOf('copies: [dr]')
+    const source = sourceOf('replicas: [dr]')
     expect(selectRepositories(source, 'store')).toEqual(['hot', 'dr'])
     expect(selectRepositories(source, 'store', 'dr')).toEqual(['dr'])
     expect(() => selectRepositories(source, 'store', 'offsite')).toThrow(

@@ -13,7 +13,7 @@ describe('selecting recovery points to replicate', () => {
     const here = [3, 2, 1].map((days) => point(days))
     expect(idsOf(here)).toEqual([here[2]?.id, here[1]?.id, here[0]?.id])
     expect(idsOf(here, [point(2)])).toEqual([here[2]?.id, here[0]?.id])
-    expect(choose(here, here)).toEqual({ points: [], passedOver: [], unnamed: 0, left: 0 })
+    expect(choose(here, here)).toEqual({ points: [], skipped: [], unnamed: 0, left: 0 })
   })
 
   it('returns the configured kinds, and by default all except pre_restore', () => {
@@ -58,7 +58,7 @@ describe('selecting recovery points to replicate', () => {
     const sound = point(3, verified)
     expect(choose([sound, broken, resting])).toEqual({
       points: [{ id: sound.id }],
-      passedOver: [
+      skipped: [
         { id: resting.id, why: expect.stringContaining(`needs ${broken.id}`) },
         { id: broken.id, why: expect.stringContaining('verification (full) FAILED') },
       ],
@@ -70,18 +70,18 @@ describe('selecting recovery points to replicate', () => {
   it('reports only skipped candidates, at most 50 by name, and counts the rest', () => {
     const broken = Array.from({ length: 80 }, (_, days) => point(days, failed))
     const all = choose(broken)
-    expect(all.passedOver.map(({ id }) => id)).toEqual(broken.slice(0, 50).map(({ id }) => id))
+    expect(all.skipped.map(({ id }) => id)).toEqual(broken.slice(0, 50).map(({ id }) => id))
     expect(all.unnamed).toBe(30)
     const kept = choose(broken, [], { rules: { ...NONE, keepLast: 3 } })
-    expect(kept.passedOver.map(({ id }) => id)).toEqual(broken.slice(0, 3).map(({ id }) => id))
+    expect(kept.skipped.map(({ id }) => id)).toEqual(broken.slice(0, 3).map(({ id }) => id))
     expect(kept.unnamed).toBe(0)
     const [newest, sound] = [point(0, failed), point(1)]
-    expect(choose([newest, sound, ...broken.slice(2)], [], { newest: 1 }).passedOver).toMatchObject([{ id: newest.id }])
+    expect(choose([newest, sound, ...broken.slice(2)], [], { newest: 1 }).skipped).toMatchObject([{ id: newest.id }])
   })
 
   it('selects a recovery point again if its replica failed read verification', () => {
     const [good, bad] = [point(1), point(2)]
-    const damaged = { ...bad, proof: { depth: 'read' as const, at: NOW.toISOString(), ok: false } }
+    const damaged = { ...bad, verification: { depth: 'read' as const, at: NOW.toISOString(), ok: false } }
     expect(choose([good, bad], [good, damaged]).points).toEqual([{ id: bad.id, again: true }])
     expect(choose([good, bad], [good, { ...bad, ...failed }]).points).toEqual([])
   })

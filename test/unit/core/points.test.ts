@@ -12,22 +12,28 @@ it('findNewestPoint skips pre_restore backups unless there are no others', () =>
 })
 
 describe('the default recovery point of a restore', () => {
-  const proved = (day: number, ok: boolean, more: Partial<PointSummary> = {}): PointSummary => ({
+  const verified = (day: number, ok: boolean, more: Partial<PointSummary> = {}): PointSummary => ({
     ...point(day, 'manual'),
-    proof: { depth: 'full', at: `2026-01-0${day}T01:00:00Z`, ok },
-    good: ok,
+    verification: { depth: 'full', at: `2026-01-0${day}T01:00:00Z`, ok },
+    verified: ok,
     ...more,
   })
   const saying = (...words: string[]) => words.map((word) => expect.stringMatching(word))
 
   it('is the newest that has not failed verification, with a warning for each skipped one', () => {
     const over = saying('^3 manual is newer, but was not used: .*FAILED')
-    expect(selectDefaultPoint([proved(1, true), point(2, 'scheduled'), proved(3, false)])).toEqual({ id: '2 scheduled', warnings: over })
-    expect(selectDefaultPoint([proved(1, false), proved(2, true)])).toEqual({ id: '2 manual', warnings: [] })
+    expect(selectDefaultPoint([verified(1, true), point(2, 'scheduled'), verified(3, false)])).toEqual({
+      id: '2 scheduled',
+      warnings: over,
+    })
+    expect(selectDefaultPoint([verified(1, false), verified(2, true)])).toEqual({ id: '2 manual', warnings: [] })
   })
 
   it('is the newest, with a warning, if all failed verification', () => {
-    expect(selectDefaultPoint([proved(1, false), proved(2, false)])).toEqual({ id: '2 manual', warnings: saying('^2 manual: .*FAILED') })
+    expect(selectDefaultPoint([verified(1, false), verified(2, false)])).toEqual({
+      id: '2 manual',
+      warnings: saying('^2 manual: .*FAILED'),
+    })
     expect(selectDefaultPoint([])).toBeUndefined()
   })
 
@@ -37,23 +43,23 @@ describe('the default recovery point of a restore', () => {
       parents: ['2 manual'],
       ...more,
     })
-    const chain = [proved(1, true), proved(2, false)]
+    const chain = [verified(1, true), verified(2, false)]
     expect(selectDefaultPoint([...chain, incremental(3)])).toMatchObject({
       id: '1 manual',
       warnings: saying('needs 2 manual', '^2 manual'),
     })
-    expect(selectDefaultPoint([...chain, incremental(3, proved(3, true))])?.warnings).toEqual([])
+    expect(selectDefaultPoint([...chain, incremental(3, verified(3, true))])?.warnings).toEqual([])
   })
 
   it('is a pre_restore backup only if there is no other, and then with a warning', () => {
-    expect(selectDefaultPoint([proved(1, false), point(2, 'pre_restore')])).toMatchObject({ id: '1 manual' })
+    expect(selectDefaultPoint([verified(1, false), point(2, 'pre_restore')])).toMatchObject({ id: '1 manual' })
     expect(selectDefaultPoint([point(2, 'pre_restore')])).toEqual({ id: '2 pre_restore', warnings: saying('safety backup of a restore') })
   })
 })
 
 it('the incremental base is the newest recovery point, unless a verification failed since its oldest parent', () => {
   const sharing = { ...point(4, 'scheduled'), parents: ['2 manual'] }
-  const failed = (day: number) => ({ ...point(day, 'manual'), proof: { depth: 'full', at: '', ok: false } }) as PointSummary
+  const failed = (day: number) => ({ ...point(day, 'manual'), verification: { depth: 'full', at: '', ok: false } }) as PointSummary
   expect(selectIncrementalBase([point(1, 'manual'), point(2, 'manual'), sharing])?.id).toBe('4 scheduled')
   expect(selectIncrementalBase([failed(1), point(2, 'manual'), sharing])?.id).toBe('4 scheduled')
   expect(selectIncrementalBase([point(2, 'manual'), failed(3), sharing])).toBeUndefined()
@@ -72,7 +78,7 @@ it('a long chain of unverified incremental backups is evaluated without followin
       return ids.slice(0, index)
     },
   }))
-  const failed = { ...point(1, 'full'), proof: { depth: 'full', at: '', ok: false } } as PointSummary
+  const failed = { ...point(1, 'full'), verification: { depth: 'full', at: '', ok: false } } as PointSummary
   expect(selectDefaultPoint([failed, ...chain])).toEqual({ id: '25', warnings: [] })
   expect(looks).toBeLessThan(ids.length ** 2)
 })

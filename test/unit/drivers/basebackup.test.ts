@@ -45,10 +45,10 @@ describe('WAL pruning', () => {
     }) as unknown as Manifest
   /** One segment a day, the oldest first. */
   const held = Array.from({ length: 30 }, (_, index) => ({ name: wal(index), archivedAt: ago(30 - index), storedBytes: 1, objects: [] }))
-  const plan = (points: Manifest[], unsound: string[] = []) =>
+  const plan = (points: Manifest[], unusable: string[] = []) =>
     planWalPruning(
       { wal: { archive: 'shop', earlier: [] }, pitrWindow: '7d' },
-      { archive: 'shop', held, points, unsound, before: ago(5) },
+      { archive: 'shop', held, points, unusable, before: ago(5) },
       now,
     )
 

@@ -17,7 +17,7 @@ const backup = (label: string, ...needs: string[]): Partial<EngineBackup> => ({
 
 const find = (backups: Partial<EngineBackup>[], { known, own }: { known: string[]; own: string[] }) => {
   const on = { engine: { stanza: 'main', info: async () => ({ systemId: '7', backups }) } } as unknown as PhysicalBackupSetup
-  return createImporter(on).find(contextFor(), [], new Set(known), new Set(own))
+  return createImporter(on).scan(contextFor(), [], new Set(known), new Set(own))
 }
 
 it('skips a backup whose parent belongs to another source without marking it broken, and imports the others', async () => {

@@ -17,10 +17,10 @@ const config = (more: object) =>
   })
 
 it('supports restore in place only if dataDir is configured, and otherwise names that setting', () => {
-  expect(createPostgresPhysical(config({ dataDir: '/srv/pg' }), '').live).toBeDefined()
+  expect(createPostgresPhysical(config({ dataDir: '/srv/pg' }), '').inPlace).toBeDefined()
   const without = createPostgresPhysical(config({}), '')
-  expect(without.live).toBeUndefined()
-  expect(without.notLive).toContain('dataDir')
+  expect(without.inPlace).toBeUndefined()
+  expect(without.inPlaceHint).toContain('dataDir')
 })
 
 it.each([

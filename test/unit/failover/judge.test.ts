@@ -27,7 +27,7 @@ const refusal = (mode: FailoverPlanInput['mode'], east: SiteFacts, west: SiteFac
 }
 const blocked = (mode: FailoverPlanInput['mode'], east: SiteFacts, west: SiteFacts) =>
   ask(mode, east, west)
-    .findings.filter(({ ok, blocks }) => blocks && !ok)
+    .checks.filter(({ ok, blocks }) => blocks && !ok)
     .map(({ name }) => name)
 
 describe('a failover group', () => {
@@ -97,8 +97,8 @@ describe('a primary whose worker is unreachable but whose server responds', () =
   })
 
   it('is reported as a non-blocking check in an unplanned failover', () => {
-    const { findings } = ask('unplanned', east, facts('standby'))
-    expect(findings.filter(({ ok }) => !ok)).toMatchObject([{ name: 'old primary is down', blocks: false }])
+    const { checks } = ask('unplanned', east, facts('standby'))
+    expect(checks.filter(({ ok }) => !ok)).toMatchObject([{ name: 'old primary is down', blocks: false }])
   })
 })
 
@@ -113,8 +113,8 @@ describe('the target site', () => {
   })
 
   it('gets a non-blocking warning if it requires a synchronous standby', () => {
-    const { findings } = ask('planned', facts('primary'), facts('standby', { waitsFor: 'ANY 1 (east)' }))
-    expect(findings.filter(({ ok }) => !ok)).toMatchObject([
+    const { checks } = ask('planned', facts('primary'), facts('standby', { waitsFor: 'ANY 1 (east)' }))
+    expect(checks.filter(({ ok }) => !ok)).toMatchObject([
       { name: 'no synchronous standby', blocks: false, detail: expect.stringContaining("synchronous_standby_names = 'ANY 1 (east)'") },
     ])
   })
@@ -128,6 +128,6 @@ describe('the target site', () => {
   })
 
   it('of a failback is not checked before it is rebuilt', () => {
-    expect(ask('failback', facts('down', { pinned: true }), facts('primary')).findings).toEqual([])
+    expect(ask('failback', facts('down', { pinned: true }), facts('primary')).checks).toEqual([])
   })
 })

@@ -9,10 +9,10 @@ const checkSlots = (east: Partial<SiteFacts>, west: Partial<SiteFacts> = {}) =>
   checkMissingSlots({ from: 'east', to: 'west', own: 'pair', facts: { east: { ...FACTS, ...east }, west: { ...FACTS, ...west } } })
 
 it('lists the replication slots that the new primary lacks, and advises creating them', () => {
-  const [finding] = checkSlots({ slots: [slot('cdc'), slot('pair', 'physical'), slot('third', 'physical')] }, { slots: [slot('cdc')] })
-  expect(finding).toMatchObject({ ok: false, blocks: false, detail: expect.stringContaining('Create them on west') })
-  expect(finding?.detail).toMatch(/slots cdc of east.*third of east/)
-  expect(finding?.detail).not.toContain('pair')
+  const [check] = checkSlots({ slots: [slot('cdc'), slot('pair', 'physical'), slot('third', 'physical')] }, { slots: [slot('cdc')] })
+  expect(check).toMatchObject({ ok: false, blocks: false, detail: expect.stringContaining('Create them on west') })
+  expect(check?.detail).toMatch(/slots cdc of east.*third of east/)
+  expect(check?.detail).not.toContain('pair')
 })
 
 it('accepts a slot that PostgreSQL synchronizes to the standby', () => {

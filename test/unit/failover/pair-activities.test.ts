@@ -116,8 +116,8 @@ describe('the failover plan', () => {
     )
     const primary = facts({ running: true, role: 'primary' })
     const found = async (mode: 'planned' | 'rebuild') =>
-      (await inActivity(() => planSwitch({ group: 'shop', mode, facts: { east: primary, west: standby } }))).findings
-    const broken = (findings: { name: string; ok: boolean }[]) => findings.filter(({ ok }) => !ok).map(({ name }) => name)
+      (await inActivity(() => planSwitch({ group: 'shop', mode, facts: { east: primary, west: standby } }))).checks
+    const broken = (checks: { name: string; ok: boolean }[]) => checks.filter(({ ok }) => !ok).map(({ name }) => name)
     expect(broken(await found('planned'))).toContainEqual(expect.stringMatching(/traffic|db\.example/))
     expect(broken(await found('rebuild'))).toEqual(['standby streams'])
   })

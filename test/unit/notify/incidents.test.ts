@@ -51,14 +51,14 @@ describe('a failed run', () => {
   })
 
   it.each([
-    ['verifyRestore', 'proof'],
-    ['copyPoints', 'copies/dr'],
+    ['verifyRestore', 'verification'],
+    ['replicate', 'replicas/dr'],
     ['retention', 'retention'],
   ])('as the %s step of a scheduled backup degrades the source, until that step succeeds', (type, step) => {
     const backupOn = (day: string, outcome: 'failed' | 'success') => {
       const workflowId = `backup/orders/nightly-2026-01-${day}T02:00:00Z`
       return [
-        runOf('copyPoints', { workflowId: `${workflowId}/copies/other`, outcome: 'success' }),
+        runOf('replicate', { workflowId: `${workflowId}/replicas/other`, outcome: 'success' }),
         runOf(type, { workflowId: `${workflowId}/${step}`, outcome }),
         runOf('backup', { workflowId, outcome: outcome === 'failed' ? 'degraded' : 'success' }),
       ]
@@ -71,7 +71,9 @@ describe('a failed run', () => {
   })
 
   it('for a single replica does not degrade the source, because no later run could clear it', () => {
-    const run = runOf('verifyRestore', { workflowId: 'backup/orders/nightly-2026-01-14T02:00:00Z/copies/dr/dr/20260114_020000_scheduled' })
+    const run = runOf('verifyRestore', {
+      workflowId: 'backup/orders/nightly-2026-01-14T02:00:00Z/replicas/dr/dr/20260114_020000_scheduled',
+    })
     expect(overviewOf({ runs: [run] }).health).toBe('recoverable')
   })
 

@@ -12,10 +12,10 @@ function gated() {
 }
 
 it('the semaphore enforces its concurrency limit, and starts waiting tasks in order', async () => {
-  const turns = createSemaphore(2)
+  const slots = createSemaphore(2)
   const did: string[] = []
   const gates = [gated(), gated(), gated(), gated()]
-  const runs = gates.map((gate, index) => turns.run(gate.body(did, String(index))))
+  const runs = gates.map((gate, index) => slots.run(gate.body(did, String(index))))
   await setImmediate()
   expect(did).toEqual(['0', '1'])
   gates[1]?.resolve()
@@ -29,18 +29,18 @@ it('the semaphore enforces its concurrency limit, and starts waiting tasks in or
   for (const gate of gates) gate.resolve()
   await Promise.allSettled(runs)
   const again: string[] = []
-  await turns.run(async () => again.push('free'))
+  await slots.run(async () => again.push('free'))
   expect(again).toEqual(['free'])
 })
 
 it('the semaphore starts tasks by priority, and reserves slots for urgent tasks', async () => {
-  const turns = createSemaphore(1, 1)
+  const slots = createSemaphore(1, 1)
   const did: string[] = []
   const gates = [gated(), gated(), gated()] as const
-  const backup = turns.run(gates[0].body(did, 'backup'))
-  const others = ['verify', 'next backup'].map((name, index) => turns.run(async () => did.push(name), { priority: 4 - index }))
-  const restore = turns.run(gates[1].body(did, 'restore'), { priority: 1 })
-  const second = turns.run(gates[2].body(did, 'second restore'), { priority: 1 })
+  const backup = slots.run(gates[0].body(did, 'backup'))
+  const others = ['verify', 'next backup'].map((name, index) => slots.run(async () => did.push(name), { priority: 4 - index }))
+  const restore = slots.run(gates[1].body(did, 'restore'), { priority: 1 })
+  const second = slots.run(gates[2].body(did, 'second restore'), { priority: 1 })
   await setImmediate()
   expect(did).toEqual(['backup', 'restore'])
   for (const gate of gates) gate.resolve()
@@ -49,13 +49,13 @@ it('the semaphore starts tasks by priority, and reserves slots for urgent tasks'
 })
 
 it('the semaphore tells a waiting task which tasks block it, and reports changes', async () => {
-  const turns = createSemaphore(1)
+  const slots = createSemaphore(1)
   const [first, second] = [gated(), gated()]
   const told: string[][] = []
   const runs = [
-    turns.run(first.body([], ''), { name: 'backup of a' }),
-    turns.run(second.body([], ''), { name: 'backup of b' }),
-    turns.run(async () => {}, { onWait: (behind) => told.push(behind) }),
+    slots.run(first.body([], ''), { name: 'backup of a' }),
+    slots.run(second.body([], ''), { name: 'backup of b' }),
+    slots.run(async () => {}, { onWait: (behind) => told.push(behind) }),
   ]
   first.resolve()
   await runs[0]
@@ -65,13 +65,13 @@ it('the semaphore tells a waiting task which tasks block it, and reports changes
 })
 
 it('a task that is aborted while waiting never runs and takes no slot', async () => {
-  const turns = createSemaphore(1)
+  const slots = createSemaphore(1)
   const did: string[] = []
   const [first, last] = [gated(), gated()]
-  const running = turns.run(first.body(did, 'first'))
+  const running = slots.run(first.body(did, 'first'))
   const stop = new AbortController()
-  const stopped = turns.run(async () => did.push('stopped'), { signal: stop.signal })
-  const waiting = turns.run(last.body(did, 'last'))
+  const stopped = slots.run(async () => did.push('stopped'), { signal: stop.signal })
+  const waiting = slots.run(last.body(did, 'last'))
   stop.abort(new Error('stopped by hand'))
   await expect(stopped).rejects.toThrow('stopped by hand')
   first.resolve()

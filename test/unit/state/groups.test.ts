@@ -10,7 +10,7 @@ const run = (type: string, outcome: RunListing['outcome'] = 'success'): RunListi
 const plan = (ready: boolean) =>
   ({
     ...{ from: 'east', to: 'west', lag: { known: true, text: '0 B behind' }, ready },
-    findings: [
+    checks: [
       { name: 'slots', ok: ready, blocks: !ready, detail: 'a slot keeps WAL' },
       { name: 'dns', ok: true, blocks: false, detail: 'answers' },
     ],

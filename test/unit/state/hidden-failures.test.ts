@@ -26,7 +26,7 @@ async function reasonsOf(kind: PointKind, minutes: number, runs: RunListing[], m
   const store = createMemoryStore()
   const at = minutesLater(minutes)
   await addPoint(store, formatPointId(new Date(at), kind), { kind, createdAt: at, completedAt: at, ...more })
-  const points = (await catalogOn(store).listPoints('orders')).map((one) => ({ ...one, good: true }))
+  const points = (await catalogOn(store).listPoints('orders')).map((one) => ({ ...one, verified: true }))
   const facts = buildSourceFacts('orders', { driver: 'files', freshness: '25h', points, runs, now: Date.parse(AT) })
   return assess({ sources: [facts], runs }).reasons.map(({ code }) => code)
 }
@@ -45,7 +45,7 @@ it('the next run of a schedule clears its failure', async () => {
 })
 
 it('a scheduled copy that ended with warnings is reported', async () => {
-  const copy = scheduled('full', -8, 'degraded', { type: 'copyPoints', suffix: '/copies/dr' })
+  const copy = scheduled('full', -8, 'degraded', { type: 'replicate', suffix: '/replicas/dr' })
   expect(await reasonsOf('full', -10, [copy, scheduled('full', -8, 'degraded')])).toEqual(['runFailed'])
 })
 

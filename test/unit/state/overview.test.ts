@@ -19,8 +19,8 @@ function point(hours: number, verified?: boolean): PointSummary {
       createdAt,
       completedAt: createdAt,
     },
-    ...{ sizeBytes: 1000, storedBytes: 400, fileCount: 1, tags: [], parents: [], held: false, good: verified === true },
-    ...(verified !== undefined && { proof: { depth: 'full', at: createdAt, ok: verified } }),
+    ...{ sizeBytes: 1000, storedBytes: 400, fileCount: 1, tags: [], parents: [], held: false, verified: verified === true },
+    ...(verified !== undefined && { verification: { depth: 'full', at: createdAt, ok: verified } }),
   }
 }
 const known = (more: Partial<SourceFactsInput>): SourceFactsInput => ({

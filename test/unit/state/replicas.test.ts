@@ -23,32 +23,32 @@ async function replicaReasons(settings: string, ages: { hot: number[]; dr: numbe
   return reasons.filter(({ code }) => code.startsWith('replica') || code === 'primaryMissing')
 }
 
-const WEEKLY = 'copies: [{ to: dr, newest: 1, schedule: { calendar: "Sun 04:00" } }]'
+const WEEKLY = 'replicas: [{ to: dr, newest: 1, schedule: { calendar: "Sun 04:00" } }]'
 
 it('a replica that stopped receiving copies degrades the source', async () => {
-  expect(await replicaReasons('copies: [dr]', { hot: [96, 72, 48, 1], dr: [96] })).toMatchObject([
+  expect(await replicaReasons('replicas: [dr]', { hot: [96, 72, 48, 1], dr: [96] })).toMatchObject([
     { health: 'degraded', text: 'The replica dr has been behind for 3 days', command: 'holdfast copy orders --to dr' },
   ])
 })
 
 it.each([
-  ['the delay exceeds freshness', 'freshness: 2h, copies: [dr]', { hot: [4, 3, 1], dr: [4] }],
-  ['retention pruned the older pending recovery points', 'copies: [dr]', { hot: [2, 1], dr: [96] }],
-  ['retention pruned them but kept the original of the last copy', 'copies: [dr]', { hot: [240, 3, 2, 1], dr: [240] }],
+  ['the delay exceeds freshness', 'freshness: 2h, replicas: [dr]', { hot: [4, 3, 1], dr: [4] }],
+  ['retention pruned the older pending recovery points', 'replicas: [dr]', { hot: [2, 1], dr: [96] }],
+  ['retention pruned them but kept the original of the last copy', 'replicas: [dr]', { hot: [240, 3, 2, 1], dr: [240] }],
   ['a weekly copy was missed', WEEKLY, { hot: [240, 216, 1], dr: [240] }],
 ])('a replica is stale if %s', async (_, settings, ages) => {
   expect(await replicaReasons(settings, ages)).toMatchObject([{ code: 'replicaStale' }])
 })
 
 it.each([
-  ['it has the newest recovery point', 'copies: [dr]', { hot: [96, 72], dr: [72] }],
-  ['the copy of a recent backup may still be running', 'copies: [dr]', { hot: [168, 1], dr: [168] }],
+  ['it has the newest recovery point', 'replicas: [dr]', { hot: [96, 72], dr: [72] }],
+  ['the copy of a recent backup may still be running', 'replicas: [dr]', { hot: [168, 1], dr: [168] }],
   ['its weekly copy is not due yet', WEEKLY, { hot: [168, 144, 1], dr: [168] }],
-  ['it only receives other kinds of backups', 'copies: [{ to: dr, kinds: [full] }]', { hot: [96, 72], dr: [96] }],
+  ['it only receives other kinds of backups', 'replicas: [{ to: dr, kinds: [full] }]', { hot: [96, 72], dr: [96] }],
 ])('a replica is not stale if %s', async (_, settings, ages) => {
   expect(await replicaReasons(settings, ages)).toEqual([])
 })
 
 it('a primary repository that lost its recovery points degrades the source', async () => {
-  expect(await replicaReasons('copies: [dr]', { hot: [], dr: [1] })).toMatchObject([{ code: 'primaryMissing', health: 'degraded' }])
+  expect(await replicaReasons('replicas: [dr]', { hot: [], dr: [1] })).toMatchObject([{ code: 'primaryMissing', health: 'degraded' }])
 })

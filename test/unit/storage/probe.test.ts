@@ -70,8 +70,8 @@ const broken: [string, string[], (store: Store) => Partial<Store>][] = [
 describe('the store probes of holdfast doctor', () => {
   it.each(broken)('detect a store that %s', async (_, names, breakIt) => {
     const store = createMemoryStore()
-    const findings = await probeStore({ ...store, ...breakIt(store) })
-    const failed = findings.filter(({ ok }) => !ok)
+    const checks = await probeStore({ ...store, ...breakIt(store) })
+    const failed = checks.filter(({ ok }) => !ok)
     expect(failed.map(({ name }) => name)).toEqual(expect.arrayContaining(names.map((name) => `store: ${name}`)))
     expect(failed.every(({ next, detail }) => next && detail)).toBe(true)
   })
@@ -79,8 +79,8 @@ describe('the store probes of holdfast doctor', () => {
   it('report the error of a store that denies writes', async () => {
     const store = createFaultyStore(createMemoryStore())
     store.failNext('put', 'denied', 99)
-    const findings = await probeStore(store)
-    expect(findings[0]).toMatchObject({
+    const checks = await probeStore(store)
+    expect(checks[0]).toMatchObject({
       name: 'store: write and read',
       ok: false,
       detail: expect.stringContaining('AccessDenied'),

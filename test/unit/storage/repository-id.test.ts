@@ -51,7 +51,7 @@ ${repositories}
 encryption: { recipients: [${archive.identity.recipient}], identityFile: ${archive.identity.file} }
 signing: { keyId: ${SIGNING.keyId}, privateKeyFile: signing.pem, publicKeys: { ${SIGNING.keyId}: "${SIGNING.publicKey}" } }
 sources:
-  orders: { driver: files, root: /srv/orders, repository: hot, copies: [dr] }
+  orders: { driver: files, root: /srv/orders, repository: hot, replicas: [dr] }
   cluster: { driver: postgres-physical, connection: "host=/none", repository: hot, host: db1, stanza: s, pgbackrestConfig: /none }
 archives: { shop: { repository: hot } }
 `,
@@ -118,7 +118,7 @@ describe.each([
       expect(inActivity(activity)).rejects.toMatchObject({ ...REFUSED, object })
 
     await replaceDisk(join(dir, 'dr'), createReplacement)
-    await expectRefusal('dr', () => createReplicationActivities(services).planCopies({ source: 'orders', to: 'dr' }))
+    await expectRefusal('dr', () => createReplicationActivities(services).planReplication({ source: 'orders', to: 'dr' }))
     await expectRefusal('dr', () => planRetention({ source: 'orders', repository: 'dr' }))
     await expectRefusal('dr', () => createKeyActivities(services).rotateKeys({ source: 'orders', dryRun: false }))
 

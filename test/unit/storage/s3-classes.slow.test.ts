@@ -40,18 +40,18 @@ it('moves an object to another storage class idempotently, keeping its content a
 })
 
 it('reading an archived object fails with POINT_ARCHIVED until its retrieval has completed', async () => {
-  await s3.thawAfter(8)
+  await s3.retrieveAfter(8)
   const store = s3.open('plain')
   const key = 'holdfast/v1/orders/archived'
   await upload(store, key, Buffer.from('kept for years'))
   await classesOf(store).moveTo(key, 'GLACIER')
-  expect(await store.head(key)).toMatchObject({ storageClass: 'GLACIER', thaw: 'none' })
+  expect(await store.head(key)).toMatchObject({ storageClass: 'GLACIER', retrieve: 'none' })
   await expect(store.get(key)).rejects.toMatchObject({ code: 'POINT_ARCHIVED', object: key, next: expect.stringContaining('--retrieve') })
-  await classesOf(store).thaw(key, { tier: 'Standard', days: 3 })
-  expect(await store.head(key)).toMatchObject({ thaw: 'asked' })
-  await classesOf(store).thaw(key, { tier: 'Standard', days: 3 })
+  await classesOf(store).retrieve(key, { tier: 'Standard', days: 3 })
+  expect(await store.head(key)).toMatchObject({ retrieve: 'asked' })
+  await classesOf(store).retrieve(key, { tier: 'Standard', days: 3 })
   await expect(store.get(key)).rejects.toMatchObject({ code: 'POINT_ARCHIVED' })
-  await expect.poll(async () => (await store.head(key))?.thaw).toBe('readable')
+  await expect.poll(async () => (await store.head(key))?.retrieve).toBe('readable')
   expect(String(await readObject(store, key))).toBe('kept for years')
 })
 

@@ -75,7 +75,7 @@ it('skips and reports a corrupt file and an untrusted record, and replicates the
   await pushWal({ ...under.on(from), signer: stranger }, await under.file('31-40.wal', 'planted')).catch(() => {})
   const copied = await copy([...NAMES, '31-40.wal'])
   expect(copied).toMatchObject({ segments: 2 })
-  expect(copied.unsound.sort((a, b) => (a.name < b.name ? -1 : 1))).toEqual([
+  expect(copied.unusable.sort((a, b) => (a.name < b.name ? -1 : 1))).toEqual([
     { name: '11-20.wal', message: expect.stringContaining(key) },
     { name: '31-40.wal', message: expect.stringContaining('Cannot trust') },
   ])

@@ -15,7 +15,7 @@ const createRepository = (copyIn?: string): FetchableWalArchive => ({
 })
 const own = {
   ...createRepository(),
-  places: async () => [createRepository(), createRepository('away'), createRepository('empty'), createRepository('dr')],
+  replicas: async () => [createRepository(), createRepository('away'), createRepository('empty'), createRepository('dr')],
 }
 const damaged = new HoldfastError('INTEGRITY', 'one is damaged')
 const reading =

@@ -81,7 +81,7 @@ it('sends a change event only if the state changed, not on every poll', async ()
   const source = (now: number, sizeBytes: number) => {
     const createdAt = new Date(NOW).toISOString()
     const point = { source: 'orders', id: '20260310_120000_manual', kind: 'manual', driver: 'postgres-logical', createdAt, sizeBytes }
-    const rest = { completedAt: createdAt, storedBytes: 1, fileCount: 1, tags: [], parents: [], held: false, good: true }
+    const rest = { completedAt: createdAt, storedBytes: 1, fileCount: 1, tags: [], parents: [], held: false, verified: true }
     return buildSourceFacts('orders', { driver: point.driver, points: [{ ...point, ...rest, kind: 'manual' }], runs: [], now })
   }
   let [looks, sizeBytes] = [0, 100]

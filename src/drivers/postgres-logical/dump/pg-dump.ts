@@ -63,18 +63,18 @@ export function startDump(dumping: DumpContext, { contents, selection, script, .
   const store = async () => {
     if (contents === 'database') {
       const pieces = pieceFolder(folder)
-      const onSaid = (text: string) => parseDumpWarnings(text).forEach(dumping.onWarning)
+      const onStderr = (text: string) => parseDumpWarnings(text).forEach(dumping.onWarning)
       const storing = {
         stages: [dump, splitStage(file, pieces, options.cutSizes)],
         folder: pieces,
         sink,
         stored,
         signal: context.signal,
-        onSaid,
+        onStderr,
       }
       return { artifacts: await storePieces(storing), measured: await readDumpStats(file) }
     }
-    const artifact = await sink.store({ ...part, stages, onSaid: (text) => parseDumpWarnings(text).forEach(dumping.onWarning) })
+    const artifact = await sink.store({ ...part, stages, onStderr: (text) => parseDumpWarnings(text).forEach(dumping.onWarning) })
     return { artifacts: [artifact], measured: await readDumpStats(file) }
   }
   return { finished: store(), locked: () => waitForToc(file, context.signal), goOn: (wanted) => sendAnswer(file, wanted) }

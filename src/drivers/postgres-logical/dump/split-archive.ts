@@ -195,10 +195,10 @@ export interface StorePiecesOptions {
   sink: ArtifactSink
   stored: ReusablePieces
   signal: AbortSignal
-  onSaid(text: string): void
+  onStderr(text: string): void
 }
 
-export async function storePieces({ stages, folder, sink, stored, signal, onSaid }: StorePiecesOptions): Promise<Artifact[]> {
+export async function storePieces({ stages, folder, sink, stored, signal, onStderr }: StorePiecesOptions): Promise<Artifact[]> {
   await mkdir(folder)
   const chain = startChain(stages, { signal })
   const store = async ({ file, holds, bytes, blake3, blocks }: ArchivePiece): Promise<Artifact> => {
@@ -216,7 +216,7 @@ export async function storePieces({ stages, folder, sink, stored, signal, onSaid
     const order = { width: TRANSFER_CONCURRENCY, weight: () => 1, most: TRANSFER_CONCURRENCY }
     for await (const artifact of mapOrdered(parsePieceLines(chain.stdout), order, store)) artifacts.push(artifact)
     await chain.done
-    onSaid(chain.ended()[0]?.stderr ?? '')
+    onStderr(chain.ended()[0]?.stderr ?? '')
     return artifacts
   } finally {
     await chain.stop()

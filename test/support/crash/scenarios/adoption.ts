@@ -16,7 +16,7 @@ export interface Manager {
 }
 
 export const importScenario = (subject: Subject, manager: Manager): Scenario => ({
-  name: 'adopt',
+  name: 'import',
   lane: subject.lane,
   async prepare() {
     const { lane, source } = subject
@@ -24,17 +24,17 @@ export const importScenario = (subject: Subject, manager: Manager): Scenario => 
     const folder = await keepBackup(manager, createdAt)
     const before = new Set(await idsOf(subject))
     return {
-      start: starting(lane, 'adopt', { source, from: [folder], requestedBy: 'crash' }),
+      start: starting(lane, 'importBackups', { source, from: [folder], requestedBy: 'crash' }),
       async compare(crashed) {
         const fresh = (await idsOf(subject)).filter((id) => !before.has(id))
-        const told = reportOf<ImportResult>(crashed)?.adopted.map(({ id }) => id) ?? []
+        const told = reportOf<ImportResult>(crashed)?.imported.map(({ id }) => id) ?? []
         const count =
           fresh.length === 1 && fresh.join() === told.join() ? [] : [`new points: ${fresh.join(', ') || 'none'}; the run says ${told}`]
         const catalog = await lane.services.catalog('hot')
         const manifests = await Promise.all(fresh.map(async (id) => (await catalog.readManifest(source, id)).manifest))
         const strange = manifests
-          .filter(({ adopted, createdAt: at }) => adopted?.from !== folder || at !== createdAt)
-          .map(({ id, adopted, createdAt: at }) => `${id} is of ${adopted?.from} at ${at} instead of ${folder} at ${createdAt}`)
+          .filter(({ imported, createdAt: at }) => imported?.from !== folder || at !== createdAt)
+          .map(({ id, imported, createdAt: at }) => `${id} is of ${imported?.from} at ${at} instead of ${folder} at ${createdAt}`)
         return [...count, ...strange, ...(await commonProblems(subject, crashed, { fresh }))]
       },
     }

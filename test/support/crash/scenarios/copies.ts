@@ -1,21 +1,21 @@
 /** Crash scenario for replication: each missing recovery point must be replicated once, completely, and verified. */
-import type { CopyReport } from '../../../../src/contract/results.ts'
+import type { ReplicationReport } from '../../../../src/contract/results.ts'
 import type { Scenario } from '../scenario.ts'
 import { pointsOf, repositoryProblems } from '../world/repository.ts'
 import { commonProblems, idsOf, nameOf, starting, type Subject, takePoint } from './points.ts'
 import { reportOf } from './restores.ts'
 
-export const copies = (subject: Subject, to: string): Scenario => ({
-  name: nameOf('copyPoints', subject),
+export const replicas = (subject: Subject, to: string): Scenario => ({
+  name: nameOf('replicate', subject),
   lane: subject.lane,
   async prepare() {
     const { lane, source } = subject
     const id = await takePoint(subject)
     return {
-      start: starting(lane, 'copyPoints', { source }),
+      start: starting(lane, 'replicate', { source }),
       async compare(crashed) {
         const [here, there] = [await idsOf(subject), (await pointsOf(lane, source, to)).map((point) => point.id)]
-        const copied = reportOf<CopyReport>(crashed)?.copies.flatMap((made) => made.copied) ?? []
+        const copied = reportOf<ReplicationReport>(crashed)?.replicas.flatMap((made) => made.copied) ?? []
         return [
           ...(there.join() === here.join() ? [] : [`${to} has ${there.join(', ') || 'no point'} instead of ${here.join(', ')}`]),
           ...(copied.join() === id ? [] : [`the run says that it copied ${copied.join(', ') || 'nothing'} instead of ${id}`]),
@@ -31,10 +31,10 @@ export const copies = (subject: Subject, to: string): Scenario => ({
 /** Checks that the notes were replicated and that the new replica has exactly one successful `read` verification. */
 async function replicaProblems({ lane: { services }, source }: Subject, to: string, id: string): Promise<string[]> {
   const states = await (await services.catalog('hot')).compareCopies(await services.store(to), source)
-  const proofs = (await (await services.catalog(to)).proofsOf(source, id)).filter(({ depth, ok }) => depth === 'read' && ok)
+  const verifications = (await (await services.catalog(to)).listVerifications(source, id)).filter(({ depth, ok }) => depth === 'read' && ok)
   return [
     ...states.flatMap((state) => state.notes.map((key) => `${key} is not in ${to}`)),
     ...states.filter(({ looked }) => !looked).map((state) => `nobody has looked at the copy of ${state.id}`),
-    ...(proofs.length === 1 ? [] : [`the copy of ${id} has ${proofs.length} proofs`]),
+    ...(verifications.length === 1 ? [] : [`the copy of ${id} has ${verifications.length} verifications`]),
   ]
 }

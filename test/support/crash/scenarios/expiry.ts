@@ -19,7 +19,7 @@ export const expiry = (subject: Subject): Scenario => ({
         const left = await idsOf(subject)
         const right = left.length === 1 && left[0] === ids.at(-1)
         const wrong = right ? [] : [`left: ${left.join(', ') || 'none'} instead of ${ids.at(-1)}`]
-        return [...wrong, ...(await commonProblems(subject, crashed, { evidence: false }))]
+        return [...wrong, ...(await commonProblems(subject, crashed, { audit: false }))]
       },
     }
   },

@@ -7,7 +7,7 @@ import { findProgram } from '../../../../scripts/toolbox/find.ts'
 import type { Scenario } from '../scenario.ts'
 import type { CrashStage, Settings } from '../stage.ts'
 import { importScenario } from './adoption.ts'
-import { copies } from './copies.ts'
+import { replicas } from './copies.ts'
 import { keyCheck, rotation } from './keys.ts'
 import { instanceProblems } from '../world/instances.ts'
 import type { Subject } from './points.ts'
@@ -32,22 +32,22 @@ export async function openLifecycleLane(stage: CrashStage): Promise<Scenario[]> 
     settings['encryption'].identityFile = identityFile
     settings['sources'] = {
       // With a calendar schedule a backup does not replicate by itself, which leaves work for the run under test.
-      copied: { ...source, retention, copies: [{ to: COPIES, schedule: { calendar: 'Sun 04:00' } }] },
+      copied: { ...source, retention, replicas: [{ to: COPIES, schedule: { calendar: 'Sun 04:00' } }] },
       sealed: { ...source, retention },
       marked: { ...source, retention },
-      adopting: { ...source, retention },
+      importing: { ...source, retention },
     }
     settings['failoverGroups'] = {}
   })
   const subject = (source: string): Subject => ({ lane, source, problems: () => instanceProblems(lane.scratchDir) })
   const know = (identity: string) => appendFile(identityFile, identity)
   return [
-    copies(subject('copied'), COPIES),
+    replicas(subject('copied'), COPIES),
     rotation(subject('sealed'), { dir, know }),
     keyCheck(subject('sealed')),
     hold(subject('marked')),
     release(subject('marked')),
     deletion(subject('marked')),
-    importScenario(subject('adopting'), { dir, path }),
+    importScenario(subject('importing'), { dir, path }),
   ]
 }

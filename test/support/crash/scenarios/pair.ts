@@ -153,7 +153,7 @@ const restoreLive = (place: ScenarioContext): Scenario => ({
       source: KEPT,
       recoveryPoint: id,
       requestedBy: why.requestedBy,
-      target: 'live',
+      target: 'in-place',
       confirm,
       safetyBackup: false,
       to: 'latest',

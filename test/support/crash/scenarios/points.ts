@@ -3,7 +3,7 @@ import type { WorkflowHandle } from '@temporalio/client'
 import { formatErrorChain } from '../../../../scripts/causes.ts'
 import { freshId, type Scenario } from '../scenario.ts'
 import type { Crashed, Lane, Start } from '../stage.ts'
-import { evidenceProblems, pointsOf, repositoryProblems } from '../world/repository.ts'
+import { auditProblems, pointsOf, repositoryProblems } from '../world/repository.ts'
 import type { SampleSource } from '../../../../scripts/sources/sample.ts'
 
 export interface Subject {
@@ -44,13 +44,13 @@ export async function takePoint({ lane, source }: Subject): Promise<string> {
 export async function commonProblems(
   subject: Subject,
   { handle }: Crashed,
-  { fresh = [], evidence = true }: { fresh?: string[]; evidence?: boolean } = {},
+  { fresh = [], audit = true }: { fresh?: string[]; audit?: boolean } = {},
 ): Promise<string[]> {
   const { runId } = await handle.describe()
   return [
     ...(await repositoryProblems(subject.lane, subject.source, fresh)),
     ...(await subject.problems()),
-    ...(evidence ? await evidenceProblems(subject.lane, subject.source, runId) : []),
+    ...(audit ? await auditProblems(subject.lane, subject.source, runId) : []),
   ]
 }
 
@@ -82,9 +82,9 @@ export const verifyRestore = (subject: Subject): Scenario => ({
       async compare(crashed) {
         const { runId } = await crashed.handle.describe()
         const catalog = await lane.services.catalog('hot')
-        const proofs = (await catalog.proofsOf(source, id)).filter((proof) => proof.runId === runId)
-        const wrong = proofs.length !== 1 || proofs.some(({ ok }) => !ok)
-        return [...(wrong ? [`the run left ${proofs.length} proofs`] : []), ...(await commonProblems(subject, crashed))]
+        const verifications = (await catalog.listVerifications(source, id)).filter((verification) => verification.runId === runId)
+        const wrong = verifications.length !== 1 || verifications.some(({ ok }) => !ok)
+        return [...(wrong ? [`the run left ${verifications.length} verifications`] : []), ...(await commonProblems(subject, crashed))]
       },
     }
   },

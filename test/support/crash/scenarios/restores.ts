@@ -45,7 +45,7 @@ export const discard = (subject: Subject): Scenario => ({
     if (!made) throw new Error(`${id} could not be restored beside`)
     return {
       start: starting(lane, 'discardInstance', { source, instance: basename(made.instance) }),
-      compare: (crashed) => commonProblems(subject, crashed, { evidence: false }),
+      compare: (crashed) => commonProblems(subject, crashed, { audit: false }),
     }
   },
 })
@@ -84,7 +84,7 @@ export const restoreLive = (subject: Subject, cluster: Cluster, database: string
     await cluster.query(`insert into book select 1 + max(id), 'strange' from (select id from book union all select 2000) b`, database)
     const confirm = await fingerprintOf(lane, source)
     return {
-      start: starting(lane, 'restore', { source, recoveryPoint: id, target: 'live', confirm, requestedBy: 'crash' }),
+      start: starting(lane, 'restore', { source, recoveryPoint: id, target: 'in-place', confirm, requestedBy: 'crash' }),
       async compare(crashed) {
         const report = reportOf<RestoreReport>(crashed)
         const fresh = (await idsOf(subject)).filter((one) => !before.has(one))
@@ -101,7 +101,7 @@ export const restoreLive = (subject: Subject, cluster: Cluster, database: string
 })
 
 export async function fingerprintOf({ services }: Lane, source: string): Promise<string> {
-  const { live } = await services.driver(source)
+  const { inPlace: live } = await services.driver(source)
   if (!live) throw new Error(`${source} is not restored over a live database`)
   return live.fingerprint()
 }

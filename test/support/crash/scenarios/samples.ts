@@ -56,7 +56,7 @@ function restoreLive(subject: Subject, sample: SampleSource): Scenario {
         start: starting(lane, 'restore', {
           source,
           recoveryPoint: id,
-          target: 'live',
+          target: 'in-place',
           ...OVERWRITE_OPTIONS[source],
           confirm,
           requestedBy: 'crash',

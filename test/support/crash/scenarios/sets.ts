@@ -95,5 +95,6 @@ async function takeBaseline(members: readonly Member[], set: string): Promise<Se
 async function confirmationOf(members: readonly Member[], recoverySet: string): Promise<string> {
   const { services, config } = laneOf(members)
   const targets = await Promise.all(members.map(async ({ lane, source }) => ({ source, fingerprint: await fingerprintOf(lane, source) })))
-  return (await createSetActivities({ ...services, config } as unknown as Services).confirmationOf({ recoverySet, targets })).digest
+  return (await createSetActivities({ ...services, config } as unknown as Services).computeConfirmationDigest({ recoverySet, targets }))
+    .digest
 }

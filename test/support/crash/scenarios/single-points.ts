@@ -20,7 +20,7 @@ function holding(subject: Subject, name: string, held: boolean): Scenario {
           const own = holds.filter((one) => one.reason === reason)
           const right = own.length === 1 && own[0]?.held === held
           const wrong = right ? [] : [`${id} has ${own.length} notes of the run`]
-          return [...wrong, ...(await commonProblems(subject, crashed, { evidence: false }))]
+          return [...wrong, ...(await commonProblems(subject, crashed, { audit: false }))]
         },
       }
     },

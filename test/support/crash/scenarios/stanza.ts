@@ -112,7 +112,7 @@ const walSwitch = (subject: Subject, stage: CrashStage): Scenario => ({
         const archived = archiver?.['segment']
         const there = typeof archived === 'string' && archived >= written
         const late = there ? [] : [`the archive ends with ${archived ?? 'nothing'}, before ${written}`]
-        return [...late, ...(await commonProblems(subject, crashed, { evidence: false }))]
+        return [...late, ...(await commonProblems(subject, crashed, { audit: false }))]
       },
     }
   },
@@ -139,7 +139,7 @@ const retention = (subject: Subject): Scenario => ({
         const right = left.length === 1 && left[0] === newer && newer !== older
         return [
           ...(right ? [] : [`left: ${left.join(', ') || 'none'} instead of ${newer}`]),
-          ...(await commonProblems(subject, crashed, { evidence: false })),
+          ...(await commonProblems(subject, crashed, { audit: false })),
         ]
       },
     }

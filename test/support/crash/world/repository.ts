@@ -56,20 +56,20 @@ async function unreadable({ config }: Lane, store: Store, point: string, manifes
   return problems
 }
 
-/** Checks that the run wrote exactly one evidence record and that the evidence chains are intact. */
-export async function evidenceProblems({ services, config }: Lane, source: string, runId: string): Promise<string[]> {
+/** Checks that the run wrote exactly one audit record and that the audit chains are intact. */
+export async function auditProblems({ services, config }: Lane, source: string, runId: string): Promise<string[]> {
   const repository = repositoryOf({ config }, source)
   const [store, catalog] = [await services.store(repository), await services.catalog(repository)]
   const writers = new Set<string>()
   let records = 0
-  for await (const { key } of store.list('holdfast/v1/evidence/')) {
+  for await (const { key } of store.list('holdfast/v1/audit/')) {
     writers.add(key.split('/')[3] ?? '')
     const text = await text_(store.get(key))
     if ((JSON.parse(text) as { runId?: string }).runId === runId) records += 1
   }
-  const chains = await Promise.all([...writers].map((writer) => catalog.verifyEvidence(writer)))
-  const broken = chains.flatMap(({ problems }) => problems.map(({ key, problem }) => `evidence ${key}: ${problem}`))
-  return records === 1 ? broken : [`the run has ${records} records of evidence`, ...broken]
+  const chains = await Promise.all([...writers].map((writer) => catalog.verifyAuditLog(writer)))
+  const broken = chains.flatMap(({ problems }) => problems.map(({ key, problem }) => `audit record ${key}: ${problem}`))
+  return records === 1 ? broken : [`the run has ${records} audit records`, ...broken]
 }
 
 async function text_(stream: Promise<AsyncIterable<unknown>>): Promise<string> {
