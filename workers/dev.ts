@@ -7,7 +7,7 @@ import { join } from 'node:path'
 import type { DevOptions } from '../src/cli/context.ts'
 import { loadConfig } from '../src/config/load.ts'
 import type { Config } from '../src/config/schema.ts'
-import { HoldfastError } from '../src/core/errors.ts'
+import { errors, HoldfastError } from '../src/core/errors.ts'
 import { type Daemon, startDaemon } from '../src/process/run.ts'
 import { requireProgram } from '../src/process/command.ts'
 import { until } from '../src/process/wait.ts'
@@ -80,7 +80,7 @@ async function resolveServerAddress(config: Config, uiPort: number | undefined):
   const found = /^(127\.[\d.]+|localhost|\[::1\]):(\d+)$/.exec(address)
   if (!found) {
     const next = 'set temporal.address to 127.0.0.1:7233, or run holdfast worker against the server there'
-    throw new HoldfastError('CONFIG_INVALID', `Cannot start Temporal at ${address}: holdfast dev starts it on this machine only`, {
+    throw errors.configInvalid(`Cannot start Temporal at ${address}: holdfast dev starts it on this machine only`, {
       object: address,
       next,
     })
@@ -88,7 +88,7 @@ async function resolveServerAddress(config: Config, uiPort: number | undefined):
   const ip = found[1] === 'localhost' ? '127.0.0.1' : (found[1] ?? '').replace(/[[\]]/g, '')
   const port = Number(found[2])
   if (await isPortInUse(ip, port)) {
-    throw new HoldfastError('BUSY', `Cannot start Temporal: another program uses the address ${address}`, {
+    throw errors.busy(`Cannot start Temporal: another program uses the address ${address}`, {
       object: address,
       next: 'if it is a Temporal server, start holdfast worker instead; if not, change temporal.address in holdfast.yaml',
     })
@@ -133,7 +133,7 @@ function findTemporalProgram(): string {
       return requireProgram({ program })
     } catch {}
   }
-  throw new HoldfastError('TOOL_MISSING', `Cannot start Temporal: the program is neither on PATH nor at ${cached}`, {
+  throw errors.toolMissing(`Cannot start Temporal: the program is neither on PATH nor at ${cached}`, {
     object: 'temporal',
     next: 'npm run toolbox -- temporal',
   })
@@ -178,7 +178,7 @@ function listAllRoles({ sources, failoverGroups }: Config): string {
 const waitForAbort = (signal: AbortSignal) => (signal.aborted ? Promise.resolve() : once(signal, 'abort'))
 
 const serverStoppedError = (address: string, output: string) =>
-  new HoldfastError('TEMPORAL_UNREACHABLE', `The Temporal server at ${address} stopped: ${output || 'it printed no reason'}`, {
+  errors.temporalUnreachable(`The Temporal server at ${address} stopped: ${output || 'it printed no reason'}`, {
     object: address,
     next: 'if a port is in use, choose another: holdfast dev --ui-port <port>',
   })

@@ -19,7 +19,7 @@ import { type Config, isPostgres, type RepositoryConfig, type SiteConfig, type S
 import type { BandwidthConfig } from '../src/config/schema/limits.ts'
 import { resolveSecret } from '../src/config/secrets.ts'
 import { parseSizeBytes } from '../src/core/format.ts'
-import { HoldfastError } from '../src/core/errors.ts'
+import { errors, HoldfastError } from '../src/core/errors.ts'
 import { createLocalClock, isInWeeklyWindow, parseWeeklyWindow } from '../src/core/time-windows.ts'
 import type { DriverDependencies, SourceDriver } from '../src/drivers/driver.ts'
 import { formatConnection, parseConnection } from '../src/postgres/client.ts'
@@ -160,13 +160,9 @@ export function createBandwidthSchedule({ limit, at, timezone }: BandwidthConfig
 export async function openWalArchive(config: Config, archive: string, { together = false } = {}): Promise<FetchableWalArchive> {
   const [own, ...replicas] = listArchiveRepositories(config, archive)
   if (own === undefined)
-    throw new HoldfastError(
-      'NOT_FOUND',
-      `There is no archive "${archive}"; the configuration has ${Object.keys(config.archives).join(', ') || 'none'}`,
-      {
-        object: archive,
-      },
-    )
+    throw errors.notFound(`There is no archive "${archive}"; the configuration has ${Object.keys(config.archives).join(', ') || 'none'}`, {
+      object: archive,
+    })
   if (replicas.length === 0) return openArchiveIn(config, archive, own)
   const openReadable = async (limit = Number.POSITIVE_INFINITY) => {
     const found: FetchableWalArchive[] = []
@@ -205,7 +201,7 @@ async function openArchiveIfNotEmpty(config: Config, archive: string, repository
 
 async function openArchiveIn(config: Config, archive: string, repository: string) {
   const found = config.repositories[repository]
-  if (!found) throw new HoldfastError('NOT_FOUND', `There is no repository "${repository}"`, { object: repository })
+  if (!found) throw errors.notFound(`There is no repository "${repository}"`, { object: repository })
   const verifier = createVerifier(config.signing.publicKeys)
   return { archive, store: await openStore(repository, found), verifier, identityFile: config.encryption.identityFile }
 }

@@ -25,7 +25,7 @@ import { createHostActivities } from '../activities/failover/host-steps.ts'
 import { WatchdogInterceptor } from '../activities/runtime/watchdog.ts'
 import type { Config } from '../src/config/schema.ts'
 import { CONTROL_QUEUE, DATA_QUEUE, hostQueue } from '../src/contract/constants.ts'
-import { HoldfastError } from '../src/core/errors.ts'
+import { errors } from '../src/core/errors.ts'
 import { logger } from '../src/observability/logger.ts'
 import { createSemaphore, type Semaphore } from '../src/repository/stream/semaphore.ts'
 import { connectionSettings, temporalUnreachableError } from '../src/temporal/connection.ts'
@@ -64,7 +64,7 @@ export function parseRoles(text: string): WorkerRoles {
     if (word === 'control' || word === 'data') roles[word] = true
     else if (/^host:[a-z0-9_-]+$/.test(word)) roles.hosts.push(word.slice('host:'.length))
     else
-      throw new HoldfastError('INPUT_INVALID', `There is no role "${word}": the roles are control, data and host:<name>`, {
+      throw errors.inputInvalid(`There is no role "${word}": the roles are control, data and host:<name>`, {
         object: word,
         next: 'write them like --roles control,data,host:db1',
       })
@@ -149,8 +149,7 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
       taskQueue: hostQueue(host),
       activities: { ...data, ...createHostActivities(services) },
     })
-  if (queues.length === 0)
-    throw new HoldfastError('INPUT_INVALID', 'A worker needs at least one role', { next: 'holdfast worker --roles control,data' })
+  if (queues.length === 0) throw errors.inputInvalid('A worker needs at least one role', { next: 'holdfast worker --roles control,data' })
 
   const workers = await Promise.all(queues.map((options) => Worker.create(options)))
   const stop = () => {

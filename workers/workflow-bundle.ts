@@ -1,6 +1,6 @@
 /** Builds the workflow bundle that a worker runs. */
 import { fileURLToPath } from 'node:url'
-import { HoldfastError } from '../src/core/errors.ts'
+import { errors } from '../src/core/errors.ts'
 import { run } from '../src/process/run.ts'
 
 /**
@@ -12,6 +12,6 @@ export async function bundleWorkflows(signal?: AbortSignal, file?: string): Prom
   const program = fileURLToPath(new URL('./bundle.ts', import.meta.url))
   const options = { timeoutMs: 120_000, ...(signal && { signal }) }
   const { stdout, truncated } = await run({ program: process.execPath, args: file ? [program, file] : [program] }, options)
-  if (truncated) throw new HoldfastError('UNEXPECTED', `the bundle of the workflows is longer than ${stdout.length} bytes and was cut`)
+  if (truncated) throw errors.unexpected(`the bundle of the workflows is longer than ${stdout.length} bytes and was cut`)
   return stdout
 }

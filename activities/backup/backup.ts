@@ -6,7 +6,7 @@ import { type StagedBackup, writeStagedBackup } from '../../src/repository/catal
 import { listRecipients } from '../../src/config/keys.ts'
 import { listReplicaTargets } from '../../src/config/lookup.ts'
 import { type Config, isCluster, type SourceConfig } from '../../src/config/schema.ts'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors, type HoldfastError } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/ids.ts'
 import { newestFirst } from '../../src/core/select-point.ts'
 import { checkRepositoryQuota, computeRepositoryUsage, type PlannedBackup } from '../../src/core/quota.ts'
@@ -90,7 +90,7 @@ export function createBackupActivities(services: Services) {
       const until = state.until?.toISOString()
       if (state.open) return finish && until !== undefined ? { closesAt: until } : {}
       if (until !== undefined) return { opensAt: until }
-      throw new HoldfastError('WINDOW_CLOSED', `Cannot back up ${source}: none of its backup windows opens within the next eight days`, {
+      throw errors.windowClosed(`Cannot back up ${source}: none of its backup windows opens within the next eight days`, {
         object: source,
         next: `correct sources.${source}.windows in holdfast.yaml`,
       })
@@ -114,7 +114,7 @@ export function createBackupActivities(services: Services) {
         const found = await (await services.driver(source)).preflight(context)
         const broken = found.checks.filter((check) => check.required && !check.ok)
         if (broken.length > 0) {
-          throw new HoldfastError('SOURCE_UNFIT', `Cannot back up ${source}: ${broken.map((f) => `${f.name}: ${f.detail}`).join('; ')}`, {
+          throw errors.sourceUnfit(`Cannot back up ${source}: ${broken.map((f) => `${f.name}: ${f.detail}`).join('; ')}`, {
             object: source,
             next: broken[0]?.next,
           })
@@ -134,7 +134,7 @@ export function createBackupActivities(services: Services) {
     async snapshot({ source, id, kind }: BackupRef & { kind: PointKind }): Promise<{ snapshot: SnapshotHandle }> {
       return withProgress(async (context) => {
         const driver = await services.driver(source)
-        if (!driver.snapshot) throw new HoldfastError('UNEXPECTED', `the driver ${driver.kind} cannot make snapshots`, { object: source })
+        if (!driver.snapshot) throw errors.unexpected(`the driver ${driver.kind} cannot make snapshots`, { object: source })
         return { snapshot: await driver.snapshot(context, { id, kind, attempt: context.attempt }) }
       })
     },
@@ -217,7 +217,7 @@ export async function checkQuota(services: Services, request: PlannedBackup): Pr
 
 function noWalArchiveError(config: Config, source: string): HoldfastError {
   const archived = Object.keys(config.sources).filter((name) => isCluster(getSourceConfig(config, name)))
-  return new HoldfastError('INPUT_INVALID', `${source} is ${getSourceConfig(config, source).driver}, which has no WAL archive`, {
+  return errors.inputInvalid(`${source} is ${getSourceConfig(config, source).driver}, which has no WAL archive`, {
     object: source,
     next: archived.length > 0 ? `choose one of ${archived.join(', ')}` : 'add a source with the driver postgres-physical',
   })

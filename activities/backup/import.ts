@@ -1,6 +1,6 @@
 /** Activities that find backups taken without Holdfast and stage them as recovery points. */
 import { mapConcurrently } from '../../src/repository/catalog/map-concurrently.ts'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors } from '../../src/core/errors.ts'
 import type { BackupImporter, ImportableBackup, ImportScanResult } from '../../src/drivers/driver.ts'
 import { type BackupRef, checkQuota, createCapture } from './backup.ts'
 import { withProgress } from '../runtime/context.ts'
@@ -26,7 +26,7 @@ export function createImportActivities(services: Services) {
   const getImporter = async (source: string, host: string | undefined): Promise<BackupImporter> => {
     const { kind, importer } = await services.repositoryDriver(source, host)
     if (importer) return importer
-    throw new HoldfastError('INPUT_INVALID', `Cannot import backups into ${source}: its driver ${kind} has no import`, {
+    throw errors.inputInvalid(`Cannot import backups into ${source}: its driver ${kind} has no import`, {
       object: source,
       next: 'choose a source with the driver postgres-logical, postgres-events, postgres-physical or rocksdb',
     })

@@ -2,7 +2,7 @@
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { readStagedBackup, type StagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { listRecipients } from '../../src/config/keys.ts'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/ids.ts'
 import type { Artifact, Manifest, PointSummary, Shrink } from '../../src/core/records.ts'
 import { checkShrink, findUnacceptedShrink, parseShrinkThreshold } from '../../src/core/shrink.ts'
@@ -46,18 +46,13 @@ export function createPublishActivities(services: Services) {
       const { artifacts } = await readStagedBackup(store, { source, id, attempt, digest })
       for (const artifact of artifacts) {
         const found = await store.head(artifact.key)
-        if (!found)
-          throw new HoldfastError('INTEGRITY', `${artifact.key} was stored, but is missing from the repository`, { object: artifact.key })
+        if (!found) throw errors.integrity(`${artifact.key} was stored, but is missing from the repository`, { object: artifact.key })
         if (found.size !== artifact.storedBytes)
-          throw new HoldfastError(
-            'INTEGRITY',
-            `${artifact.key} has ${found.size} bytes in the repository, but ${artifact.storedBytes} were stored`,
-            {
-              object: artifact.key,
-            },
-          )
+          throw errors.integrity(`${artifact.key} has ${found.size} bytes in the repository, but ${artifact.storedBytes} were stored`, {
+            object: artifact.key,
+          })
         if (found.crc32 && artifact.storeChecksum && found.crc32 !== artifact.storeChecksum.value)
-          throw new HoldfastError('INTEGRITY', `${artifact.key} has a different checksum in the repository than when it was stored`, {
+          throw errors.integrity(`${artifact.key} has a different checksum in the repository than when it was stored`, {
             object: artifact.key,
           })
       }
@@ -158,13 +153,9 @@ function resolveParentIds(source: string, needs: readonly string[], points: read
   return needs.map((label) => {
     const point = points.find((one) => one.label === label)
     if (point) return point.id
-    throw new HoldfastError(
-      'INTEGRITY',
-      `Cannot publish this backup: it depends on the backup ${label}, which has no recovery point of ${source}`,
-      {
-        object: label,
-        next: `holdfast backup ${source} --kind full`,
-      },
-    )
+    throw errors.integrity(`Cannot publish this backup: it depends on the backup ${label}, which has no recovery point of ${source}`, {
+      object: label,
+      next: `holdfast backup ${source} --kind full`,
+    })
   })
 }

@@ -3,7 +3,7 @@ import { createHash } from 'node:crypto'
 import { formatSetId } from '../../src/repository/catalog/recovery-sets.ts'
 import { getConfigEntry, listSourceRepositories } from '../../src/config/lookup.ts'
 import { type Config, isCluster } from '../../src/config/schema.ts'
-import { HoldfastError, messageOf } from '../../src/core/errors.ts'
+import { errors, messageOf } from '../../src/core/errors.ts'
 import type { VerificationCheck, Manifest } from '../../src/core/records.ts'
 import { NEW_INSTANCE_FINGERPRINT, sortByDependencies, evaluateSetCheck, type SetMember, type SetRecord } from '../../src/core/sets.ts'
 import { withProgress } from '../runtime/context.ts'
@@ -134,13 +134,9 @@ export function createSetActivities(services: Services) {
       const newest = records.filter(({ complete }) => complete).sort((a, b) => Date.parse(b.createdAt) - Date.parse(a.createdAt))[0]
       if (recoverySet === undefined && newest) return { ...newest, ...(unread.length > 0 && { unread }) }
       if (failures.length > 0) throw failures[0]
-      throw new HoldfastError(
-        'NOT_FOUND',
+      throw errors.notFound(
         recoverySet === undefined ? `${set} has no complete recovery set` : `${set} has no recovery set ${recoverySet}`,
-        {
-          object: recoverySet ?? set,
-          next: `holdfast sets ${set}`,
-        },
+        { object: recoverySet ?? set, next: `holdfast sets ${set}` },
       )
     },
   }

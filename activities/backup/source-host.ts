@@ -1,6 +1,6 @@
 /** Decides which host runs the activities of a source. A source in a failover group moves with the primary. */
 import { type Config, type FailoverGroupConfig, isPostgres, type SiteConfig, type SourceConfig } from '../../src/config/schema.ts'
-import { HoldfastError, messageOf } from '../../src/core/errors.ts'
+import { errors, messageOf } from '../../src/core/errors.ts'
 import { readPosition, withSite } from '../../src/failover/site.ts'
 import { getSourceConfig } from '../runtime/services.ts'
 import { resolveSite } from '../failover/sites.ts'
@@ -22,17 +22,13 @@ export async function findPrimarySite(group: FailoverGroupConfig): Promise<strin
   const primaries = roles.filter((one) => one.primary)
   if (primaries.length === 1 && primaries[0]) return primaries[0].site
   const summary = roles.map((one) => `${one.site}: ${one.primary ? 'takes writes' : one.why || 'standby'}`).join('; ')
-  throw new HoldfastError(
-    'SOURCE_UNREACHABLE',
-    primaries.length > 1 ? `both sites take writes: ${summary}` : `no site takes writes: ${summary}`,
-    {
-      next:
-        primaries.length > 1
-          ? 'stop one of the two now: clients may be writing to both'
-          : 'fail over: holdfast failover <group> --reason <text>',
-      retryable: false,
-    },
-  )
+  throw errors.sourceUnreachable(primaries.length > 1 ? `both sites take writes: ${summary}` : `no site takes writes: ${summary}`, {
+    next:
+      primaries.length > 1
+        ? 'stop one of the two now: clients may be writing to both'
+        : 'fail over: holdfast failover <group> --reason <text>',
+    retryable: false,
+  })
 }
 
 /**

@@ -1,7 +1,7 @@
 /** Failover activities that need only network access: DNS updates, test writes, fence commands and liveness probes. */
 import type { CommandFenceConfig } from '../../src/config/schema.ts'
 import type { FenceSummary, FirstWriteSummary, TrafficSummary } from '../../src/contract/failover.ts'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors, type HoldfastError } from '../../src/core/errors.ts'
 import { runServiceChecks } from '../../src/failover/checks/service-checks.ts'
 import { writeCanaryAsClient } from '../../src/failover/checks/canary.ts'
 import { type Site, siteConnectionString } from '../../src/failover/site.ts'
@@ -67,7 +67,7 @@ export function createFailoverActivities(services: Services) {
         const checks = await runServiceChecks(found.checks, { connection: siteConnectionString(primary) }, signal)
         const failed = checks.filter((check) => !check.ok)
         if (failed.length > 0)
-          throw new HoldfastError('CHECK_FAILED', failed.map((check) => `${check.name}: ${check.detail}`).join('; '), { object: group })
+          throw errors.checkFailed(failed.map((check) => `${check.name}: ${check.detail}`).join('; '), { object: group })
         return { at, site, checks: checks.map(({ name, ok, detail }) => ({ name, ok, detail })) }
       })
     },
@@ -104,7 +104,7 @@ export function createFailoverActivities(services: Services) {
         const fence = findFenceCommand(config, group, site)
         if (!fence) return
         if (!fence.release)
-          throw new HoldfastError('FENCE_UNPROVEN', `Cannot end the isolation of the host of ${site}: its fence has no release command`, {
+          throw errors.fenceUnproven(`Cannot end the isolation of the host of ${site}: its fence has no release command`, {
             object: site,
             next: `undo by hand what ${fence.isolate[0]} did`,
           })
@@ -118,11 +118,11 @@ export function createFailoverActivities(services: Services) {
 async function noFenceCommandError({ site }: { site: Site }): Promise<HoldfastError> {
   const reason = `the worker on the host of ${site.name} does not answer, and the group has no command that fences ${site.name}`
   if (!(await isListening(site)))
-    return new HoldfastError('FENCE_UNPROVEN', reason, {
+    return errors.fenceUnproven(reason, {
       object: site.name,
       next: 'make sure that the host accepts no writes, then confirm it with a second person: holdfast attest-fenced <run> --second <name> --reason <text>',
     })
-  return new HoldfastError('FENCE_UNPROVEN', `${site.name} is alive: its server answers at ${site.address}:${site.port}; only ${reason}`, {
+  return errors.fenceUnproven(`${site.name} is alive: its server answers at ${site.address}:${site.port}; only ${reason}`, {
     object: site.name,
     next: `start a worker there: holdfast worker --roles host:${site.host}; then holdfast retry-step <run> <step> --reason <text>. Or abort: nothing has changed yet`,
   })
@@ -167,7 +167,7 @@ export function createLivenessActivities({ config }: Pick<Services, 'config'>) {
 export async function requireSiteDown(old: Site, standby: Site): Promise<void> {
   const signs = await findSignsOfLife(old, standby)
   if (signs.length === 0) return
-  throw new HoldfastError('FENCE_UNPROVEN', `Cannot promote ${standby.name}: ${old.name} still runs: ${signs.join('; ')}`, {
+  throw errors.fenceUnproven(`Cannot promote ${standby.name}: ${old.name} still runs: ${signs.join('; ')}`, {
     object: old.name,
     next: `stop ${old.name} or power off its host, then run: holdfast retry-step <run> <step> --reason <text>`,
   })

@@ -4,7 +4,7 @@
 import { access } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { DrainSummary, FenceSummary, PromoteSummary, SiteFacts } from '../../src/contract/failover.ts'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors } from '../../src/core/errors.ts'
 import { readArchiveCommand } from '../../src/failover/archive-status.ts'
 import { prepareSwitchover } from '../../src/failover/promote/prepare-switchover.ts'
 import { readCanary } from '../../src/failover/checks/canary.ts'
@@ -120,8 +120,7 @@ function createInspectAndDrainActivities(config: Services['config'], resolve: Si
           ...(mustPass !== undefined && { mustPass }),
         })
         if (!reached && !input.mayMiss)
-          throw new HoldfastError(
-            'LAG_TOO_LARGE',
+          throw errors.lagTooLarge(
             `site ${site.name} has replayed the log up to ${replayedLsn}, but the old primary wrote past ${mustPass}`,
             {
               object: site.name,

@@ -2,7 +2,7 @@
 import { listRecipients } from '../../src/config/keys.ts'
 import type { Config, FailoverGroupConfig } from '../../src/config/schema.ts'
 import type { LostWrites } from '../../src/contract/failover.ts'
-import { HoldfastError, messageOf } from '../../src/core/errors.ts'
+import { errors, messageOf } from '../../src/core/errors.ts'
 import { formatKeyTimestamp } from '../../src/core/ids.ts'
 import { readArchiveCommand } from '../../src/failover/archive-status.ts'
 import { archiveReadyFiles } from '../../src/failover/promote/drain.ts'
@@ -94,7 +94,7 @@ export function createRebuildActivities(services: Pick<Services, 'config' | 'sto
         const { group, site } = await resolveGroupAndSite(config, input, context.signal)
         if (!(await hasCluster(site))) return createDataDirectory(site)
         if ((await inspectSite(site)).role === 'primary')
-          throw new HoldfastError('NOT_READY', `Cannot rebuild ${site.name}: it accepts writes`, {
+          throw errors.notReady(`Cannot rebuild ${site.name}: it accepts writes`, {
             object: site.name,
             next: 'find out which site is the primary, and stop the other one now',
           })
@@ -214,7 +214,7 @@ async function createLostWritesSink(
 ) {
   const source = group.source ?? Object.keys(config.sources)[0]
   if (!source)
-    throw new HoldfastError('CONFIG_INVALID', 'Cannot store the exported rows: the failover group has no source', {
+    throw errors.configInvalid('Cannot store the exported rows: the failover group has no source', {
       next: 'set source of the group in failoverGroups to its postgres-physical source',
     })
   return createArtifactSink({

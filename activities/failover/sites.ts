@@ -3,7 +3,7 @@ import { dirname } from 'node:path'
 import type { Config, FailoverGroupConfig } from '../../src/config/schema.ts'
 import { resolveSecret } from '../../src/config/secrets.ts'
 import { parseDurationSeconds } from '../../src/core/format.ts'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors } from '../../src/core/errors.ts'
 import { changeOwner, resolvePostgresUser } from '../../src/postgres/instance.ts'
 import { withControlFileDir } from '../../src/failover/control-data.ts'
 import type { ArchivePush } from '../../src/failover/archive-status.ts'
@@ -23,13 +23,9 @@ export function getFailoverGroup(config: Config, name: string): FailoverGroupCon
   if (group) return group
   const known = Object.keys(config.failoverGroups)
   const next = known.length > 0 ? `choose one of ${known.join(', ')}` : 'add one to failoverGroups in holdfast.yaml: docs/pair.md shows how'
-  throw new HoldfastError(
-    'NOT_FOUND',
+  throw errors.notFound(
     `There is no failover group "${name}"; ${known.length > 0 ? `the configuration has ${known.join(', ')}` : 'failoverGroups is empty'}`,
-    {
-      object: name,
-      next,
-    },
+    { object: name, next },
   )
 }
 
@@ -41,9 +37,7 @@ export function getFailoverGroup(config: Config, name: string): FailoverGroupCon
 export async function resolveSite(group: FailoverGroupConfig, name: string, signal?: AbortSignal): Promise<Site> {
   const site = group.sites[name]
   if (!site)
-    throw new HoldfastError('NOT_FOUND', `There is no site "${name}"; the failover group has ${Object.keys(group.sites).join(', ')}`, {
-      object: name,
-    })
+    throw errors.notFound(`There is no site "${name}"; the failover group has ${Object.keys(group.sites).join(', ')}`, { object: name })
   const { password, replicationPassword, ...database } = group.database
   return {
     ...site,
@@ -61,7 +55,7 @@ export async function resolveSite(group: FailoverGroupConfig, name: string, sign
 /** Returns the name of the group's other site. */
 export function getOtherSiteName(group: FailoverGroupConfig, name: string): string {
   const other = Object.keys(group.sites).find((site) => site !== name)
-  if (!other) throw new HoldfastError('CONFIG_INVALID', `The failover group of ${name} has only one site`, { object: name })
+  if (!other) throw errors.configInvalid(`The failover group of ${name} has only one site`, { object: name })
   return other
 }
 

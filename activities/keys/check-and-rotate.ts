@@ -6,7 +6,7 @@ import { listRecipients } from '../../src/config/keys.ts'
 import { listSourceRepositories } from '../../src/config/lookup.ts'
 import type { Config } from '../../src/config/schema.ts'
 import type { DecryptionCheck, KeyCheck, RotationReport } from '../../src/contract/results.ts'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors, HoldfastError } from '../../src/core/errors.ts'
 import type { Artifact, KeyRotationRecord } from '../../src/core/records.ts'
 import { findArchiveClass } from '../../src/core/storage-classes.ts'
 import {
@@ -75,7 +75,7 @@ export type KeyActivities = ReturnType<typeof createKeyActivities>
  */
 function addReplicaHint(source: string, repository: string, error: unknown): unknown {
   if (!(error instanceof HoldfastError) || error.code !== 'KEY_WRONG') return error
-  return new HoldfastError('KEY_WRONG', `${error.message} in ${repository}`, {
+  return errors.keyWrong(`${error.message} in ${repository}`, {
     ...(error.object !== undefined && { object: error.object }),
     next: `put the earlier identity into encryption.identityFile, then run: holdfast rotate-keys ${source} && holdfast copy ${source} --to ${repository}`,
     cause: error,
@@ -168,7 +168,7 @@ function createKeyRotationActivities(services: Services) {
     context,
   }: RewrapContext): Promise<(id: string) => Promise<undefined>> {
     if (identityFile === undefined)
-      throw new HoldfastError('KEY_MISSING', 'Cannot rotate keys: this worker has no age identity', {
+      throw errors.keyMissing('Cannot rotate keys: this worker has no age identity', {
         next: 'set encryption.identityFile in the configuration of the worker',
       })
     const identities = await readAgeIdentities(identityFile)
@@ -271,9 +271,7 @@ async function findArtifactFileKey(
     const fileKey = header === undefined ? undefined : unwrapFileKey(Buffer.from(header), identities, key)
     if (fileKey) return fileKey
   }
-  throw own instanceof HoldfastError
-    ? own
-    : new HoldfastError('KEY_WRONG', `Cannot decrypt ${key} with the age identity of this worker`, { object: key })
+  throw own instanceof HoldfastError ? own : errors.keyWrong(`Cannot decrypt ${key} with the age identity of this worker`, { object: key })
 }
 
 const POINT_ERROR_CODES: readonly string[] = ['KEY_WRONG', 'INTEGRITY', 'SIGNATURE_INVALID', 'NOT_FOUND', 'POINT_ARCHIVED']

@@ -2,7 +2,7 @@
 import type { CatalogProblem } from '../../src/repository/catalog/index-cache.ts'
 import { selectRepositories } from '../../src/config/lookup.ts'
 import { tryRepositories, type RepositoryFailure } from '../../src/core/replicas.ts'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors, HoldfastError } from '../../src/core/errors.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { findArchiveClass } from '../../src/core/storage-classes.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
@@ -94,13 +94,9 @@ const REPOSITORY_TIMEOUT_MS = 45_000
 export async function withRepositoryTimeout<T>(request: Promise<T>, repository: string): Promise<T> {
   let timer: NodeJS.Timeout | undefined
   const timeout = new Promise<never>((_, reject) => {
-    const timeoutError = new HoldfastError(
-      'STORE_UNREACHABLE',
-      `the repository ${repository} did not answer within ${REPOSITORY_TIMEOUT_MS / 1000} s`,
-      {
-        object: repository,
-      },
-    )
+    const timeoutError = errors.storeUnreachable(`the repository ${repository} did not answer within ${REPOSITORY_TIMEOUT_MS / 1000} s`, {
+      object: repository,
+    })
     timer = setTimeout(() => reject(timeoutError), REPOSITORY_TIMEOUT_MS)
   })
   try {

@@ -4,7 +4,7 @@ import { createVerifier } from '../../src/repository/catalog/signing.ts'
 import { listArchiveRepositories, listReplicaTargets, listReplicatedArchives, type ReplicaSettings } from '../../src/config/lookup.ts'
 import { resolveRetentionRules } from '../../src/config/retention-rules.ts'
 import { selectPointsToReplicate, type ReplicationSelection } from '../../src/core/replicas.ts'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors, HoldfastError } from '../../src/core/errors.ts'
 import { replicateWal } from '../../src/repository/wal/replicate.ts'
 import {
   analyzeWalArchive,
@@ -46,13 +46,9 @@ export function createReplicationActivities(services: Services) {
     const found = targets.find((target) => target.to === to)
     if (found) return found
     const names = targets.map((target) => target.to).join(', ')
-    throw new HoldfastError(
-      'INPUT_INVALID',
+    throw errors.inputInvalid(
       `Cannot copy ${source} to "${to}": its configuration ${names ? `names the repositories ${names}` : 'names no repository for replicas'}`,
-      {
-        object: to,
-        next: names ? `choose one of ${names}` : `add replicas to sources.${source} in holdfast.yaml`,
-      },
+      { object: to, next: names ? `choose one of ${names}` : `add replicas to sources.${source} in holdfast.yaml` },
     )
   }
   const openSourceCatalog = (source: string) => services.catalog(getSourceConfig(config, source).repository)

@@ -6,7 +6,7 @@ import type { CopyBackInput } from '../../src/contract/inputs.ts'
 import type { CopyBackResult, RestoredTable } from '../../src/contract/results.ts'
 import { copyTablesBack, previewTables } from '../../src/table-restore/copy-tables.ts'
 import { formatCopyBackCommand } from '../../src/core/shell.ts'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors } from '../../src/core/errors.ts'
 import { withProgress } from '../runtime/context.ts'
 import { instanceDir } from './instances.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
@@ -31,14 +31,10 @@ export function createCopyBackActivities(services: Services) {
         const config = getSourceConfig(services.config, source)
         const note = JSON.parse(await readFile(join(dir, METADATA_FILE), 'utf8').catch(() => '{}')) as InstanceMetadata
         if (!isPostgres(config) || note.source !== source)
-          throw new HoldfastError(
-            'INPUT_INVALID',
-            `Cannot copy back from ${instance}: it is not a restored PostgreSQL database of ${source}`,
-            {
-              object: instance,
-              next: 'use the command that the restore printed',
-            },
-          )
+          throw errors.inputInvalid(`Cannot copy back from ${instance}: it is not a restored PostgreSQL database of ${source}`, {
+            object: instance,
+            next: 'use the command that the restore printed',
+          })
         onProgress({ phase: 'copy back' })
         const copied = await copyTablesBack({
           ...{ restored: note.connection, live: () => services.liveConnection(source), binDir: config.binDir },

@@ -1,7 +1,7 @@
 /** Names, creates and removes the directories of restored instances on a worker. */
 import { readdir } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors } from '../../src/core/errors.ts'
 import type { SourceDriver } from '../../src/drivers/driver.ts'
 import type { AttemptContext } from '../runtime/context.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
@@ -15,7 +15,7 @@ type InstanceDestroyer = Pick<SourceDriver, 'destroy'>
  */
 export function instanceDir(services: Services, source: string, instance: string): string {
   if (!/^(pitr|restore|verify)-[0-9a-zA-Z-]+$/.test(instance)) {
-    throw new HoldfastError('INPUT_INVALID', `"${instance}" is not the name of a restored instance`, {
+    throw errors.inputInvalid(`"${instance}" is not the name of a restored instance`, {
       object: instance,
       next: 'use the name that the recovery printed, like pitr-20260115T120000000Z',
     })

@@ -1,5 +1,5 @@
 /** Activities that run and check a configured schema migration, and prepare its rollback. */
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors } from '../../src/core/errors.ts'
 import type { Command } from '../../src/process/command.ts'
 import { markerEnv, stopMarked } from '../../src/process/find-processes.ts'
 import { run } from '../../src/process/run.ts'
@@ -21,7 +21,7 @@ export function createMigrateActivities(services: Services) {
     const found = migrations[name]
     if (found) return found
     const known = Object.keys(migrations).join(', ')
-    throw new HoldfastError('NOT_FOUND', `${source} has no migration "${name}"`, {
+    throw errors.notFound(`${source} has no migration "${name}"`, {
       object: name,
       next: known ? `choose one of ${known}` : `add it with its command to sources.${source}.migrations in holdfast.yaml`,
     })
@@ -29,13 +29,9 @@ export function createMigrateActivities(services: Services) {
   const requireInPlaceSupport = async (source: string) => {
     const driver = await services.driver(source)
     if (driver.inPlace) return driver.inPlace
-    throw new HoldfastError(
-      'INPUT_INVALID',
+    throw errors.inputInvalid(
       `Cannot migrate ${source}: its driver ${driver.kind} cannot restore in place, so a failed migration could not be undone`,
-      {
-        object: source,
-        next: 'migrate by hand: back up first, and restore to a new instance if the migration fails',
-      },
+      { object: source, next: 'migrate by hand: back up first, and restore to a new instance if the migration fails' },
     )
   }
   return {

@@ -5,7 +5,7 @@ import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import type { PitrTarget } from '../../src/contract/inputs.ts'
 import type { RecoveryReport } from '../../src/contract/results.ts'
 import { FALLBACK_ERROR_CODES } from '../../src/core/replicas.ts'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors, HoldfastError } from '../../src/core/errors.ts'
 import { newestFirst, listPointWarnings } from '../../src/core/select-point.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
@@ -64,11 +64,9 @@ export function createPitrActivities(services: Services) {
               throw await markPointIfDamaged(services, context, error, { manifest, repository: input.repository, kind: 'point-in-time' })
             })
           if (!restored.stoppedAt)
-            throw new HoldfastError(
-              'TARGET_NOT_REACHED',
-              'Cannot tell which moment was recovered: the database does not report where replay stopped',
-              { object: source },
-            )
+            throw errors.targetNotReached('Cannot tell which moment was recovered: the database does not report where replay stopped', {
+              object: source,
+            })
           const { connection, database } = restored.target
           const preview = await prepareCopyBack(services, {
             source,
@@ -161,7 +159,7 @@ export async function findBaseBackup(
   const driver = await services.repositoryDriver(source, host)
   const { plan } = driver
   if (!plan)
-    throw new HoldfastError('INPUT_INVALID', `Cannot recover ${source} to a point in time: its driver ${driver.kind} keeps no log`, {
+    throw errors.inputInvalid(`Cannot recover ${source} to a point in time: its driver ${driver.kind} keeps no log`, {
       object: source,
       next: 'restore a recovery point instead: holdfast restore; the drivers postgres-physical, raft-cluster and postgres-events can do it',
     })
@@ -203,13 +201,9 @@ async function findBaseBackupIn(
   const manifest = manifests.find(({ id, reference }) => id === choice.pointId || reference?.label === choice.label)
   const point = points.find(({ id }) => id === manifest?.id)
   if (!point)
-    throw new HoldfastError(
-      'TARGET_OUT_OF_RANGE',
-      `Cannot recover to this moment: the backup ${choice.label}, which it needs, has no recovery point`,
-      {
-        object: choice.label,
-      },
-    )
+    throw errors.targetOutOfRange(`Cannot recover to this moment: the backup ${choice.label}, which it needs, has no recovery point`, {
+      object: choice.label,
+    })
   return {
     id: point.id,
     timeline: choice.timeline,

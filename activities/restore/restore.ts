@@ -1,7 +1,7 @@
 /** Activities that restore a recovery point to a new instance, or in place by staging and committing it. */
 import { type Config, isPostgres, type SourceConfig } from '../../src/config/schema.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { withOmissions } from '../../src/drivers/common/confirm.ts'
 import type { ArtifactSource, DriverRestoreOptions, SourceDriver, InPlaceCommitResult } from '../../src/drivers/driver.ts'
@@ -48,7 +48,7 @@ export function createRestoreActivities(services: Services) {
     refuseSelfRestore(config, source)
     const driver = await services.driver(source, host)
     if (!driver.inPlace) {
-      throw new HoldfastError('INPUT_INVALID', `Cannot restore ${source} in place: the driver ${driver.kind} does not support it`, {
+      throw errors.inputInvalid(`Cannot restore ${source} in place: the driver ${driver.kind} does not support it`, {
         object: source,
         next: driver.inPlaceHint ?? `restore to a new instance, and copy back what you need: holdfast restore ${source}`,
       })
@@ -187,12 +187,12 @@ const withoutProjections = (dependents: SourceDependents | undefined): SourceDep
 
 function requireTableRestoreSupport(config: SourceConfig, source: string, target: RestoreTarget): void {
   if (!isPostgres(config))
-    throw new HoldfastError('INPUT_INVALID', `Cannot restore a table of ${source}: it is not a PostgreSQL source`, {
+    throw errors.inputInvalid(`Cannot restore a table of ${source}: it is not a PostgreSQL source`, {
       object: source,
       next: 'choose what to restore with --part',
     })
   if (target === 'in-place')
-    throw new HoldfastError('INPUT_INVALID', `Cannot restore a table of ${source} in place: that replaces the whole database`, {
+    throw errors.inputInvalid(`Cannot restore a table of ${source} in place: that replaces the whole database`, {
       object: source,
       next: 'restore it to a new instance (leave out --in-place), then copy it back',
     })
@@ -207,7 +207,7 @@ function refuseUnsupportedOptions(
   const known: readonly string[] = capabilities.restoreOptions ?? []
   const unknown = Object.keys(choice).find((key) => !known.includes(key))
   if (unknown === undefined) return
-  throw new HoldfastError('INPUT_INVALID', `Cannot restore ${source} with "${unknown}": its driver ${kind} does not have this option`, {
+  throw errors.inputInvalid(`Cannot restore ${source} with "${unknown}": its driver ${kind} does not have this option`, {
     object: unknown,
     next: known.length > 0 ? `leave it out; the driver has ${known.join(', ')}` : 'leave it out: the whole recovery point is restored',
   })
@@ -224,12 +224,8 @@ export type RestoreActivities = ReturnType<typeof createRestoreActivities>
 export function refuseSelfRestore(config: Config, name: string): void {
   const source = getSourceConfig(config, name)
   if (!('temporalPersistence' in source) || !source.temporalPersistence) return
-  throw new HoldfastError(
-    'SOURCE_UNFIT',
+  throw errors.sourceUnfit(
     `Cannot restore ${name} in place: it is the database of the Temporal server that runs this restore (temporalPersistence)`,
-    {
-      object: name,
-      next: `stop that Temporal server, then restore without it: holdfast restore ${name} --offline`,
-    },
+    { object: name, next: `stop that Temporal server, then restore without it: holdfast restore ${name} --offline` },
   )
 }

@@ -4,7 +4,7 @@ import { mapConcurrently } from '../../src/repository/catalog/map-concurrently.t
 import { retrievalSchema } from '../../src/config/schema/storage.ts'
 import type { ReplicationSelection } from '../../src/core/replicas.ts'
 import { parseDurationSeconds } from '../../src/core/format.ts'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors } from '../../src/core/errors.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { findArchiveClass } from '../../src/core/storage-classes.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
@@ -49,7 +49,7 @@ export function createRetrievalActivities(services: Services) {
         const states = await mapConcurrently(manifest.artifacts, async ({ key }) => {
           context.signal.throwIfAborted()
           const info = await store.head(key)
-          if (!info) throw new HoldfastError('INTEGRITY', `${key} is missing from the repository`, { object: key })
+          if (!info) throw errors.integrity(`${key} is missing from the repository`, { object: key })
           if (ask && info.retrieve === 'none') await store.classes?.retrieve(key, { tier, days })
           return info.retrieve
         })

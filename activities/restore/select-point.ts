@@ -2,7 +2,7 @@
 import type { CatalogProblem } from '../../src/repository/catalog/index-cache.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { listSourceRepositories } from '../../src/config/lookup.ts'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors, HoldfastError } from '../../src/core/errors.ts'
 import { type PointSelection, newestFirst, findNewestPoint, listPointWarnings } from '../../src/core/select-point.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { chooseForRestore } from '../../src/core/shrink.ts'
@@ -100,12 +100,8 @@ export function choosePoint(points: PointSummary[], source: string, wanted: stri
         ? sorted[Math.floor(random() * sorted.length)]
         : sorted.find((point) => point.id === wanted)
   if (chosen) return { id: chosen.id, warnings: listPointWarnings(chosen, points) }
-  throw new HoldfastError(
-    'NOT_FOUND',
+  throw errors.notFound(
     sorted.length === 0 ? `${source} has no recovery point` : `${source} has no recovery point "${wanted}"; its newest is ${sorted[0]?.id}`,
-    {
-      object: wanted,
-      next: sorted.length === 0 ? `holdfast backup ${source}` : `holdfast list ${source}`,
-    },
+    { object: wanted, next: sorted.length === 0 ? `holdfast backup ${source}` : `holdfast list ${source}` },
   )
 }

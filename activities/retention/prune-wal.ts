@@ -11,7 +11,7 @@ import {
 import type { SourceConfig } from '../../src/config/schema.ts'
 import type { ArchiveExpiry } from '../../src/contract/results.ts'
 import { parseDurationSeconds } from '../../src/core/format.ts'
-import { HoldfastError, messageOf } from '../../src/core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import type { LogPrunePlan } from '../../src/core/log-segments.ts'
 import { describeVerificationFailure, findUnclearedFailures } from '../../src/core/select-point.ts'
 import type { Manifest } from '../../src/core/records.ts'
@@ -196,7 +196,7 @@ function selectSegmentFiles(names: readonly string[], held: readonly ArchivedWal
 const retentionCutoff = (keep: string): Date => new Date(Date.now() - parseDurationSeconds(keep) * 1000)
 
 function segmentNeededError({ source, archive, repository }: WalPruneRequest, last: string): HoldfastError {
-  return new HoldfastError('POINT_PROTECTED', `Cannot prune ${archive}: a recovery point now needs ${last}; nothing was removed`, {
+  return errors.pointProtected(`Cannot prune ${archive}: a recovery point now needs ${last}; nothing was removed`, {
     object: archive,
     next: `holdfast prune ${source}${repository === undefined ? '' : ` --repository ${repository}`} --dry-run`,
   })
@@ -359,7 +359,7 @@ async function createWalPrunePlanner(
 }
 
 function unknownArchiveError(source: string, archive: string): HoldfastError {
-  return new HoldfastError('NOT_FOUND', `the configuration of this worker has no log archive "${archive}" for ${source}`, {
+  return errors.notFound(`the configuration of this worker has no log archive "${archive}" for ${source}`, {
     object: archive,
     next: 'give all workers the same holdfast.yaml, then restart them',
   })

@@ -5,7 +5,7 @@ import { listReplicatedArchives, listArchiveRetention } from '../../src/config/l
 import { resolveRetentionRules } from '../../src/config/retention-rules.ts'
 import type { Config, SourceConfig } from '../../src/config/schema.ts'
 import type { RetentionReport, SnapshotExpiry } from '../../src/contract/results.ts'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors, HoldfastError } from '../../src/core/errors.ts'
 import { findNewestPoint, findUnclearedFailures, isFutureDated } from '../../src/core/select-point.ts'
 import type { Hold, PointSummary } from '../../src/core/records.ts'
 import { planRetention } from '../../src/core/retention.ts'
@@ -50,34 +50,25 @@ export function createRetentionActivities(services: Services) {
     async checkDeletable({ source, id, repository }: { source: string; id: string; repository?: string }): Promise<{ label?: string }> {
       const points = await (await openCatalog(source, repository)).listPoints(source)
       const point = points.find((one) => one.id === id)
-      if (!point)
-        throw new HoldfastError('NOT_FOUND', `${source} has no recovery point "${id}"`, { object: id, next: `holdfast list ${source}` })
+      if (!point) throw errors.notFound(`${source} has no recovery point "${id}"`, { object: id, next: `holdfast list ${source}` })
       const children = points.filter((one) => one.parents.includes(id)).map((one) => one.id)
       if (children.length > 0)
-        throw new HoldfastError(
-          'POINT_PROTECTED',
-          `Cannot delete ${id}: ${children.join(', ')} need${children.length === 1 ? 's' : ''} it`,
-          {
-            object: id,
-            next: `delete ${children.join(', ')} first`,
-          },
-        )
+        throw errors.pointProtected(`Cannot delete ${id}: ${children.join(', ')} need${children.length === 1 ? 's' : ''} it`, {
+          object: id,
+          next: `delete ${children.join(', ')} first`,
+        })
       refuseIfShrinkHold('delete', source, id, points)
       if (point.held)
-        throw new HoldfastError('POINT_PROTECTED', `Cannot delete ${id}: it is on hold`, {
+        throw errors.pointProtected(`Cannot delete ${id}: it is on hold`, {
           object: id,
           next: `holdfast hold ${source} ${id} --release --reason "…"`,
         })
       const good = points.filter((one) => one.verified)
       if (point.verified && good.length === 1)
-        throw new HoldfastError(
-          'POINT_PROTECTED',
-          `Cannot delete ${id}: it is the last recovery point of ${source} that is known to be good`,
-          {
-            object: id,
-            next: `take and verify another one first: holdfast backup ${source} --verify full`,
-          },
-        )
+        throw errors.pointProtected(`Cannot delete ${id}: it is the last recovery point of ${source} that is known to be good`, {
+          object: id,
+          next: `take and verify another one first: holdfast backup ${source} --verify full`,
+        })
       return point.label === undefined ? {} : { label: point.label }
     },
 
@@ -144,7 +135,7 @@ export function createRetentionActivities(services: Services) {
 function refuseIfShrinkHold(action: string, source: string, id: string, points: readonly PointSummary[]): void {
   const shrink = findUnacceptedShrink(points)
   if (!shrink || findShrinkHold(points)?.id !== id) return
-  throw new HoldfastError('POINT_PROTECTED', `Cannot ${action} ${id}: it is held because ${source} shrank, and nobody has accepted that`, {
+  throw errors.pointProtected(`Cannot ${action} ${id}: it is held because ${source} shrank, and nobody has accepted that`, {
     object: id,
     next: acceptShrinkCommand(source, shrink),
   })
@@ -244,20 +235,16 @@ async function acceptShrink(
   const second = threshold === undefined ? undefined : findSecondShrink(points, threshold)
   if (newest && [shrink?.heldId, findShrinkHold(all)?.id, second?.heldId].includes(id)) {
     if (second && second.heldId !== id)
-      throw new HoldfastError(
-        'CONFIRM_MISMATCH',
-        `Cannot accept the shrink of ${source}: there was a second loss. ${describeShrink(second)}`,
-        {
-          object: id,
-          next: `if it was an accident: holdfast restore ${source} ${second.heldId}. To accept both: ${acceptShrinkCommand(source, second)}`,
-        },
-      )
+      throw errors.confirmMismatch(`Cannot accept the shrink of ${source}: there was a second loss. ${describeShrink(second)}`, {
+        object: id,
+        next: `if it was an accident: holdfast restore ${source} ${second.heldId}. To accept both: ${acceptShrinkCommand(source, second)}`,
+      })
     await catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...request, id: newest.id, held: false, acceptsShrink: id })
     return
   }
   for (const point of points.filter(({ shrinkAcceptedUpTo, createdAt }) => shrinkAcceptedUpTo === createdAt))
     if ((await catalog.holdsOf(source, point.id)).some((hold) => hold.acceptsShrink === id && hold.at === at)) return
-  throw new HoldfastError('NOT_FOUND', `Cannot accept a shrink of ${source}: no unaccepted shrink holds ${id}`, {
+  throw errors.notFound(`Cannot accept a shrink of ${source}: no unaccepted shrink holds ${id}`, {
     object: id,
     next: shrink ? acceptShrinkCommand(source, shrink) : 'holdfast status',
   })

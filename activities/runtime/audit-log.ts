@@ -1,7 +1,7 @@
 /** Writes the signed audit record of a run. Records form one numbered chain per host, and outlive the workflow history. */
 import { Context } from '@temporalio/activity'
 import { hostname } from 'node:os'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors } from '../../src/core/errors.ts'
 import { type Services, getSourceConfig } from './services.ts'
 
 export interface AuditRecordInput {
@@ -21,7 +21,7 @@ export function createAuditActivities(services: Services) {
   const selectRepository = (input: AuditRecordInput): string => {
     const source = input.source ?? (input.group ? config.failoverGroups[input.group]?.source : undefined)
     const repository = source ? getSourceConfig(config, source).repository : Object.keys(config.repositories)[0]
-    if (!repository) throw new HoldfastError('CONFIG_INVALID', 'Cannot write the record of this run: no repository is configured')
+    if (!repository) throw errors.configInvalid('Cannot write the record of this run: no repository is configured')
     return repository
   }
   return {

@@ -3,7 +3,7 @@ import type { Client } from '@temporalio/client'
 import { Context } from '@temporalio/activity'
 import type { PendingNotifications, NotificationMessage, BackupPing, NotifyState } from '../../src/contract/notify.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors } from '../../src/core/errors.ts'
 import { planNotifications } from '../../src/notify/plan.ts'
 import { sendPing, send } from '../../src/notify/send.ts'
 import { failureOf } from '../../src/temporal/runs/failure.ts'
@@ -36,7 +36,7 @@ export function createNotifyActivities(services: Services): NotifyActivities {
   return {
     async detectIncidents(before) {
       const overview = await collect()
-      if (overview.temporal !== undefined) throw new HoldfastError('TEMPORAL_UNREACHABLE', overview.temporal)
+      if (overview.temporal !== undefined) throw errors.temporalUnreachable(overview.temporal)
       const reasons = await describeFinishedRuns(overview, services.client, descriptionCache)
       return planNotifications({ overview, reasons }, config, before ?? (await readLastNotifyState(services.client)))
     },

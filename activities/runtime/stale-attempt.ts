@@ -6,7 +6,7 @@
  */
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { errors } from '../../src/core/errors.ts'
 import { currentWatchdog } from '../../src/process/watchdog.ts'
 
 /**
@@ -22,7 +22,7 @@ export async function requireCurrentAttempt(activity: Context = Context.current(
   // A terminated run still lists the activities that were pending when it ended.
   const isOpen = !run.workflowExecutionInfo?.closeTime
   if (isOpen && run.pendingActivities?.some((pending) => pending.activityId === activityId && pending.attempt === attempt)) return
-  throw new HoldfastError('CANCELLED', `attempt ${attempt} of ${activityType} is stale: Temporal no longer waits for it`, {
+  throw errors.cancelled(`attempt ${attempt} of ${activityType} is stale: Temporal no longer waits for it`, {
     object: workflowExecution?.workflowId,
   })
 }

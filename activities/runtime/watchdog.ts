@@ -4,7 +4,7 @@ import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from
 import { DEFAULT_STALL_TIMEOUT } from '../../src/config/schema/source-common.ts'
 import type { Config } from '../../src/config/schema.ts'
 import { parseDurationSeconds } from '../../src/core/format.ts'
-import { HoldfastError, messageOf } from '../../src/core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { Watchdog } from '../../src/process/watchdog.ts'
 import { formatProgress } from '../../src/temporal/runs/describe.ts'
 import { latestProgress } from './context.ts'
@@ -44,7 +44,7 @@ export async function withWatchdog<T>(
     const step = `The step ${activity.info.activityType}${source === undefined ? '' : ` of ${source}`}`
     const last = formatProgress(latestProgress(activity) ?? {})
     const sentences = [`${step} made no progress for ${timeout} and was stopped`, ...(last ? [`Last progress: ${last}`] : []), ...facts]
-    return new HoldfastError('STALLED', sentences.join('. '), { object: source, cause })
+    return errors.stalled(sentences.join('. '), { object: source, cause })
   }
   const watchdog = new Watchdog({
     timeoutMs: parseDurationSeconds(timeout) * 1000,

@@ -8,7 +8,7 @@ import type {
   SystemdConfig,
 } from '../config/schema/applications.ts'
 import { parseDurationSeconds } from '../core/format.ts'
-import { HoldfastError, messageOf } from '../core/errors.ts'
+import { errors, messageOf } from '../core/errors.ts'
 import { run } from '../process/run.ts'
 import { until } from '../process/wait.ts'
 
@@ -125,14 +125,9 @@ export async function rebuildProjection(rebuild: ProjectionRebuild): Promise<Rec
     const { state, said: response, progress } = await fetchStatus(rebuild)
     if (config.status.done.includes(state)) return response
     if (config.status.failed.includes(state))
-      throw new HoldfastError('CHECK_FAILED', `the rebuild of ${name} failed: ${JSON.stringify(response)}`, {
-        object: name,
-        retryable: false,
-      })
+      throw errors.checkFailed(`the rebuild of ${name} failed: ${JSON.stringify(response)}`, { object: name, retryable: false })
     if (Date.now() > deadline)
-      throw new HoldfastError('PROCESS_TIMEOUT', `the rebuild of ${name} did not finish within ${config.timeout}: its state is ${state}`, {
-        object: name,
-      })
+      throw errors.processTimeout(`the rebuild of ${name} did not finish within ${config.timeout}: its state is ${state}`, { object: name })
     rebuild.onProgress({ phase: [state, progress].filter(Boolean).join(' ') })
     await delay(POLL_INTERVAL_MS, undefined, { signal: rebuild.signal })
   }
@@ -145,14 +140,9 @@ async function fetchStatus(rebuild: ProjectionRebuild): Promise<{ state: string;
     path.split('.').reduce<unknown>((here, key) => (here as Record<string, unknown> | undefined)?.[key], response)
   const state = at(status?.field ?? '')
   if (typeof state === 'string') return { state, said: response, progress: status?.progress ? String(at(status.progress) ?? '') : '' }
-  throw new HoldfastError(
-    'CHECK_FAILED',
+  throw errors.checkFailed(
     `Cannot read the state of the rebuild: the answer of ${status?.url} has no text in "${status?.field}": ${JSON.stringify(response).slice(0, 200)}`,
-    {
-      object: rebuild.name,
-      next: 'correct projections.*.status.field in holdfast.yaml',
-      retryable: false,
-    },
+    { object: rebuild.name, next: 'correct projections.*.status.field in holdfast.yaml', retryable: false },
   )
 }
 
@@ -166,14 +156,11 @@ async function callApi({ name, token, signal }: ProjectionRebuild, url: string, 
   const request = { headers, signal: within, ...(body && { method: 'POST', body: JSON.stringify(body) }) }
   const reply = await fetch(url, request).catch((error: unknown) => {
     signal.throwIfAborted()
-    throw new HoldfastError('SOURCE_UNREACHABLE', `${url} does not answer: ${causeOf(error)}`, { object: name, cause: error })
+    throw errors.sourceUnreachable(`${url} does not answer: ${causeOf(error)}`, { object: name, cause: error })
   })
   const text = await reply.text()
   if (!reply.ok)
-    throw new HoldfastError('CHECK_FAILED', `${url} answered ${reply.status}: ${text.slice(0, 200)}`, {
-      object: name,
-      retryable: reply.status >= 500,
-    })
+    throw errors.checkFailed(`${url} answered ${reply.status}: ${text.slice(0, 200)}`, { object: name, retryable: reply.status >= 500 })
   return parseResponse(text)
 }
 
@@ -206,7 +193,7 @@ function systemdApplication({ unit, timeout }: SystemdConfig): Application {
       await systemctl(signal, ['start', unit])
       const now = await state(signal)
       if (now === 'active') return
-      throw new HoldfastError('CHECK_FAILED', `${unit} was started, but is ${now}`, { object: unit, next: `systemctl status ${unit}` })
+      throw errors.checkFailed(`${unit} was started, but is ${now}`, { object: unit, next: `systemctl status ${unit}` })
     },
   }
 }

@@ -5,7 +5,7 @@ import { InvalidArgumentError, Option } from 'commander'
 import type { Catalog } from '../repository/catalog/catalog.ts'
 import { loadConfig } from '../config/load.ts'
 import type { Config } from '../config/schema.ts'
-import { HoldfastError } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
 import type { SourceDriver } from '../drivers/driver.ts'
 import type { Store } from '../repository/stores/store.ts'
 import type { CommandOutput } from './output.ts'
@@ -109,7 +109,7 @@ export const oneOf =
 export function parsePort(text: string, { next, least = 1 }: { next: string; least?: number }): number {
   const port = Number(text)
   if (Number.isInteger(port) && port >= least && port < 65_536) return port
-  throw new HoldfastError('INPUT_INVALID', `"${text}" is not a port`, { object: text, next })
+  throw errors.inputInvalid(`"${text}" is not a port`, { object: text, next })
 }
 
 /** The `--detach` option, for commands that start a long run. */

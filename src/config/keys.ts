@@ -1,7 +1,7 @@
 /** Resolves the encryption and signing keys that the configuration names. */
 import { readFile } from 'node:fs/promises'
 import { createSigner, derivePublicKey, type Signer } from '../repository/catalog/signing.ts'
-import { HoldfastError } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
 
 // These types are not derived from `Config`, because the schema imports the drivers, which depend on this module.
 
@@ -35,7 +35,7 @@ export async function readKeyFile(what: keyof typeof KEY_FILE_HINTS, file: strin
   } catch (cause) {
     const { code } = cause as NodeJS.ErrnoException
     const why = code === 'ENOENT' ? 'there is no such file' : code
-    throw new HoldfastError('KEY_MISSING', `Cannot read the ${what} ${file}: ${why}`, { object: file, next: KEY_FILE_HINTS[what], cause })
+    throw errors.keyMissing(`Cannot read the ${what} ${file}: ${why}`, { object: file, next: KEY_FILE_HINTS[what], cause })
   }
 }
 
@@ -55,7 +55,7 @@ export async function openSigner({ keyId, privateKeyFile: file, publicKeys }: Si
   const privateKeyPem = await readKeyFile('signing key', file)
   const own = Buffer.from(derivePublicKey(privateKeyPem, { keyId, file }), 'base64')
   if (own.equals(Buffer.from(publicKeys[keyId] ?? '', 'base64'))) return createSigner({ keyId, privateKeyPem, file })
-  throw new HoldfastError('CONFIG_INVALID', `${file} is not the private key of "${keyId}" in signing.publicKeys`, {
+  throw errors.configInvalid(`${file} is not the private key of "${keyId}" in signing.publicKeys`, {
     object: keyId,
     next: 'correct signing.keyId or signing.privateKeyFile; for a new key see docs/signing.md',
   })

@@ -2,7 +2,7 @@
 import { access, readFile } from 'node:fs/promises'
 import { dirname, resolve } from 'node:path'
 import { type Document, LineCounter, parseDocument } from 'yaml'
-import { HoldfastError } from '../core/errors.ts'
+import { errors, type HoldfastError } from '../core/errors.ts'
 import { explainIssue } from './error-messages.ts'
 import { validateSemantics } from './validate.ts'
 import { type ConfigPath, type ConfigProblem, findLine, formatConfigPath, type LocatedProblem } from './problems.ts'
@@ -20,15 +20,11 @@ export async function loadConfig(path: string): Promise<Config> {
     text = await readFile(path, 'utf8')
   } catch (error) {
     const code = (error as NodeJS.ErrnoException).code
-    throw new HoldfastError(
-      'CONFIG_INVALID',
-      `Cannot read the configuration ${path}: ${code === 'ENOENT' ? 'there is no such file' : code}`,
-      {
-        object: path,
-        next: 'give its path with --config, or write a new one: holdfast init',
-        cause: error,
-      },
-    )
+    throw errors.configInvalid(`Cannot read the configuration ${path}: ${code === 'ENOENT' ? 'there is no such file' : code}`, {
+      object: path,
+      next: 'give its path with --config, or write a new one: holdfast init',
+      cause: error,
+    })
   }
   const { config, placed } = parseAndValidate(text, path)
   const folder = dirname(resolve(path))
@@ -77,7 +73,7 @@ function invalidConfigError(file: string, problems: LocatedProblem[]): HoldfastE
   const sorted = [...problems].sort((a, b) => a.line - b.line)
   const text = sorted.map(({ line, path, message }) => `  line ${line}: ${path.length > 0 ? `${formatConfigPath(path)}: ` : ''}${message}`)
   const count = sorted.length === 1 ? 'one problem' : `${sorted.length} problems`
-  return new HoldfastError('CONFIG_INVALID', `${file} has ${count}:\n${text.join('\n')}`, {
+  return errors.configInvalid(`${file} has ${count}:\n${text.join('\n')}`, {
     object: file,
     next: `correct the named keys in ${file} and run holdfast doctor${file === DEFAULT_CONFIG_FILE ? '' : ` --config ${file}`}`,
     details: { problems: sorted.map(({ line, path, message }) => ({ line, path: formatConfigPath(path), message })) },

@@ -1,5 +1,5 @@
 /** Lookups in the configuration: entries by name, and the repositories and WAL archives that belong to a source. */
-import { HoldfastError } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
 import type { PointKind } from '../core/ids.ts'
 import type { Config, SourceConfig } from './schema.ts'
 
@@ -12,9 +12,7 @@ import type { Config, SourceConfig } from './schema.ts'
 export function getConfigEntry<T>(what: string, all: Readonly<Record<string, T>>, name: string): T {
   const found = Object.hasOwn(all, name) ? all[name] : undefined
   if (found !== undefined) return found
-  throw new HoldfastError('NOT_FOUND', `There is no ${what} "${name}"; the configuration has ${Object.keys(all).join(', ') || 'none'}`, {
-    object: name,
-  })
+  throw errors.notFound(`There is no ${what} "${name}"; the configuration has ${Object.keys(all).join(', ') || 'none'}`, { object: name })
 }
 
 /**
@@ -58,7 +56,7 @@ export function selectRepositories(
   const all = listSourceRepositories(source)
   if (repository === undefined) return all
   if (all.includes(repository)) return [repository]
-  throw new HoldfastError('NOT_FOUND', `${name} has no recovery points in a repository "${repository}"; it has them in ${all.join(', ')}`, {
+  throw errors.notFound(`${name} has no recovery points in a repository "${repository}"; it has them in ${all.join(', ')}`, {
     object: repository,
     next: `choose one of ${all.join(', ')}, or add it to sources.${name}.replicas`,
   })

@@ -1,6 +1,6 @@
 /** Resolves secret references. The worker does this when it needs a value, so resolved secrets are never part of a `Config`. */
 import { readFile } from 'node:fs/promises'
-import { HoldfastError } from '../core/errors.ts'
+import { errors, type HoldfastError } from '../core/errors.ts'
 import { hideSecret } from '../observability/redaction.ts'
 
 const REFERENCE = /\$\{([^}]*)\}/g
@@ -68,7 +68,7 @@ async function readSecretFile(reference: string, path: string): Promise<string> 
 }
 
 function secretMissingError(reference: string, why: string, next: string): HoldfastError {
-  return new HoldfastError('SECRET_MISSING', `Cannot read the secret ${reference}: ${why}`, { object: reference, next })
+  return errors.secretMissing(`Cannot read the secret ${reference}: ${why}`, { object: reference, next })
 }
 
 const example = (kind: 'env' | 'file'): string => (kind === 'env' ? '$' + '{env:NAME}' : '$' + '{file:/path}')

@@ -1,5 +1,5 @@
 /** Parses calendars such as `Mon-Sat 02:00` or `every 30m`, and computes when they are due, including across daylight saving changes. */
-import { HoldfastError } from './errors.ts'
+import { errors, type HoldfastError } from './errors.ts'
 
 /** Day names as Temporal spells them. The index is the day number, with 0 for Sunday. */
 export const DAYS = ['SUNDAY', 'MONDAY', 'TUESDAY', 'WEDNESDAY', 'THURSDAY', 'FRIDAY', 'SATURDAY'] as const
@@ -128,7 +128,7 @@ function atMostOne(words: string[], text: string): string | undefined {
 }
 
 function invalidCalendarError(text: string, why: string): HoldfastError {
-  return new HoldfastError('CONFIG_INVALID', `"${text}" is not a calendar: ${why}; write for example ${EXAMPLES}`, { object: text })
+  return errors.configInvalid(`"${text}" is not a calendar: ${why}; write for example ${EXAMPLES}`, { object: text })
 }
 
 const MINUTE_MS = 60_000

@@ -178,6 +178,31 @@ export class HoldfastError extends Error {
   }
 }
 
+type CamelCase<Name> = Name extends `${infer Head}_${infer Tail}` ? `${Head}${Capitalize<CamelCase<Tail>>}` : Name
+type ErrorConstructors = { [Code in ErrorCode as CamelCase<Lowercase<Code>>]: (message: string, options?: ErrorOptions) => HoldfastError }
+
+/**
+ * One constructor per error code, named in camel case.
+ *
+ * @example throw errors.notFound(`${source} has no recovery point`, { object: source, next: `holdfast backup ${source}` })
+ */
+export const errors = Object.fromEntries(
+  (Object.keys(ERRORS) as ErrorCode[]).map((code) => [
+    code.toLowerCase().replace(/_(.)/g, (_, letter: string) => letter.toUpperCase()),
+    (message: string, options?: ErrorOptions) => new HoldfastError(code, message, options),
+  ]),
+) as ErrorConstructors
+
+/** Returns a copy of `error` with some fields replaced, for a caller that can describe the failure better. The cause is `error`. */
+export function amendError(error: HoldfastError, changes: ErrorOptions & { message?: string }): HoldfastError {
+  const { code, object, next, details, retryable } = error
+  return new HoldfastError(code, changes.message ?? error.message, { object, next, details, retryable, cause: error, ...changes })
+}
+
+/** True for a `HoldfastError` with one of these codes. */
+export const hasErrorCode = <Code extends ErrorCode>(error: unknown, ...codes: Code[]): error is HoldfastError & { code: Code } =>
+  error instanceof HoldfastError && codes.includes(error.code as Code)
+
 /** Returns the message of an `Error`, or any other thrown value as a string. */
 export function messageOf(error: unknown): string {
   return error instanceof Error ? error.message : String(error)

@@ -1,5 +1,5 @@
 /** Parses and formats durations, sizes and times, for the configuration and for display. */
-import { HoldfastError } from './errors.ts'
+import { errors } from './errors.ts'
 
 const SECONDS_PER_UNIT: Record<string, number> = { s: 1, m: 60, h: 3600, d: 86_400 }
 
@@ -10,10 +10,7 @@ const SECONDS_PER_UNIT: Record<string, number> = { s: 1, m: 60, h: 3600, d: 86_4
  */
 export function parseDurationSeconds(duration: string): number {
   const found = /^(\d+)([smhd])$/.exec(duration)
-  if (!found)
-    throw new HoldfastError('CONFIG_INVALID', `"${duration}" is not a duration: write a number and s, m, h or d, like 15m`, {
-      object: duration,
-    })
+  if (!found) throw errors.configInvalid(`"${duration}" is not a duration: write a number and s, m, h or d, like 15m`, { object: duration })
   return Number(found[1]) * (SECONDS_PER_UNIT[found[2] ?? ''] ?? 1)
 }
 
@@ -27,10 +24,7 @@ const BYTES_PER_UNIT: Record<string, number> = { B: 1, kB: 1024, MB: 1024 ** 2, 
  */
 export function parseSizeBytes(size: string): number {
   const found = /^(\d+)(B|kB|MB|GB|TB)$/.exec(size)
-  if (!found)
-    throw new HoldfastError('CONFIG_INVALID', `"${size}" is not a size: write a number and B, kB, MB, GB or TB, like 16MB`, {
-      object: size,
-    })
+  if (!found) throw errors.configInvalid(`"${size}" is not a size: write a number and B, kB, MB, GB or TB, like 16MB`, { object: size })
   return Number(found[1]) * (BYTES_PER_UNIT[found[2] ?? ''] ?? 1)
 }
 

@@ -1,5 +1,5 @@
 /** Plans PostgreSQL point-in-time recovery: computes the recovery windows, and selects the base backup and timeline for a target. */
-import { HoldfastError } from './errors.ts'
+import { errors, type HoldfastError } from './errors.ts'
 import {
   type WalArchiveListing,
   listBranchTimelines,
@@ -286,7 +286,7 @@ function buildWindow(timeline: number, run: SegmentRange, first: PitrBase, archi
 
 function segmentNumber(wal: string, archive: WalArchiveListing): number {
   const segment = parseSegmentName(wal, archive.segmentBytes)
-  if (!segment) throw new HoldfastError('INTEGRITY', `"${wal}" is not the name of a WAL segment`, { object: wal })
+  if (!segment) throw errors.integrity(`"${wal}" is not the name of a WAL segment`, { object: wal })
   return segment.number
 }
 
@@ -295,10 +295,8 @@ function filterBySystemId(all: readonly PitrBase[], systemId: string | undefined
   if (bases.length > 0) return bases
   const other = all[0]
   if (!other)
-    throw new HoldfastError('NOT_FOUND', 'Cannot recover to a point in time: there is no backup to start from', {
-      next: 'holdfast backup <source>',
-    })
-  throw new HoldfastError('TARGET_AMBIGUOUS', `the backups belong to the database system ${other.systemId}, not to ${systemId}`, {
+    throw errors.notFound('Cannot recover to a point in time: there is no backup to start from', { next: 'holdfast backup <source>' })
+  throw errors.targetAmbiguous(`the backups belong to the database system ${other.systemId}, not to ${systemId}`, {
     object: other.label,
     next: 'choose the recovery point to start from',
     details: { expected: systemId, found: other.systemId },
@@ -322,27 +320,19 @@ function outOfRangeError(
     .filter((gap) => passed.has(gap.timeline) && !gap.expired)
     .map((gap) => `${gap.missing} WAL segments between ${gap.afterWal} and ${gap.beforeWal} are missing`)
   const alone = windows.some((window) => window.alone) ? ['before that, only single recovery points are kept'] : []
-  return new HoldfastError(
-    'TARGET_OUT_OF_RANGE',
-    [`Cannot recover to ${describeTarget(target)}: ${range}`, ...holes, ...alone].join('; '),
-    {
-      object: describeTarget(target),
-      details: { windows, gaps },
-    },
-  )
+  return errors.targetOutOfRange([`Cannot recover to ${describeTarget(target)}: ${range}`, ...holes, ...alone].join('; '), {
+    object: describeTarget(target),
+    details: { windows, gaps },
+  })
 }
 
 function ambiguousTargetError(target: RecoveryTargetSpec, branches: TimelineCandidate[]): HoldfastError {
   const timelines = branches.map((branch) => branch.timeline)
-  return new HoldfastError(
-    'TARGET_AMBIGUOUS',
-    `${describeTarget(target)} is on the timelines ${timelines.join(' and ')}, which differ at that moment`,
-    {
-      object: describeTarget(target),
-      next: `add --timeline ${timelines.at(-1)} for the newest history, or --timeline ${timelines.slice(0, -1).join(' or ')} for the writes that a restore or failover gave up`,
-      details: { timelines, windows: branches.map((branch) => branch.window) },
-    },
-  )
+  return errors.targetAmbiguous(`${describeTarget(target)} is on the timelines ${timelines.join(' and ')}, which differ at that moment`, {
+    object: describeTarget(target),
+    next: `add --timeline ${timelines.at(-1)} for the newest history, or --timeline ${timelines.slice(0, -1).join(' or ')} for the writes that a restore or failover gave up`,
+    details: { timelines, windows: branches.map((branch) => branch.window) },
+  })
 }
 
 /** Formats a target for a message, such as `lsn 0/3000148 on timeline 2`. */
@@ -358,7 +348,7 @@ export function describeTarget(target: RecoveryTargetSpec): string {
 }
 
 function invalidTargetError(message: string): HoldfastError {
-  return new HoldfastError('INPUT_INVALID', message, {
+  return errors.inputInvalid(message, {
     object: 'target',
     next: 'for example {"time": "2025-10-18T21:45:30+00:00"}, {"lsn": "0/3000148"} or {"latest": true}',
   })

@@ -1,6 +1,6 @@
 /** Size limits of a repository: a warning threshold, and a cap above which backups are refused. Nothing is deleted to free space. */
 import { parseSizeBytes, formatConfigSize } from './format.ts'
-import { HoldfastError } from './errors.ts'
+import { errors } from './errors.ts'
 import type { PointKind } from './ids.ts'
 import { findUnclearedFailures, newestFirst } from './select-point.ts'
 import type { PointSummary } from './records.ts'
@@ -65,8 +65,7 @@ export function checkRepositoryQuota(
   const holds = `the repository ${repository} holds ${formatConfigSize(usedBytes)} of recovery points`
   const projectedBytes = usedBytes + likely
   if (capBytes !== undefined && projectedBytes > capBytes && !NEVER_REFUSED.includes(kind))
-    throw new HoldfastError(
-      'REPOSITORY_FULL',
+    throw errors.repositoryFull(
       `${holds}, and this backup would bring it to about ${formatConfigSize(projectedBytes)}: its limit is ${formatConfigSize(capBytes)}`,
       {
         object: repository,

@@ -1,6 +1,6 @@
 /** Recovery sets: the record of sources that were backed up together, their restore order, and checks between them. */
 import { z } from 'zod'
-import { HoldfastError } from './errors.ts'
+import { errors } from './errors.ts'
 import { checkResultSchema, type VerificationCheck, type Manifest, signatureSchema } from './records.ts'
 
 const isoTime = z.iso.datetime({ offset: true })
@@ -61,7 +61,7 @@ export function sortByDependencies<T extends DependentMember>(members: readonly 
     const [next] = at < 0 ? [] : open.splice(at, 1)
     if (!next) {
       const names = open.map(({ name }) => name)
-      throw new HoldfastError('CONFIG_INVALID', `${names.join(', ')} wait for each other, or for a source that is not in the set`, {
+      throw errors.configInvalid(`${names.join(', ')} wait for each other, or for a source that is not in the set`, {
         object: names[0] ?? '',
       })
     }

@@ -1,5 +1,5 @@
 /** Weekly time windows and closed dates, for backup windows and bandwidth limits. */
-import { HoldfastError } from './errors.ts'
+import { errors, type HoldfastError } from './errors.ts'
 import { DAYS, expandDayRange, findDay } from './calendar.ts'
 
 /** A weekly time window. `from` and `to` are minutes after midnight. If `to` is less than `from`, the window ends on the next day. */
@@ -71,9 +71,7 @@ export function parseDateRange(text: string): { first: string; last: string } {
   const found = /^(\d{4}-\d\d-\d\d)(?: to (\d{4}-\d\d-\d\d))?$/.exec(text.trim())
   const [first = '', last = first] = found?.slice(1) ?? []
   if (found && isDate(first) && isDate(last) && first <= last) return { first, last }
-  throw new HoldfastError('CONFIG_INVALID', `"${text}" is not a date: write "2026-12-24" or "2026-12-24 to 2026-12-26"`, {
-    object: text,
-  })
+  throw errors.configInvalid(`"${text}" is not a date: write "2026-12-24" or "2026-12-24 to 2026-12-26"`, { object: text })
 }
 
 const isDate = (text: string) => new Date(`${text}T00:00:00Z`).toJSON()?.startsWith(text) === true
@@ -128,5 +126,5 @@ export function createLocalClock(timezone: string): (at: Date) => LocalTime {
 }
 
 function invalidWindowError(text: string, why: string): HoldfastError {
-  return new HoldfastError('CONFIG_INVALID', `"${text}" is not a window: ${why}; write for example ${EXAMPLES}`, { object: text })
+  return errors.configInvalid(`"${text}" is not a window: ${why}; write for example ${EXAMPLES}`, { object: text })
 }

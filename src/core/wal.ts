@@ -1,5 +1,5 @@
 /** Calculations on PostgreSQL WAL: LSNs, segment names, timelines and their forks. */
-import { HoldfastError } from './errors.ts'
+import { errors } from './errors.ts'
 
 /** PostgreSQL's default WAL segment size, 16 MiB. */
 export const DEFAULT_SEGMENT_BYTES = 16 * 1024 * 1024
@@ -12,7 +12,7 @@ const XLOG_ID_BYTES = 0x1_0000_0000
  */
 export function parseLsn(text: string): bigint {
   const found = /^([0-9A-Fa-f]{1,8})\/([0-9A-Fa-f]{1,8})$/.exec(text)
-  if (!found) throw new HoldfastError('INPUT_INVALID', `"${text}" is not a WAL position`, { object: text, next: 'write it as 16/B374D848' })
+  if (!found) throw errors.inputInvalid(`"${text}" is not a WAL position`, { object: text, next: 'write it as 16/B374D848' })
   return (BigInt(`0x${found[1]}`) << 32n) | BigInt(`0x${found[2]}`)
 }
 

@@ -2,7 +2,7 @@
 import { chown, copyFile, mkdir, mkdtemp, rm, stat } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { HoldfastError } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
 import { run } from '../process/run.ts'
 import { pathExists } from '../repository/stores/missing-files.ts'
 
@@ -43,7 +43,7 @@ export function parseControlData(text: string): SiteControlData {
   const need = (label: string): string => {
     const value = raw[label]
     if (value === undefined)
-      throw new HoldfastError('INTEGRITY', `pg_controldata has no line "${label}"`, {
+      throw errors.integrity(`pg_controldata has no line "${label}"`, {
         object: label,
         next: 'check that binDir belongs to the version of the cluster',
       })
@@ -85,7 +85,7 @@ export async function readSiteControlData(site: { dataDir: string; binDir: strin
 export async function withControlFileDir<T>(site: { dataDir: string }, use: (dir: string) => Promise<T>): Promise<T> {
   if (await pathExists(controlFile(site))) return use(site.dataDir)
   if (!(await pathExists(blockedControlFile(site)))) {
-    throw new HoldfastError('NOT_FOUND', `${site.dataDir} has no control file of PostgreSQL`, {
+    throw errors.notFound(`${site.dataDir} has no control file of PostgreSQL`, {
       object: site.dataDir,
       next: 'correct dataDir in holdfast.yaml, or mount its disk',
     })

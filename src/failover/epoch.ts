@@ -7,7 +7,7 @@
  */
 import { chmod, mkdir, readdir, readFile, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError } from '../core/errors.ts'
+import { errors, HoldfastError } from '../core/errors.ts'
 import { type Command, describeCommand } from '../process/command.ts'
 import { DENIED, listPids, readAsOwners, readProc, readStatus } from '../process/proc.ts'
 import { type RunOptions, type RunResult, run } from '../process/run.ts'
@@ -59,7 +59,7 @@ export async function readEpoch(site: { dataDir: string }): Promise<number> {
   })
   const epoch = Number(text.trim())
   if (!Number.isSafeInteger(epoch) || epoch < 0)
-    throw new HoldfastError('INTEGRITY', `Cannot read the epoch in ${epochFile(site)}`, {
+    throw errors.integrity(`Cannot read the epoch in ${epochFile(site)}`, {
       object: epochFile(site),
       next: 'write the highest epoch of both sites into it',
     })
@@ -99,7 +99,7 @@ export async function runUnderEpoch(site: EpochSite, epoch: number, command: Com
     const result = await run(guarded, { signal: site.signal, ...options, accept: [...accept, EXIT_BUSY, EXIT_STALE] })
     throwIfGuardRefused(site, epoch, result)
     if (accept.includes(result.exitCode)) return result
-    throw new HoldfastError('PROCESS_FAILED', `${describeCommand(guarded)} exited with ${result.exitCode}: ${result.stderr.trim()}`, {
+    throw errors.processFailed(`${describeCommand(guarded)} exited with ${result.exitCode}: ${result.stderr.trim()}`, {
       object: command.program,
     })
   } catch (error) {
@@ -143,7 +143,7 @@ export async function raiseEpoch(site: EpochSite, to: number, { patienceMs = 3_0
     if (result.exitCode === EXIT_STALE) throwIfGuardRefused(site, to, result)
     killed.push(...(await killLockHolders(lockFile(site))))
   }
-  throw new HoldfastError('BUSY', `Cannot lock the epoch of site ${site.name}: the lock is still held after its holders were killed`, {
+  throw errors.busy(`Cannot lock the epoch of site ${site.name}: the lock is still held after its holders were killed`, {
     object: lockFile(site),
     details: { killed },
     next: `see who holds it: fuser -v ${lockFile(site)}`,
@@ -152,7 +152,7 @@ export async function raiseEpoch(site: EpochSite, to: number, { patienceMs = 3_0
 
 function buildGuardedCommand(script: string, site: EpochSite, epoch: number, waitMs: number, command: Command | undefined): Command {
   if (!Number.isSafeInteger(epoch) || epoch < 1)
-    throw new HoldfastError('INPUT_INVALID', `an epoch must be a whole number from 1, not ${epoch}`, { object: 'epoch' })
+    throw errors.inputInvalid(`an epoch must be a whole number from 1, not ${epoch}`, { object: 'epoch' })
   const words = command ? [command.program, ...command.args] : []
   return {
     ...command,
@@ -166,11 +166,11 @@ function throwIfGuardRefused(site: EpochSite, epoch: number, { exitCode, stderr 
   if (!line) return
   if (exitCode === EXIT_STALE) throw staleEpochError(site, epoch, Number(/is (\d+)/.exec(line)?.[1] ?? Number.NaN))
   if (exitCode === EXIT_BUSY)
-    throw new HoldfastError('BUSY', `another step holds the epoch lock of site ${site.name}`, { object: lockFile(site), retryable: true })
+    throw errors.busy(`another step holds the epoch lock of site ${site.name}`, { object: lockFile(site), retryable: true })
 }
 
 function staleEpochError(site: EpochSite, epoch: number, now: number): HoldfastError {
-  return new HoldfastError('EPOCH_STALE', `this run is stale: site ${site.name} is at epoch ${now}, and the run has ${epoch}`, {
+  return errors.epochStale(`this run is stale: site ${site.name} is at epoch ${now}, and the run has ${epoch}`, {
     object: epochFile(site),
     details: { now, epoch },
   })
@@ -178,7 +178,7 @@ function staleEpochError(site: EpochSite, epoch: number, now: number): HoldfastE
 
 async function ensureEpochFolder(site: EpochSite): Promise<void> {
   await stat(site.dataDir).catch((cause: unknown) => {
-    throw new HoldfastError('NOT_FOUND', `site ${site.name} has no data directory ${site.dataDir}`, {
+    throw errors.notFound(`site ${site.name} has no data directory ${site.dataDir}`, {
       object: site.dataDir,
       cause,
       next: 'check dataDir in holdfast.yaml',

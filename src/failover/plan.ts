@@ -1,6 +1,6 @@
 /** Decides the direction and epoch of a failover from the state of both sites, and checks its preconditions. Performs no I/O. */
 import type { FailoverMode, FailoverPlan, SiteFacts } from '../contract/failover.ts'
-import { HoldfastError } from '../core/errors.ts'
+import { errors, type HoldfastError } from '../core/errors.ts'
 
 export interface FailoverPlanInput {
   group: string
@@ -121,7 +121,7 @@ function noPrimaryError(group: string, facts: FailoverPlanInput['facts']): Holdf
 }
 
 function notReadyError(group: string, why: string, next: string): HoldfastError {
-  return new HoldfastError('NOT_READY', `${group}: ${why}`, { object: group, next })
+  return errors.notReady(`${group}: ${why}`, { object: group, next })
 }
 
 export interface SlotCheckInput {

@@ -1,7 +1,7 @@
 /** Measures replication lag and manages the replication slots of a failover group. */
 import { readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError, messageOf } from '../core/errors.ts'
+import { errors, messageOf } from '../core/errors.ts'
 import type { HealthCheckResult } from '../drivers/driver.ts'
 import { until } from '../process/wait.ts'
 import { ifMissing } from '../repository/stores/missing-files.ts'
@@ -199,7 +199,7 @@ export async function ensureSlot(primary: Site): Promise<void> {
   const name = primary.database.slot
   const found = (await listSlots(primary)).find((slot) => slot.name === name)
   if (found && found.kind !== 'physical') {
-    throw new HoldfastError('SOURCE_UNFIT', `Cannot use the slot ${name} on site ${primary.name}: it is ${found.kind}, not physical`, {
+    throw errors.sourceUnfit(`Cannot use the slot ${name} on site ${primary.name}: it is ${found.kind}, not physical`, {
       object: name,
       next: 'set failoverGroups.<group>.database.slot to another name',
     })
@@ -225,7 +225,7 @@ export async function dropSlot(site: Site): Promise<'dropped' | 'absent'> {
   const found = (await listSlots(site)).find((slot) => slot.name === name)
   if (!found) return 'absent'
   if (found.active)
-    throw new HoldfastError('BUSY', `Cannot remove the slot ${name} on site ${site.name}: a standby uses it`, {
+    throw errors.busy(`Cannot remove the slot ${name} on site ${site.name}: a standby uses it`, {
       object: name,
       next: 'first stop the standby that streams from it',
     })

@@ -1,7 +1,7 @@
 /** Parses WAL positions and file names, and collects the segments of a timeline from pg_wal and the archive into one directory. */
 import { open, mkdir, readdir, rm, symlink } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
 import { ifMissing } from '../repository/stores/missing-files.ts'
 
 /** Fetches a segment from the archive to the path `into`. Resolves to false if the archive does not have it. */
@@ -105,8 +105,7 @@ async function findSegmentAfterGap({ walDir, timeline }: WalSegmentSource, end: 
  */
 export function parseLsn(lsn: string): bigint {
   const [, high, low] = /^([0-9A-Fa-f]{1,8})\/([0-9A-Fa-f]{1,8})$/.exec(lsn) ?? []
-  if (high === undefined || low === undefined)
-    throw new HoldfastError('INPUT_INVALID', `"${lsn}" is not a WAL position like 1/6B374D80`, { object: lsn })
+  if (high === undefined || low === undefined) throw errors.inputInvalid(`"${lsn}" is not a WAL position like 1/6B374D80`, { object: lsn })
   return (BigInt(`0x${high}`) << 32n) | BigInt(`0x${low}`)
 }
 

@@ -6,7 +6,7 @@ import { getConfigEntry } from '../config/lookup.ts'
 import type { ChannelConfig, Config } from '../config/schema.ts'
 import { resolveSecret } from '../config/secrets.ts'
 import type { NotificationMessage, BackupPing } from '../contract/notify.ts'
-import { HoldfastError, messageOf } from '../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../core/errors.ts'
 import { ntfyBody, pagerdutyBody, slackBody, toSingleLine, webhookBody } from './format.ts'
 
 export type NotifyConfig = Pick<Config, 'notifications' | 'sources'>
@@ -101,7 +101,7 @@ function requireAllowedAddress(host: string, privateAddresses: boolean): void {
   if (isIP(address) === 0) return
   const family = isIP(address) === 4 ? 'ipv4' : 'ipv6'
   const refuse = (why: string, next: string) => {
-    throw new HoldfastError('MESSAGE_REFUSED', `Nothing is sent to ${address}: ${why}`, { object: address, next })
+    throw errors.messageRefused(`Nothing is sent to ${address}: ${why}`, { object: address, next })
   }
   if (BLOCKED_ADDRESSES.check(address, family)) refuse('it is a link-local or metadata address', 'name another receiver')
   if (!privateAddresses && PRIVATE_ADDRESSES.check(address, family))
@@ -171,7 +171,7 @@ async function post({ url, body, token, privateAddresses, signal }: PostRequest)
   } catch (error) {
     if (error instanceof HoldfastError) throw error
     if (error instanceof Error && error.cause instanceof HoldfastError) throw error.cause
-    throw new HoldfastError('RECEIVER_UNREACHABLE', `${host} does not answer: ${messageOf(error)}`, { object: host, cause: error })
+    throw errors.receiverUnreachable(`${host} does not answer: ${messageOf(error)}`, { object: host, cause: error })
   } finally {
     await dispatcher.destroy()
   }
@@ -188,7 +188,7 @@ function statusError(host: string, status: number, responseText: string): Holdfa
 function parseReceiverUrl(url: string): URL {
   const address = URL.parse(url)
   if (address && ['http:', 'https:'].includes(address.protocol)) return address
-  throw new HoldfastError('MESSAGE_REFUSED', 'The address of the receiver is not a URL that begins with https:// or http://')
+  throw errors.messageRefused('The address of the receiver is not a URL that begins with https:// or http://')
 }
 
 async function readResponsePrefix(body: AsyncIterable<Buffer>): Promise<string> {

@@ -1,6 +1,6 @@
 /** Verification checks for a restored PostgreSQL database: user-defined SQL, pg_amcheck, and the comparison with the recorded content. */
 import { join } from 'node:path'
-import { HoldfastError, messageOf } from '../core/errors.ts'
+import { errors, messageOf } from '../core/errors.ts'
 import type { DatabaseContent, VerificationCheck } from '../core/records.ts'
 import { run } from '../process/run.ts'
 import type { UserDefinedCheck } from '../drivers/driver.ts'
@@ -220,7 +220,7 @@ async function runWithoutSearchPath(client: Client, sql: string, { name, owner }
   const query = client.query<unknown[]>({ text: sql, rowMode: 'array' })
   const { rows } = await query.catch((error: unknown) => {
     const why = `${name}, which belongs to the role ${owner}, would run as a superuser`
-    throw new HoldfastError('SOURCE_UNFIT', `${messageOf(error)}. Write tables with their schema, because ${why}`, { cause: error })
+    throw errors.sourceUnfit(`${messageOf(error)}. Write tables with their schema, because ${why}`, { cause: error })
   })
   return rows
 }

@@ -1,7 +1,7 @@
 /** Opens PostgreSQL sessions from a libpq connection string, and turns connection failures into errors that name the server. */
 import { readFile } from 'node:fs/promises'
 import pg from 'pg'
-import { HoldfastError, messageOf } from '../core/errors.ts'
+import { errors, type HoldfastError, messageOf } from '../core/errors.ts'
 import { currentWatchdog, watchRequest } from '../process/watchdog.ts'
 import { beginSession, sessionName, setSessionQuery, startupOptions } from './session.ts'
 import { describeConnection, parseConnection, type ConnectionParams } from './conninfo.ts'
@@ -155,7 +155,7 @@ function connectionError(server: string, cause: unknown): HoldfastError {
   const why = noPassword ? 'the server needs a password, and the connection has none' : messageOf(cause) || code
   // SQLSTATE class 28 is an authorization failure and 3D000 is an unknown database. A retry fixes neither.
   const final = code.startsWith('28') || code === '3D000'
-  return new HoldfastError('SOURCE_UNREACHABLE', `Cannot connect to ${server}: ${why}`, {
+  return errors.sourceUnreachable(`Cannot connect to ${server}: ${why}`, {
     object: server,
     cause,
     retryable: !final,
@@ -174,7 +174,7 @@ const POOLER_MESSAGE = /\boptions\b/
  * next, and with Holdfast's search path that application would not find its tables.
  */
 function poolerError(server: string, cause: unknown): HoldfastError {
-  return new HoldfastError('SOURCE_UNFIT', `${server} is reached through a connection pooler such as PgBouncer: ${messageOf(cause)}`, {
+  return errors.sourceUnfit(`${server} is reached through a connection pooler such as PgBouncer: ${messageOf(cause)}`, {
     object: server,
     cause,
     next: 'connect to PostgreSQL itself: set host and port of the connection to those of the server',

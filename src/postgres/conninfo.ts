@@ -1,5 +1,5 @@
 /** Parses and formats libpq connection strings, and converts them to environment variables so that no password appears in argv. */
-import { HoldfastError } from '../core/errors.ts'
+import { errors, type HoldfastError } from '../core/errors.ts'
 
 /** Connection parameters by libpq keyword, such as `host` and `dbname`. */
 export type ConnectionParams = Readonly<Record<string, string>>
@@ -115,5 +115,5 @@ function parseKeywordValues(connection: string): Record<string, string> {
 }
 
 function invalidConnectionError(message: string, next: string): HoldfastError {
-  return new HoldfastError('CONFIG_INVALID', message, { object: 'connection', next })
+  return errors.configInvalid(message, { object: 'connection', next })
 }

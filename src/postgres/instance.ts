@@ -6,7 +6,7 @@
  */
 import { access, mkdir, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
-import { HoldfastError, messageOf } from '../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../core/errors.ts'
 import { processesIn, signalAll, stopProcessesIn, type FolderProcess } from '../process/find-processes.ts'
 import { createUsageProbe } from '../process/proc.ts'
 import { run } from '../process/run.ts'
@@ -252,7 +252,7 @@ async function startError(dataDir: string, logFile: string, cause: unknown): Pro
       .split('\n')
       .filter((line) => /(FATAL|PANIC|ERROR): /.test(line))
       .at(-1) ?? messageOf(cause)
-  return new HoldfastError('PROCESS_FAILED', `Cannot start PostgreSQL in ${dataDir}: ${why}`, {
+  return errors.processFailed(`Cannot start PostgreSQL in ${dataDir}: ${why}`, {
     object: dataDir,
     cause,
     details: { log },
@@ -283,7 +283,7 @@ export async function makeScratchFolder(dir: string, osUser?: string): Promise<v
   if (!user) return
   const reached = await run({ program: 'test', args: ['-w', dir], user, cwd: '/' }, { accept: [0, 1] })
   if (reached.exitCode !== 0) {
-    throw new HoldfastError('SOURCE_UNFIT', `Cannot use ${dir}: the user ${user} may not enter it`, {
+    throw errors.sourceUnfit(`Cannot use ${dir}: the user ${user} may not enter it`, {
       object: dir,
       next: `make every folder above it accessible (chmod o+x), or choose another scratchDir`,
     })

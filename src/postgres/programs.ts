@@ -1,7 +1,7 @@
 /** Finds the installed PostgreSQL programs that match a server or data directory version, so that `binDir` is optional. */
 import { glob, readFile, realpath, stat } from 'node:fs/promises'
 import { delimiter, join } from 'node:path'
-import { HoldfastError } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
 import { findProgram } from '../process/command.ts'
 import { run } from '../process/run.ts'
 
@@ -39,8 +39,7 @@ export async function findBinDir(requirements: ProgramRequirements): Promise<str
   const major = requirements.version === undefined ? '' : `-${parseMajorVersion(requirements.version)}`
   const wanted = `PostgreSQL${major.replace('-', ' ')}`
   const here = all.map(({ version, folder, server }) => `${version}${server ? '' : ' (client programs only)'} in ${folder}`)
-  throw new HoldfastError(
-    'VERSION_UNFIT',
+  throw errors.versionUnfit(
     `The programs of ${wanted} are not installed on this machine${here.length > 0 ? `; it has ${here.join(', ')}` : ''}`,
     {
       object: wanted,
@@ -106,7 +105,7 @@ export async function readProgramVersion(program: string, signal?: AbortSignal):
   const { stdout } = await run({ program, args: ['--version'] }, signal ? { signal } : {})
   const found = /(\d+(?:\.\d+)*)/.exec(stdout.replace(/^\S+ /, ''))?.[1]
   if (found) return found
-  throw new HoldfastError('VERSION_UNFIT', `Cannot read the version of ${program}: it printed ${stdout.trim()}`, { object: program })
+  throw errors.versionUnfit(`Cannot read the version of ${program}: it printed ${stdout.trim()}`, { object: program })
 }
 
 /** Returns the major version in a data directory's `PG_VERSION` file, or undefined if the file cannot be read. */

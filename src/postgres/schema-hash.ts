@@ -1,7 +1,7 @@
 /** Computes a hash of a database's DDL that is stable across a dump and restore. */
 import { createHash } from 'node:crypto'
 import { join } from 'node:path'
-import { HoldfastError } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
 import { run } from '../process/run.ts'
 import { blankAttverOptions } from './attribute-options.ts'
 import { programEnvironment } from './session.ts'
@@ -34,7 +34,7 @@ export async function hashSchema(options: SchemaHashOptions): Promise<string> {
     },
     { maxOutputBytes: MAX_DDL_BYTES, ...(options.signal ? { signal: options.signal } : {}) },
   )
-  if (truncated) throw new HoldfastError('SOURCE_UNFIT', `the DDL of the database is larger than ${MAX_DDL_BYTES / 1024 / 1024} MiB`)
+  if (truncated) throw errors.sourceUnfit(`the DDL of the database is larger than ${MAX_DDL_BYTES / 1024 / 1024} MiB`)
   const ddl = Buffer.from(stdout)
   blankAttverOptions(ddl)
   return createHash('sha256')

@@ -1,5 +1,5 @@
 /** Checks free disk space on a PostgreSQL server. The server runs `df` itself, because it may be on another machine. */
-import { HoldfastError } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
 import type { Client } from './client.ts'
 import { NO_EVENT_TRIGGERS } from './session.ts'
 
@@ -24,7 +24,7 @@ export async function requireServerSpace(client: Client, databaseBytes: number):
   )
   const dataDir = server?.place ?? 'the data directory'
   if (!server?.may) {
-    throw new HoldfastError('SPACE_SHORT', `Cannot read the free space of ${dataDir}`, {
+    throw errors.spaceShort(`Cannot read the free space of ${dataDir}`, {
       object: dataDir,
       next: 'grant pg_execute_server_program to the role of the source, or restore to a new instance',
     })
@@ -34,8 +34,7 @@ export async function requireServerSpace(client: Client, databaseBytes: number):
     const need = onDisk.reduce((sum, { bytes }) => sum + bytes, 0)
     const short = onDisk.find(({ free }) => free < need)
     if (!short) continue
-    throw new HoldfastError(
-      'SPACE_SHORT',
+    throw errors.spaceShort(
       `Cannot restore in place: ${short.name} has ${short.free} bytes free, and the second copy of the database needs about ${need}`,
       { object: short.name, details: { free: short.free, need } },
     )

@@ -1,5 +1,5 @@
 /** Opens read-only sessions that share one exported snapshot, and reports their lock timeouts. */
-import { HoldfastError, messageOf } from '../core/errors.ts'
+import { errors, messageOf } from '../core/errors.ts'
 import { type Client, closeSession, connect } from './client.ts'
 
 /** Open sessions that all see the same snapshot. */
@@ -95,12 +95,8 @@ export function translateLockTimeout(error: unknown, server: string): unknown {
   // 55P03 is lock_not_available. pg_dump's error quotes the LOCK TABLE statement that failed.
   const table = /LOCK TABLE (.+) IN ACCESS SHARE MODE/.exec(messageOf(error))?.[1]
   if ((error as { code?: string }).code !== '55P03' && table === undefined) return error
-  return new HoldfastError(
-    'SOURCE_LOCKED',
-    `Cannot read ${table ?? 'a table'} of ${server}: another session keeps it locked: ${messageOf(error)}`,
-    {
-      object: table ?? server,
-      cause: error,
-    },
-  )
+  return errors.sourceLocked(`Cannot read ${table ?? 'a table'} of ${server}: another session keeps it locked: ${messageOf(error)}`, {
+    object: table ?? server,
+    cause: error,
+  })
 }

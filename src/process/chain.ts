@@ -6,7 +6,7 @@
 import { PassThrough, type Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { setTimeout as delay } from 'node:timers/promises'
-import { HoldfastError, messageOf } from '../core/errors.ts'
+import { errors, type HoldfastError, messageOf } from '../core/errors.ts'
 import { type Command, describeCommand, requireProgram } from './command.ts'
 import { type Exit, launch, type LaunchedProgram, terminate } from './launch.ts'
 import {
@@ -217,7 +217,7 @@ class InputRefused extends Error {
   asFailure(stages: Stage[]): HoldfastError {
     const first = stages[0]
     const name = first ? describeCommand(first.command) : 'the chain'
-    return new HoldfastError('PROCESS_FAILED', `${name} stopped reading before the end of its input`, {
+    return errors.processFailed(`${name} stopped reading before the end of its input`, {
       object: first?.command.program,
       cause: this.cause,
     })
@@ -246,7 +246,7 @@ async function pipeInput({ stages, stdin, whole }: SupervisedChain): Promise<voi
     // Node closes the stdin of an exited program without emitting an error.
     const exited = first.child.exitCode !== null || first.child.signalCode !== null
     if (origin === 'program' || (origin === undefined && exited)) throw new InputRefused('', { cause: error })
-    throw new HoldfastError('PROCESS_FAILED', `the input of ${whole} failed: ${messageOf(error)}`, { object: whole, cause: error })
+    throw errors.processFailed(`the input of ${whole} failed: ${messageOf(error)}`, { object: whole, cause: error })
   }
 }
 
@@ -257,9 +257,6 @@ async function pipeOutput({ stages, stdout, whole }: SupervisedChain): Promise<v
   try {
     await pipeline(from, stdout, { end: false })
   } catch (error) {
-    throw new HoldfastError('PROCESS_FAILED', `the output of ${whole} could not be read to its end: ${messageOf(error)}`, {
-      object: whole,
-      cause: error,
-    })
+    throw errors.processFailed(`the output of ${whole} could not be read to its end: ${messageOf(error)}`, { object: whole, cause: error })
   }
 }

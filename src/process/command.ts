@@ -2,7 +2,7 @@
 import { accessSync, constants, statSync } from 'node:fs'
 import { delimiter, join, resolve } from 'node:path'
 import { abbreviateRecipient } from '../core/age-recipients.ts'
-import { HoldfastError } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
 
 /** A program with its arguments and environment, for `run`, `startChain` or `startDaemon`. */
 export interface Command {
@@ -42,7 +42,7 @@ export function requireProgram(command: ProgramQuery): string {
   const { program } = command
   const path = findProgram(command)
   if (path) return path
-  throw new HoldfastError('TOOL_MISSING', `Cannot run ${program}: it is not installed, or not executable`, {
+  throw errors.toolMissing(`Cannot run ${program}: it is not installed, or not executable`, {
     object: program,
     next: program.includes('/') ? `correct the path ${program}` : `install ${program} on this machine, or add its folder to PATH`,
   })

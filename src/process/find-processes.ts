@@ -2,7 +2,7 @@
 import { readFile, readlink, realpath, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { HoldfastError } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
 import { ifMissing } from '../repository/stores/missing-files.ts'
 import { DENIED, listPids, readAsOwners, readOwner, readProc, readStatus } from './proc.ts'
 import { until } from './wait.ts'
@@ -30,13 +30,9 @@ export async function processesIn(folder: string): Promise<FolderProcess[]> {
     const hidden = await findHiddenServer(root, denied, uids)
     if (hidden === undefined) return selectInside(root, directories)
     if (scan === SCANS)
-      throw new HoldfastError(
-        'PROCESS_HIDDEN',
-        `Cannot tell whether a server uses ${folder}: the worker may not inspect process ${hidden}`,
-        {
-          object: folder,
-        },
-      )
+      throw errors.processHidden(`Cannot tell whether a server uses ${folder}: the worker may not inspect process ${hidden}`, {
+        object: folder,
+      })
     await delay(SCAN_PAUSE_MS)
   }
 }

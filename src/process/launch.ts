@@ -3,7 +3,7 @@ import { type ChildProcess, execFileSync, spawn, type StdioOptions } from 'node:
 import { existsSync, readdirSync, readFileSync } from 'node:fs'
 import { basename } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { HoldfastError } from '../core/errors.ts'
+import { errors, type HoldfastError } from '../core/errors.ts'
 import { type Command, describeCommand, requireProgram } from './command.ts'
 import { createUsageProbe } from './proc.ts'
 import { until } from './wait.ts'
@@ -41,7 +41,7 @@ export function launch(command: Command, stdio: StdioOptions, { tied = true, isS
   // The other user may not have access to the worker's working directory, which makes some programs print errors.
   const cwd = command.cwd ?? (user ? '/' : undefined)
   if (cwd && !existsSync(cwd))
-    throw new HoldfastError('PROCESS_FAILED', `Cannot run ${describeCommand(command)}: its working folder ${cwd} does not exist`, {
+    throw errors.processFailed(`Cannot run ${describeCommand(command)}: its working folder ${cwd} does not exist`, {
       object: cwd,
       retryable: false,
       details: { isDataAtFault: false },
@@ -98,8 +98,7 @@ function buildEnvironment(command: Command, user: OsUser | undefined): NodeJS.Pr
 }
 
 function spawnFailedError(command: Command): HoldfastError {
-  return new HoldfastError(
-    'PROCESS_FAILED',
+  return errors.processFailed(
     `Cannot run ${describeCommand(command)}: the machine has no free process or file handle, or refuses the program`,
     { object: command.program },
   )
@@ -155,13 +154,9 @@ export async function terminate(launched: LaunchedProgram, { graceMs = 10_000, s
   if (await waitForGroupExit(pid, graceMs)) return
   signalGroup(pid, 'SIGKILL')
   if (await waitForGroupExit(pid, SIGKILL_TIMEOUT_MS)) return
-  throw new HoldfastError(
-    'PROCESS_TIMEOUT',
+  throw errors.processTimeout(
     `${describeCommand(command)} (process group ${pid}) still runs ${SIGKILL_TIMEOUT_MS / 1000} s after SIGKILL`,
-    {
-      object: command.program,
-      next: `see what it waits for: cat /proc/${pid}/stack`,
-    },
+    { object: command.program, next: `see what it waits for: cat /proc/${pid}/stack` },
   )
 }
 
@@ -194,7 +189,7 @@ export function lookUpOsUser(name: string): OsUser {
   const line = readPasswdEntry(name) ?? queryGetent(name)
   const [, , uid, gid, , home] = line?.split(':') ?? []
   if (uid === undefined || gid === undefined) {
-    throw new HoldfastError('CONFIG_INVALID', `this machine has no operating system user "${name}"`, {
+    throw errors.configInvalid(`this machine has no operating system user "${name}"`, {
       object: name,
       next: `create the user "${name}", or correct osUser in holdfast.yaml`,
     })

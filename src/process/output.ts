@@ -6,7 +6,7 @@
 import type { Readable } from 'node:stream'
 import { finished } from 'node:stream/promises'
 import { setTimeout as delay } from 'node:timers/promises'
-import { HoldfastError } from '../core/errors.ts'
+import { errors, type HoldfastError } from '../core/errors.ts'
 import { type Command, describeCommand } from './command.ts'
 import type { Exit } from './launch.ts'
 
@@ -86,14 +86,14 @@ export function formatStderrTail(stderr: string, command: Command): string {
 export function processFailedError(ended: ExitedProgram, details: Record<string, unknown> = {}): HoldfastError {
   const { command, exit, stderr } = ended
   const tail = formatStderrTail(stderr, command)
-  return new HoldfastError('PROCESS_FAILED', `${describeCommand(command)} ${describeExit(exit)}${tail ? `: ${tail}` : ''}`, {
+  return errors.processFailed(`${describeCommand(command)} ${describeExit(exit)}${tail ? `: ${tail}` : ''}`, {
     object: command.program,
     details: { command: describeCommand(command), exitCode: exit.code, signal: exit.signal, stderr: tail, ...details },
   })
 }
 
 export function cancelledError(what: string, signal: AbortSignal | undefined): HoldfastError {
-  return new HoldfastError('CANCELLED', `${what} was cancelled`, { object: what, cause: signal?.reason })
+  return errors.cancelled(`${what} was cancelled`, { object: what, cause: signal?.reason })
 }
 
 // A program may print a secret from its environment, for example in an error about a connection string.

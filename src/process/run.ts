@@ -1,7 +1,7 @@
 /** Runs a single program: to completion with `run`, or in the background with `startDaemon`. */
 import { closeSync, openSync } from 'node:fs'
 import { isMainThread } from 'node:worker_threads'
-import { HoldfastError } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
 import { type Command, describeCommand } from './command.ts'
 import { type Exit, launch, type LaunchedProgram, terminate, type TerminateOptions } from './launch.ts'
 import { cancelledError, type CapturedOutput, drainStreams, formatStderrTail, keepHead, keepTail, processFailedError } from './output.ts'
@@ -79,8 +79,7 @@ async function exitOrStop(launched: LaunchedProgram, options: RunOptions, stderr
     await drainStreams(launched.child.stdout, launched.child.stderr)
     if (first === 'aborted') throw cancelledError(describeCommand(command), options.signal)
     const tail = formatStderrTail(stderr.text(), command)
-    throw new HoldfastError(
-      'PROCESS_TIMEOUT',
+    throw errors.processTimeout(
       `${describeCommand(command)} did not finish within ${(options.timeoutMs ?? 0) / 1000} s${tail ? `: ${tail}` : ''}`,
       { object: command.program },
     )

@@ -1,6 +1,6 @@
 /** Polls for a condition, with a timeout and cancellation. */
 import { setTimeout as delay } from 'node:timers/promises'
-import { HoldfastError } from '../core/errors.ts'
+import { errors, HoldfastError } from '../core/errors.ts'
 import { asPolling } from './watchdog.ts'
 
 /** Options of `until` and `becomesTrue`. */
@@ -47,12 +47,8 @@ export async function becomesTrue(check: () => Promise<boolean>, options: UntilO
 
 function rejectOnTimeoutOrAbort({ timeoutMs, what, signal }: UntilOptions, ended: AbortSignal): Promise<never> {
   return new Promise((_, reject) => {
-    const timer = setTimeout(
-      () => reject(new HoldfastError('PROCESS_TIMEOUT', `waited ${timeoutMs / 1000} s for ${what}`, { object: what })),
-      timeoutMs,
-    )
-    const cancel = () =>
-      reject(new HoldfastError('CANCELLED', `cancelled while waiting for ${what}`, { object: what, cause: signal?.reason }))
+    const timer = setTimeout(() => reject(errors.processTimeout(`waited ${timeoutMs / 1000} s for ${what}`, { object: what })), timeoutMs)
+    const cancel = () => reject(errors.cancelled(`cancelled while waiting for ${what}`, { object: what, cause: signal?.reason }))
     if (signal?.aborted) cancel()
     signal?.addEventListener('abort', cancel, { once: true })
     ended.addEventListener('abort', () => {

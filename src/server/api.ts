@@ -12,7 +12,7 @@ import { WORKFLOWS, type WorkflowType } from '../contract/inputs.ts'
 import { UPDATES } from '../contract/messages.ts'
 import { SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
 import { POINT_KINDS } from '../contract/constants.ts'
-import { HoldfastError } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
 import { newestFirst } from '../core/select-point.ts'
 import { VERSION } from '../core/version.ts'
 import { describeRun, type RunListing } from '../temporal/runs/describe.ts'
@@ -196,7 +196,7 @@ export async function buildUpdateInput(
   if (secondToken === undefined) return { ...fields, actor }
   const second = authenticateToken(await readTokens(tokensFile), secondToken)
   if (!second || second.agent)
-    throw new HoldfastError('UNAUTHENTICATED', 'The token of the second person is not valid, or not that of a person', {
+    throw errors.unauthenticated('The token of the second person is not valid, or not that of a person', {
       next: 'let the second person type it in',
     })
   requireRole(second, roleToUpdate('attestFenced'), 'attest a fence')

@@ -3,7 +3,7 @@ import type { FastifyError } from 'fastify'
 import { hasZodFastifySchemaValidationErrors } from 'fastify-type-provider-zod'
 import { html } from 'ghtml'
 import type { Principal } from './auth/tokens.ts'
-import { EXIT, HoldfastError } from '../core/errors.ts'
+import { errors, EXIT } from '../core/errors.ts'
 import { type Failure, failureOf } from '../temporal/runs/failure.ts'
 import { commandSnippet, currentTimestamp, renderPage } from './pages/components.ts'
 
@@ -29,12 +29,10 @@ function convertFastifyError(error: unknown): unknown {
     const messages = error.validation.map(({ instancePath, message }) =>
       [instancePath.slice(1).replaceAll('/', '.'), message].filter(Boolean).join(': '),
     )
-    return new HoldfastError('INPUT_INVALID', messages.join('; '), {
-      next: 'correct what the message names; /api/docs shows what each route takes',
-    })
+    return errors.inputInvalid(messages.join('; '), { next: 'correct what the message names; /api/docs shows what each route takes' })
   }
   const { statusCode, message } = error as FastifyError
-  return statusCode !== undefined && statusCode < 500 ? new HoldfastError('INPUT_INVALID', message) : error
+  return statusCode !== undefined && statusCode < 500 ? errors.inputInvalid(message) : error
 }
 
 const STATUS_BY_ERROR_CODE: Record<string, number> = { UNAUTHENTICATED: 401, PERMISSION_DENIED: 403 }

@@ -3,7 +3,7 @@ import { readFile } from 'node:fs/promises'
 import { isIP } from 'node:net'
 import { readTokens } from './auth/tokens.ts'
 import type { Config } from '../config/schema.ts'
-import { HoldfastError } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
 import { createOverviewCollector } from '../status/collect.ts'
 import { assessHealth, type Overview } from '../status/health.ts'
 import { createRefreshingCache, type RefreshingCache } from '../status/cache.ts'
@@ -81,7 +81,7 @@ const isLoopback = (host: string): boolean => host === 'localhost' || host === '
 
 function requireSecureListener(host: string, { canAct, isEncrypted }: { canAct: boolean; isEncrypted: boolean }): void {
   const refuse = (why: string, next: string) => {
-    throw new HoldfastError('INPUT_INVALID', `Cannot listen on ${host}: ${why}`, { object: host, next })
+    throw errors.inputInvalid(`Cannot listen on ${host}: ${why}`, { object: host, next })
   }
   if (!canAct)
     refuse('anybody who reaches it could read everything, because there is no token yet', 'holdfast token create --name ana --role admin')
@@ -91,11 +91,7 @@ function requireSecureListener(host: string, { canAct, isEncrypted }: { canAct: 
 async function readTls({ cert, key }: { cert: string; key: string }): Promise<TlsCredentials> {
   const read = (file: string) =>
     readFile(file).catch((cause: unknown) => {
-      throw new HoldfastError('INPUT_INVALID', `Cannot read ${file}`, {
-        object: file,
-        next: 'name a PEM file that this user can read',
-        cause,
-      })
+      throw errors.inputInvalid(`Cannot read ${file}`, { object: file, next: 'name a PEM file that this user can read', cause })
     })
   return { cert: await read(cert), key: await read(key) }
 }
@@ -103,5 +99,5 @@ async function readTls({ cert, key }: { cert: string; key: string }): Promise<Tl
 function toListenError(error: NodeJS.ErrnoException, host: string, port: number): unknown {
   if (error.code !== 'EADDRINUSE') return error
   const next = `stop the program that listens there, or choose another: holdfast serve --port ${port + 1}`
-  return new HoldfastError('BUSY', `Cannot listen on ${host}:${port}: the port is in use`, { object: String(port), next, cause: error })
+  return errors.busy(`Cannot listen on ${host}:${port}: the port is in use`, { object: String(port), next, cause: error })
 }

@@ -8,7 +8,7 @@ import { authenticateToken, type Principal, readTokens, TOKEN_PATTERN } from './
 import type { Config } from '../config/schema.ts'
 import { resolveSecret } from '../config/secrets.ts'
 import type { Role } from '../contract/constants.ts'
-import { HoldfastError } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
 import { inputField } from './pages/forms.ts'
 import { currentTimestamp, renderPage } from './pages/components.ts'
 
@@ -42,14 +42,12 @@ export function addAuthentication(server: FastifyInstance, { access }: Pick<Conf
     if (person) {
       request.person = person
       if (person.agent && request.routeOptions.url !== '/mcp')
-        throw new HoldfastError('PERMISSION_DENIED', `The token of ${person.name} is for an agent, and opens /mcp only`, {
-          object: person.name,
-        })
+        throw errors.permissionDenied(`The token of ${person.name} is for an agent, and opens /mcp only`, { object: person.name })
       return requireRole(person, config.role ?? 'viewer', `${request.method} ${request.url.split('?')[0]}`)
     }
     if (request.method === 'GET' && request.headers.accept?.includes('text/html'))
       return reply.redirect(`/sign-in?next=${encodeURIComponent(request.url)}`, 303)
-    throw new HoldfastError('UNAUTHENTICATED', 'This needs a token, and none that is valid came with the request')
+    throw errors.unauthenticated('This needs a token, and none that is valid came with the request')
   })
 
   const open = { config: { open: true, rateLimit: SIGN_IN_LIMIT } } as const
@@ -112,7 +110,7 @@ function isLocalRequest({ headers, socket }: FastifyRequest): boolean {
 /** Rejects tokens in URLs, because URLs end up in logs, browser histories and messages. */
 function refuseTokenInUrl({ url }: FastifyRequest): void {
   if (!TOKEN_PATTERN.test(url)) return
-  throw new HoldfastError('INPUT_INVALID', 'There is a token in the URL, where others can read it', {
+  throw errors.inputInvalid('There is a token in the URL, where others can read it', {
     next: 'revoke it (holdfast token revoke <name>), and send the new one as "Authorization: Bearer <token>"',
   })
 }
@@ -125,8 +123,7 @@ function refuseCrossSiteRequest({ method, headers }: FastifyRequest): void {
     site === undefined
       ? headers.origin !== undefined && URL.parse(headers.origin)?.host !== headers.host
       : site !== 'same-origin' && site !== 'none'
-  if (isCrossSite)
-    throw new HoldfastError('PERMISSION_DENIED', 'Another site sent this request', { next: 'open the page of Holdfast and act there' })
+  if (isCrossSite) throw errors.permissionDenied('Another site sent this request', { next: 'open the page of Holdfast and act there' })
 }
 
 /** Renders the sign-in form. `next` is the path to open after a successful sign-in. */

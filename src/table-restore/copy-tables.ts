@@ -1,7 +1,7 @@
 /** Entry points that preview and perform the copy of tables from a restored instance into the live database. */
 import pg from 'pg'
 import { plural } from '../core/format.ts'
-import { HoldfastError, messageOf } from '../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../core/errors.ts'
 import { doubleQuote } from '../core/shell.ts'
 import type { Client } from '../postgres/client.ts'
 import { NO_EVENT_TRIGGERS } from '../postgres/session.ts'
@@ -66,7 +66,7 @@ async function resolveTables(restored: Client, { tables: names, restoredTables }
   for (const name of names) {
     const table = await findTable(restored, name)
     if (!table || restoredTables?.includes(table.name) === false)
-      throw new HoldfastError('NOT_FOUND', `Cannot copy ${name} back: this instance does not have its rows`, {
+      throw errors.notFound(`Cannot copy ${name} back: this instance does not have its rows`, {
         object: name,
         next: 'name a table that the restore listed, or restore this one with --table',
       })
@@ -94,7 +94,7 @@ async function planAndWrite(
     const plan = await planTableRestore(live, table, options)
     await requireOwnerPrivileges(live, plan)
     if (!triggers && plan.way === 'merge' && plan.existing.hasReplicaTriggers)
-      throw new HoldfastError('SOURCE_UNFIT', `Cannot switch off the triggers of ${table.name}: some are ENABLE ALWAYS or ENABLE REPLICA`, {
+      throw errors.sourceUnfit(`Cannot switch off the triggers of ${table.name}: some are ENABLE ALWAYS or ENABLE REPLICA`, {
         object: table.name,
         next: `leave --no-triggers out. ${INTO_HINT}`,
       })
@@ -145,11 +145,8 @@ const rethrowDatabaseError =
     const { code = '' } = error
     const object = tables.join(', ')
     const message = `Cannot copy ${object} back, and no row was written: ${messageOf(error)}`
-    if (['55P03', '40P01'].includes(code)) throw new HoldfastError('SOURCE_LOCKED', message, { object })
-    throw new HoldfastError('SOURCE_UNFIT', message, {
-      object,
-      next: HINTS_BY_SQLSTATE[code] ?? `correct that in the live database. ${INTO_HINT}`,
-    })
+    if (['55P03', '40P01'].includes(code)) throw errors.sourceLocked(message, { object })
+    throw errors.sourceUnfit(message, { object, next: HINTS_BY_SQLSTATE[code] ?? `correct that in the live database. ${INTO_HINT}` })
   }
 
 export interface TableRestoreDatabases {

@@ -1,5 +1,5 @@
 /** Decides whether a restored table is recreated, merged or written to a new table. No strategy changes or deletes a live row. */
-import { HoldfastError } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
 import type { Client } from '../postgres/client.ts'
 import { withTablesOnly } from '../postgres/session.ts'
 import { appendIdentifierSuffix } from '../postgres/sql.ts'
@@ -52,10 +52,7 @@ const getTypeFamily = (type: string): string =>
 async function qualifyTableName(live: Client, { schema }: TableInfo, into: string): Promise<string> {
   const parts = await queryColumn(live, 'select quote_ident(unnest(parse_ident($1))::name)', into)
   if (parts.length <= 2) return [schema, ...parts].slice(-2).join('.')
-  throw new HoldfastError('INPUT_INVALID', `${into} is not the name of a table`, {
-    object: into,
-    next: 'write it as table or schema.table',
-  })
+  throw errors.inputInvalid(`${into} is not the name of a table`, { object: into, next: 'write it as table or schema.table' })
 }
 
 /**
@@ -98,8 +95,5 @@ export async function requireOwnerPrivileges(live: Client, plan: TableRestorePla
           `the role ${role} lacks the rights of its owner ${owner}`,
           `grant ${owner} to ${role}; (afterwards: revoke ${owner} from ${role};)`,
         ]
-  throw new HoldfastError('SOURCE_UNFIT', `Cannot write ${plan.target}: ${why}`, {
-    object: plan.target,
-    next: `run as a superuser: ${sql}`,
-  })
+  throw errors.sourceUnfit(`Cannot write ${plan.target}: ${why}`, { object: plan.target, next: `run as a superuser: ${sql}` })
 }

@@ -1,5 +1,5 @@
 /** Handles live sequences that were restarted since the backup and would otherwise generate the keys of the restored rows again. */
-import { HoldfastError } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
 import type { Client } from '../postgres/client.ts'
 import type { TableRestorePlan } from './plan.ts'
@@ -58,7 +58,7 @@ export async function requireNoReusedKeys(sessions: TableRestoreSessions, plan: 
   const count = sequence ? await countRows(sessions.restored, changed) : 0
   if (count === 0) return
   const why = `${sequence?.name} was restarted, and the live table has ${plural(count, 'other row')} under old keys`
-  throw new HoldfastError('SOURCE_UNFIT', `Cannot merge the rows of ${plan.target}: ${why}`, {
+  throw errors.sourceUnfit(`Cannot merge the rows of ${plan.target}: ${why}`, {
     object: plan.target,
     next: 'give the new rows other keys, or get the old rows in a new table: --into NAME',
   })

@@ -1,6 +1,6 @@
 /** Selects the rows to copy and loads them into a temporary table in the live database, where they lock nothing until the final INSERT. */
 import { formatBytes } from '../core/format.ts'
-import { HoldfastError } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
 import { readTablespaceFreeSpace } from '../postgres/server-space.ts'
 import { quoteIdentifier } from '../postgres/sql.ts'
 import { compareRows, type TableRestorePlan } from './plan.ts'
@@ -68,8 +68,7 @@ export async function requireLiveDiskSpace({ restored, live }: TableRestoreSessi
   // A server without a shell or `df` cannot report its free space. Skip the check in that case.
   const space = await readTablespaceFreeSpace(live).catch(() => undefined)
   if (space && space.free < need)
-    throw new HoldfastError(
-      'SPACE_SHORT',
+    throw errors.spaceShort(
       `Cannot copy back: ${space.name} on the live server has ${formatBytes(space.free)} free, and the rows need about ${formatBytes(need)}`,
       { object: space.name, next: 'free space there or enlarge the disk, then copy back again' },
     )

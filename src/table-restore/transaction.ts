@@ -2,7 +2,7 @@
 import { readFile, rename, writeFile } from 'node:fs/promises'
 import type { CopyBackResult } from '../contract/results.ts'
 import { plural } from '../core/format.ts'
-import { HoldfastError, messageOf } from '../core/errors.ts'
+import { errors, messageOf } from '../core/errors.ts'
 import type { Client } from '../postgres/client.ts'
 import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from './run-as-owner.ts'
 import { revokeAllPrivileges, type TableDdl } from './ddl.ts'
@@ -109,7 +109,6 @@ export async function findCommittedResult<T>(live: Client, file: string): Promis
   if (text === undefined) return undefined
   const { transaction, result } = JSON.parse(text) as { transaction: string; result: T }
   const [status] = await queryColumn(live, 'select txid_status($1)', transaction)
-  if (status === 'in progress')
-    throw new HoldfastError('SOURCE_LOCKED', `An earlier attempt to copy back is still open, as transaction ${transaction}`)
+  if (status === 'in progress') throw errors.sourceLocked(`An earlier attempt to copy back is still open, as transaction ${transaction}`)
   return status === 'committed' ? result : undefined
 }

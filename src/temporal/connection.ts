@@ -3,7 +3,7 @@ import { existsSync } from 'node:fs'
 import { Client, Connection, isGrpcServiceError } from '@temporalio/client'
 import { NamespaceNotFoundError } from '@temporalio/common'
 import { type ClientConnectConfig, loadClientConnectConfig } from '@temporalio/envconfig'
-import { HoldfastError, messageOf } from '../core/errors.ts'
+import { errors, type HoldfastError, messageOf } from '../core/errors.ts'
 
 export interface TemporalEndpoint {
   address: string
@@ -45,7 +45,7 @@ export function createConnection(endpoint: TemporalEndpoint): { connected(): Pro
 
 /** Creates the TEMPORAL_UNREACHABLE error for a failed connection. */
 export function temporalUnreachableError(address: string, cause: unknown): HoldfastError {
-  return new HoldfastError('TEMPORAL_UNREACHABLE', `Temporal at ${address} does not answer: ${messageOf(cause)}`, {
+  return errors.temporalUnreachable(`Temporal at ${address} does not answer: ${messageOf(cause)}`, {
     object: address,
     next: `check temporal.address in holdfast.yaml and that ${address} can be reached; to try Holdfast without a Temporal server: holdfast dev`,
     cause,
@@ -59,7 +59,7 @@ const NOT_FOUND = 5
 export function missingNamespace(error: unknown): HoldfastError | undefined {
   const name = error instanceof NamespaceNotFoundError ? error.namespace : parseMissingNamespace(error)
   if (name === undefined) return undefined
-  return new HoldfastError('CONFIG_INVALID', `Temporal has no namespace "${name}"`, {
+  return errors.configInvalid(`Temporal has no namespace "${name}"`, {
     object: 'temporal.namespace',
     next: `correct temporal.namespace, or create the namespace: temporal operator namespace create --namespace ${name}`,
     cause: error,
@@ -98,9 +98,5 @@ function loadProfile(): ClientConnectConfig {
 }
 
 function invalidProfileError(message: string, object: string | undefined, cause?: unknown): HoldfastError {
-  return new HoldfastError('CONFIG_INVALID', message, {
-    object,
-    next: 'correct or unset TEMPORAL_CONFIG_FILE and the TEMPORAL_* variables',
-    cause,
-  })
+  return errors.configInvalid(message, { object, next: 'correct or unset TEMPORAL_CONFIG_FILE and the TEMPORAL_* variables', cause })
 }

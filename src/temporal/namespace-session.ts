@@ -4,7 +4,7 @@
  */
 import { Connection, isGrpcServiceError, type ConnectionOptions } from '@temporalio/client'
 import proto, { type temporal } from '@temporalio/proto'
-import { HoldfastError, messageOf } from '../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../core/errors.ts'
 import type { DriverDependencies } from '../drivers/driver.ts'
 import type { ClusterConfig } from '../drivers/temporal/config.ts'
 
@@ -102,7 +102,7 @@ async function openConnection(endpoint: NamespaceEndpoint): Promise<Connection> 
 }
 
 const cancelledError = ({ address }: NamespaceEndpoint, cause: unknown): HoldfastError =>
-  new HoldfastError('CANCELLED', `the work on Temporal at ${address} was cancelled`, { object: address, cause })
+  errors.cancelled(`the work on Temporal at ${address} was cancelled`, { object: address, cause })
 
 /** gRPC status codes. */
 export const GRPC = { notFound: 5, alreadyExists: 6, permissionDenied: 7, unauthenticated: 16 } as const
@@ -120,9 +120,9 @@ function toSourceError({ address, namespace }: NamespaceEndpoint, cause: unknown
   const detail = isGrpcServiceError(cause) ? cause.details || cause.message : messageOf(cause)
   // A failed connection attempt has no gRPC status code.
   if (code === undefined || TRANSIENT_GRPC_CODES.includes(code))
-    return new HoldfastError('SOURCE_UNREACHABLE', `Temporal at ${address} does not answer: ${detail}`, { object: address, cause })
+    return errors.sourceUnreachable(`Temporal at ${address} does not answer: ${detail}`, { object: address, cause })
   const denied = code === GRPC.permissionDenied || code === GRPC.unauthenticated
-  return new HoldfastError('SOURCE_UNFIT', `Temporal at ${address}, namespace ${namespace}: ${detail}`, {
+  return errors.sourceUnfit(`Temporal at ${address}, namespace ${namespace}: ${detail}`, {
     object: namespace,
     ...(denied && { next: 'set an apiKey or a certificate of the source that may read the namespace, and write to it for a restore' }),
     cause,

@@ -2,7 +2,7 @@
 import type { Client } from '@temporalio/client'
 import type { SearchAttributeType } from '@temporalio/common'
 import { SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
-import { HoldfastError, messageOf } from '../core/errors.ts'
+import { errors, messageOf } from '../core/errors.ts'
 import { until } from '../process/wait.ts'
 
 type Attribute = { name: string; type: SearchAttributeType }
@@ -35,8 +35,7 @@ export async function registerSearchAttributes(client: Client, { dryRun = false 
   try {
     await client.connection.operatorService.addSearchAttributes({ namespace, searchAttributes })
   } catch (cause) {
-    throw new HoldfastError(
-      'NOT_READY',
+    throw errors.notReady(
       `Cannot add the search attributes ${names.join(', ')} to the Temporal namespace "${namespace}": ${messageOf(cause)}`,
       {
         object: namespace,
@@ -67,13 +66,9 @@ async function listRegisteredAttributes(client: Client): Promise<RegisteredAttri
 function findMissingAttributes(registered: RegisteredAttributes, namespace: string): Attribute[] {
   for (const { name, type } of REQUIRED_ATTRIBUTES) {
     if (registered[name] === undefined || registered[name] === PROTOCOL_TYPES[type]) continue
-    throw new HoldfastError(
-      'NOT_READY',
+    throw errors.notReady(
       `the search attribute ${name} in the Temporal namespace "${namespace}" does not have the type ${toCliTypeName(type)}`,
-      {
-        object: name,
-        next: `temporal operator search-attribute remove --namespace ${namespace} --name ${name}`,
-      },
+      { object: name, next: `temporal operator search-attribute remove --namespace ${namespace} --name ${name}` },
     )
   }
   return REQUIRED_ATTRIBUTES.filter(({ name }) => registered[name] === undefined)

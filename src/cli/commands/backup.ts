@@ -4,7 +4,7 @@ import { getSourceConfig } from '../../config/lookup.ts'
 import type { BackupResult, ReplicationReport, PruneSummary, RetentionReport, VerificationResult } from '../../contract/results.ts'
 import { VERIFICATION_DEPTHS } from '../../contract/constants.ts'
 import { formatBytes, plural } from '../../core/format.ts'
-import { EXIT, HoldfastError } from '../../core/errors.ts'
+import { errors, EXIT } from '../../core/errors.ts'
 import type { LogPrunePlan } from '../../core/log-segments.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import { getDepthRank, newestFirst } from '../../core/select-point.ts'
@@ -97,7 +97,7 @@ async function runVerifyUnverified(
   o: VerifyCommandOptions,
 ): Promise<number> {
   if (point !== undefined || o.keep || o.detach)
-    throw new HoldfastError('INPUT_INVALID', '--unverified cannot be combined with a recovery point, --keep or --detach', {
+    throw errors.inputInvalid('--unverified cannot be combined with a recovery point, --keep or --detach', {
       object: source,
       next: `holdfast verify ${source} --unverified`,
     })

@@ -4,7 +4,7 @@ import { type Command, Option } from 'commander'
 import type { Catalog } from '../../repository/catalog/catalog.ts'
 import { getSourceConfig } from '../../config/lookup.ts'
 import { formatBytes } from '../../core/format.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { FileChange, PointDifference } from '../../core/manifest-diff.ts'
 import { type PointSelection, selectDefaultPoint } from '../../core/select-point.ts'
 import { formatChangeLines } from '../../drivers/common/confirm.ts'
@@ -57,14 +57,10 @@ async function previewRestore(
     getSourceConfig(config, source)
     const driver = await services.driver(source)
     if (!driver.diff)
-      throw new HoldfastError(
-        'INPUT_INVALID',
-        `Cannot compare ${source} with the live data: its driver ${driver.kind} does not support it`,
-        {
-          object: source,
-          next: `restore to a new instance and compare there: holdfast restore ${source}`,
-        },
-      )
+      throw errors.inputInvalid(`Cannot compare ${source} with the live data: its driver ${driver.kind} does not support it`, {
+        object: source,
+        next: `restore to a new instance and compare there: holdfast restore ${source}`,
+      })
     const stopping = new AbortController()
     const stop = () => stopping.abort(new Error('stopped by Ctrl-C'))
     process.on('SIGINT', stop)
@@ -96,7 +92,7 @@ async function selectDiffPoint(catalog: Catalog, source: string, wanted: string)
   if (wanted !== 'latest') return { id: wanted, warnings: [] }
   const found = selectDefaultPoint(await catalog.listPoints(source), Date.now())
   if (found) return found
-  throw new HoldfastError('NOT_FOUND', `${source} has no recovery point`, { object: source, next: `holdfast backup ${source}` })
+  throw errors.notFound(`${source} has no recovery point`, { object: source, next: `holdfast backup ${source}` })
 }
 
 function formatRestorePreview(preview: RestorePreview): string[] {
@@ -119,7 +115,7 @@ async function comparePoints(
 ): Promise<void> {
   const ignored = Object.keys(choice).find((option) => choice[option] !== undefined)
   if (ignored !== undefined)
-    throw new HoldfastError('INPUT_INVALID', `--${ignored} cannot be used to compare two recovery points: they are compared as a whole`, {
+    throw errors.inputInvalid(`--${ignored} cannot be used to compare two recovery points: they are compared as a whole`, {
       object: `--${ignored}`,
       next: `leave --${ignored} out`,
     })

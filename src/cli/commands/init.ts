@@ -5,7 +5,7 @@ import { getConfigEntry } from '../../config/lookup.ts'
 import { saveRepositoryId } from '../../config/save-repository-id.ts'
 import { repositoryId } from '../../config/schema/storage.ts'
 import { formatBytes } from '../../core/format.ts'
-import { EXIT, HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, EXIT, messageOf } from '../../core/errors.ts'
 import { findBinDir } from '../../postgres/programs.ts'
 import { findRepositoryId, initRepository } from '../../repository/stores/open.ts'
 import type { CommandContext } from '../context.ts'
@@ -102,7 +102,7 @@ function parseRepositoryId(text: string): string {
 async function runRepositoryInit(context: CommandContext, name: string, options: { id?: string }): Promise<number> {
   const config = getConfigEntry('repository', (await loadConfig(context.options.config)).repositories, name)
   const refuse = (why: string, next: string) =>
-    new HoldfastError('REPOSITORY_MISMATCH', `Cannot initialize the repository ${name}: ${why}`, { object: name, next })
+    errors.repositoryMismatch(`Cannot initialize the repository ${name}: ${why}`, { object: name, next })
   const existing = await findRepositoryId(config)
   if (existing !== undefined && existing !== (options.id ?? config.id))
     throw refuse(`it already exists, with the ID ${existing}`, `to use it: holdfast repository attach ${name}`)
@@ -121,7 +121,7 @@ async function runRepositoryAttach(context: CommandContext, name: string): Promi
   const config = getConfigEntry('repository', (await loadConfig(context.options.config)).repositories, name)
   const id = await findRepositoryId(config)
   if (id === undefined)
-    throw new HoldfastError('REPOSITORY_MISMATCH', `Cannot attach the repository ${name}: its location has no repository ID`, {
+    throw errors.repositoryMismatch(`Cannot attach the repository ${name}: its location has no repository ID`, {
       object: name,
       next: `mount its disk, or correct repositories.${name}. To create a new repository: holdfast repository init ${name}`,
     })

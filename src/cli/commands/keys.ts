@@ -5,7 +5,7 @@ import { generateSigningKey } from '../../repository/catalog/signing.ts'
 import { loadConfig } from '../../config/load.ts'
 import type { DecryptionCheck, WorkflowResult } from '../../contract/results.ts'
 import { abbreviateRecipient } from '../../core/age-recipients.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { type CommandContext, DETACH_OPTION, RETRIEVE_OPTION } from '../context.ts'
 import { writeNewFile } from '../init/create-installation.ts'
 import type { ActionWrapper } from '../build-program.ts'
@@ -44,23 +44,15 @@ const KEY_ID = /^[A-Za-z][A-Za-z0-9._-]{0,62}$/
 
 async function newSigningKey(context: CommandContext, path: string, { id }: { id: string }): Promise<void> {
   if (!KEY_ID.test(id))
-    throw new HoldfastError(
-      'INPUT_INVALID',
+    throw errors.inputInvalid(
       `${JSON.stringify(id)} cannot be the id of a key: use a letter, then up to 62 letters, digits, ".", "_" and "-"`,
-      {
-        object: '--id',
-        next: 'choose one like key-2027',
-      },
+      { object: '--id', next: 'choose one like key-2027' },
     )
   const { signing } = await loadConfig(context.options.config)
   if (Object.hasOwn(signing.publicKeys, id))
-    throw new HoldfastError(
-      'INPUT_INVALID',
+    throw errors.inputInvalid(
       `Cannot reuse the id "${id}": signing.publicKeys has a key of that name, and what it signed would no longer be trusted`,
-      {
-        object: id,
-        next: 'choose another id: --id key-2027',
-      },
+      { object: id, next: 'choose another id: --id key-2027' },
     )
   const file = resolve(path)
   const { privateKeyPem, publicKey } = generateSigningKey()

@@ -2,7 +2,7 @@
 import type { Command } from 'commander'
 import { loadConfig } from '../../config/load.ts'
 import type { MigrationResult } from '../../contract/results.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { byOption, type CommandContext, DETACH_OPTION } from '../context.ts'
 import type { ActionWrapper } from '../build-program.ts'
 import { runWorkflow } from '../follow.ts'
@@ -41,7 +41,7 @@ async function selectOnlyMigration({ options }: CommandContext, source: string):
   const { sources } = await loadConfig(options.config)
   const names = Object.keys(sources[source]?.migrations ?? {})
   if (names[0] !== undefined && names.length === 1) return names[0]
-  throw new HoldfastError('INPUT_INVALID', `${source} has ${names.length === 0 ? 'no migration' : `the migrations ${names.join(', ')}`}`, {
+  throw errors.inputInvalid(`${source} has ${names.length === 0 ? 'no migration' : `the migrations ${names.join(', ')}`}`, {
     object: source,
     next: names.length === 0 ? `add one to sources.${source}.migrations in holdfast.yaml` : `choose one: --run ${names[0]}`,
   })

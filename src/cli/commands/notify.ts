@@ -2,7 +2,7 @@
 import type { Command } from 'commander'
 import { loadConfig } from '../../config/load.ts'
 import type { NotificationMessage } from '../../contract/notify.ts'
-import { EXIT, HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, EXIT, messageOf } from '../../core/errors.ts'
 import type { ActionWrapper } from '../build-program.ts'
 
 /** Registers `notify`. */
@@ -39,13 +39,13 @@ export function addNotifyCommand(program: Command, action: ActionWrapper): void 
 
 function selectChannels(all: readonly string[], wanted: string | undefined): string[] {
   if (all.length === 0)
-    throw new HoldfastError('NOT_FOUND', 'No channel is configured', {
+    throw errors.notFound('No channel is configured', {
       object: 'notifications',
       next: 'add one to notifications.channels: docs/notifications.md',
     })
   if (wanted === undefined) return [...all]
   if (all.includes(wanted)) return [wanted]
-  throw new HoldfastError('NOT_FOUND', `There is no channel "${wanted}"`, { object: wanted, next: `choose one of ${all.join(', ')}` })
+  throw errors.notFound(`There is no channel "${wanted}"`, { object: wanted, next: `choose one of ${all.join(', ')}` })
 }
 
 function createTestMessage(channel: string, customers: boolean): NotificationMessage {

@@ -5,7 +5,7 @@ import { loadConfig } from '../../config/load.ts'
 import type { ImportResult } from '../../contract/results.ts'
 import { abbreviateRecipient } from '../../core/age-recipients.ts'
 import { formatBytes } from '../../core/format.ts'
-import { EXIT, HoldfastError } from '../../core/errors.ts'
+import { errors, EXIT } from '../../core/errors.ts'
 import { POINT_KINDS } from '../../core/ids.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import type { Hold, Manifest, PointSummary, VerificationRecord } from '../../core/records.ts'
@@ -141,10 +141,7 @@ async function loadPointListing(context: CommandContext, source?: string): Promi
     const found = await listRecoveryPoints(services, config, source)
     if (source !== undefined && !config.sources[source] && found.points.length === 0) {
       const next = `use one of ${Object.keys(config.sources).join(', ') || 'none'}`
-      throw new HoldfastError('NOT_FOUND', `There is no source "${source}", neither in the configuration nor in a repository`, {
-        object: source,
-        next,
-      })
+      throw errors.notFound(`There is no source "${source}", neither in the configuration nor in a repository`, { object: source, next })
     }
     return found
   })
@@ -159,7 +156,7 @@ function formatUntrustedRecords(problems: CatalogListing['problems']): string[] 
 async function requireSigningKey(context: CommandContext, id: string): Promise<void> {
   const { publicKeys } = (await loadConfig(context.options.config)).signing
   if (Object.hasOwn(publicKeys, id)) return
-  throw new HoldfastError('INPUT_INVALID', `signing.publicKeys has no key "${id}"`, {
+  throw errors.inputInvalid(`signing.publicKeys has no key "${id}"`, {
     object: id,
     next: `it has ${Object.keys(publicKeys).join(', ')}. Recovery points that another key signed are not trusted`,
   })

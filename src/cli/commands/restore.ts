@@ -1,6 +1,6 @@
 /** Implements the commands that recover data: `restore`, `pitr`, `copy-back`, `discard` and `rebuild`. */
 import { type Command, Option } from 'commander'
-import { EXIT, HoldfastError } from '../../core/errors.ts'
+import { errors, EXIT } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { formatProgress } from '../../temporal/runs/describe.ts'
 import {
@@ -138,7 +138,7 @@ const DEPENDENT_FLAGS = {
 
 function validateRestoreFlags(o: RestoreCommandOptions): void {
   if (o.inPlace && o.offline) {
-    throw new HoldfastError('INPUT_INVALID', '--in-place and --offline cannot be combined', {
+    throw errors.inputInvalid('--in-place and --offline cannot be combined', {
       object: '--offline',
       next: 'use --offline to restore into a folder on this machine, or --in-place to replace the live database',
     })
@@ -146,32 +146,28 @@ function validateRestoreFlags(o: RestoreCommandOptions): void {
   const narrowing = (o.part && '--part') || (o.mode && '--mode') || (o.to && '--to') || (o.toSequence !== undefined && '--to-sequence')
   const conflictWithTable = o.table && (narrowing || (o.inPlace && '--in-place'))
   if (conflictWithTable)
-    throw new HoldfastError('INPUT_INVALID', `${conflictWithTable} cannot be combined with --table`, {
+    throw errors.inputInvalid(`${conflictWithTable} cannot be combined with --table`, {
       object: conflictWithTable,
       next: `leave ${conflictWithTable} out: the restore prints the command that copies the table into the live database`,
     })
   const conflictWithOffline = o.offline && (narrowing || (o.table && '--table'))
   if (conflictWithOffline)
-    throw new HoldfastError(
-      'INPUT_INVALID',
-      `${conflictWithOffline} cannot be combined with --offline, which restores the whole recovery point`,
-      {
-        object: conflictWithOffline,
-        next: `leave ${conflictWithOffline} out`,
-      },
-    )
+    throw errors.inputInvalid(`${conflictWithOffline} cannot be combined with --offline, which restores the whole recovery point`, {
+      object: conflictWithOffline,
+      next: `leave ${conflictWithOffline} out`,
+    })
   if (o.time !== undefined && !o.table)
-    throw new HoldfastError('INPUT_INVALID', '--time needs --table', {
+    throw errors.inputInvalid('--time needs --table', {
       object: '--time',
       next: 'name a table, or recover everything: holdfast pitr <source> --time …',
     })
   if (!o.safetyBackup && !o.inPlace)
-    throw new HoldfastError('INPUT_INVALID', '--no-safety-backup needs --in-place', {
+    throw errors.inputInvalid('--no-safety-backup needs --in-place', {
       object: '--no-safety-backup',
       next: 'add --in-place, or leave --no-safety-backup out',
     })
   if (o.repository?.includes(':') && !o.offline)
-    throw new HoldfastError('INPUT_INVALID', '--repository needs --offline', {
+    throw errors.inputInvalid('--repository needs --offline', {
       object: '--repository',
       next: 'add --offline, or choose a repository of holdfast.yaml that has copies of the source',
     })
@@ -182,10 +178,7 @@ function validateRestoreFlags(o: RestoreCommandOptions): void {
   ] as const) {
     const ignored = Object.entries(DEPENDENT_FLAGS[needed]).find(([, key]) => o[key] !== undefined)?.[0]
     if (ignored === undefined || o[needed]) continue
-    throw new HoldfastError('INPUT_INVALID', `${ignored} needs ${option}`, {
-      object: ignored,
-      next: `add ${option}, or leave ${ignored} out`,
-    })
+    throw errors.inputInvalid(`${ignored} needs ${option}`, { object: ignored, next: `add ${option}, or leave ${ignored} out` })
   }
 }
 
@@ -196,7 +189,7 @@ async function runRestore(
   o: RestoreCommandOptions,
 ): Promise<number> {
   if (source === undefined)
-    throw new HoldfastError('INPUT_INVALID', "missing required argument 'source'", { object: 'source', next: 'holdfast restore --help' })
+    throw errors.inputInvalid("missing required argument 'source'", { object: 'source', next: 'holdfast restore --help' })
   if (o.table) {
     await restoreTables(context, source, point, { ...o, table: o.table })
     return EXIT.ok
@@ -226,10 +219,7 @@ async function runOfflineRestore(
   const { repository, identity, publicKey, into } = o
   if (!source || !repository || !identity || !publicKey || !into) {
     const next = `holdfast restore --offline --repository folder:/backups --identity identity.txt --public-key <id=base64> --into /srv/restored ${source ?? 'orders'}`
-    throw new HoldfastError('INPUT_INVALID', '--offline needs a source, --repository, --identity, --public-key and --into', {
-      object: '--offline',
-      next,
-    })
+    throw errors.inputInvalid('--offline needs a source, --repository, --identity, --public-key and --into', { object: '--offline', next })
   }
   const stopping = new AbortController()
   const stop = () => stopping.abort(new Error('stopped by Ctrl-C'))
@@ -289,10 +279,7 @@ export function addRebuildCommand(program: Command, action: ActionWrapper): void
 function parseParameter(text: string): [string, unknown] {
   const at = text.indexOf('=')
   if (at < 1)
-    throw new HoldfastError('INPUT_INVALID', `"${text}" is not a parameter`, {
-      object: '--set',
-      next: 'write name=value, like --set from_sequence=0',
-    })
+    throw errors.inputInvalid(`"${text}" is not a parameter`, { object: '--set', next: 'write name=value, like --set from_sequence=0' })
   const value = text.slice(at + 1)
   try {
     return [text.slice(0, at), JSON.parse(value)]
@@ -341,12 +328,9 @@ async function restoreTables(
   }: TableOptions & { time?: string; timeline?: number; repository?: string },
 ): Promise<void> {
   if (time !== undefined && point !== undefined)
-    throw new HoldfastError('INPUT_INVALID', '--time cannot be combined with a recovery point', {
-      object: point,
-      next: `leave ${point} out`,
-    })
+    throw errors.inputInvalid('--time cannot be combined with a recovery point', { object: point, next: `leave ${point} out` })
   if (into !== undefined && tables.length > 1)
-    throw new HoldfastError('INPUT_INVALID', '--into takes the rows of one table only', { object: '--into', next: 'name one --table' })
+    throw errors.inputInvalid('--into takes the rows of one table only', { object: '--into', next: 'name one --table' })
   const type = time === undefined ? 'restore' : 'pointInTimeRecovery'
   const moment = time === undefined ? { recoveryPoint: point ?? 'latest', requestedBy } : { target: { time, timeline } }
   const { result: restored } = await runWorkflow(context, type, { source, tables, repository, ...moment })

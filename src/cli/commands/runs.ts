@@ -1,7 +1,7 @@
 /** Implements the commands that act on a running workflow: `follow`, `cancel`, and one command per update, such as `approve`. */
 import type { Command } from 'commander'
 import { type RunView, UPDATES, viewQuery } from '../../contract/messages.ts'
-import { EXIT, HoldfastError } from '../../core/errors.ts'
+import { errors, EXIT } from '../../core/errors.ts'
 import { byOption, type CommandContext, withTemporalClient } from '../context.ts'
 import type { ActionWrapper } from '../build-program.ts'
 import { awaitRunResult } from '../follow.ts'
@@ -91,6 +91,6 @@ function addUpdateCommands(program: Command, action: ActionWrapper): void {
 
 const buildApprovalInput: UpdateInputBuilder = async ({ plan }, _, view) => {
   const hash = plan ?? (await view()).plan?.hash
-  if (!hash) throw new HoldfastError('APPROVAL_REFUSED', 'Cannot approve this run: it has no plan', { next: 'holdfast status --run <run>' })
+  if (!hash) throw errors.approvalRefused('Cannot approve this run: it has no plan', { next: 'holdfast status --run <run>' })
   return { planHash: hash }
 }

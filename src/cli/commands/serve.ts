@@ -4,7 +4,7 @@ import { createToken, readTokens, revokeToken } from '../../server/auth/tokens.t
 import { loadConfig } from '../../config/load.ts'
 import { ROLES, type Role } from '../../contract/constants.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { EXIT, HoldfastError } from '../../core/errors.ts'
+import { errors, EXIT } from '../../core/errors.ts'
 import { DEFAULT_WEB_PORT } from '../../server/urls.ts'
 import { byOption, type CommandContext, oneOf, parsePort, withServices } from '../context.ts'
 import { formatColumns } from '../output.ts'
@@ -32,9 +32,7 @@ export function addServeCommand(program: Command, action: ActionWrapper): void {
       action(async (context, { host, port: text, tlsCert: cert, tlsKey: key }: ServeCommandOptions) => {
         const port = parsePort(text, { least: 0, next: `holdfast serve --port ${DEFAULT_PORT}` })
         if ((cert === undefined) !== (key === undefined))
-          throw new HoldfastError('INPUT_INVALID', '--tls-cert and --tls-key must be used together', {
-            next: 'give both, or leave both out',
-          })
+          throw errors.inputInvalid('--tls-cert and --tls-key must be used together', { next: 'give both, or leave both out' })
         // Imported lazily, so that other commands do not load Fastify.
         const { servePage } = await import('../../server/serve.ts')
         await withServices(context, (services, config) =>
@@ -118,7 +116,7 @@ export function addTokenCommands(program: Command, action: ActionWrapper): void 
 /** The name appears in logs, records and notifications, so it must be one short line. */
 function validateTokenName(name: string): string {
   if (/^[\p{L}\p{N}][\p{L}\p{N} ._@-]{0,63}$/u.test(name)) return name
-  throw new HoldfastError('INPUT_INVALID', `"${name}" cannot be the name of a token`, {
+  throw errors.inputInvalid(`"${name}" cannot be the name of a token`, {
     object: name,
     next: 'use up to 64 letters, digits, spaces and . _ @ -',
   })

@@ -3,7 +3,7 @@ import type { Client } from '@temporalio/client'
 import type { Command } from 'commander'
 import type { Config } from '../../config/schema.ts'
 import type { RunView } from '../../contract/messages.ts'
-import { EXIT, HoldfastError } from '../../core/errors.ts'
+import { errors, EXIT } from '../../core/errors.ts'
 import { describeRun, formatProgress, readActivityProgress, type RunListing } from '../../temporal/runs/describe.ts'
 import { createOverviewCollector } from '../../status/collect.ts'
 import type { Overview } from '../../status/health.ts'
@@ -115,10 +115,7 @@ function getStatusExitCode({ reasons, sources, temporal }: Overview): number {
 /** Prints the state, steps and operator actions of one run, and returns the exit code. */
 async function showRunStatus(context: CommandContext, run: string): Promise<number> {
   if (run.trim() === '')
-    throw new HoldfastError('INPUT_INVALID', '--run needs the id of a run', {
-      object: '--run',
-      next: 'see the runs under way: holdfast status',
-    })
+    throw errors.inputInvalid('--run needs the id of a run', { object: '--run', next: 'see the runs under way: holdfast status' })
   const { startedAt, endedAt, view, result: _, ...description } = await withTemporalClient(context, (client) => describeRun(client, run))
   const { status, failure, viewProblem } = description
   const value = { ...description, started: startedAt, ...(endedAt !== undefined && { ended: endedAt }), ...view }

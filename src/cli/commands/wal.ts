@@ -10,7 +10,7 @@ import { loadConfig } from '../../config/load.ts'
 import { getSegmentNamePattern, listArchiveOwners } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'
 import { formatBytes, parseDurationSeconds } from '../../core/format.ts'
-import { EXIT, HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, EXIT, messageOf } from '../../core/errors.ts'
 import { createFailure } from '../../temporal/runs/plain-failure.ts'
 import { openStore } from '../../repository/stores/open.ts'
 import type { Store } from '../../repository/stores/store.ts'
@@ -138,14 +138,10 @@ function addWalPruneCommand(program: Command, action: ActionWrapper): void {
 function requireNoOwner(config: Config, archive: string): void {
   const [owner] = listArchiveOwners(config, archive)
   if (owner === undefined) return
-  throw new HoldfastError(
-    'POINT_PROTECTED',
-    `Cannot prune ${archive} by hand: it is the log of ${owner}, whose recovery points may need it`,
-    {
-      object: archive,
-      next: `set archives.${archive}.keep; see what that removes: holdfast prune ${owner} --dry-run`,
-    },
-  )
+  throw errors.pointProtected(`Cannot prune ${archive} by hand: it is the log of ${owner}, whose recovery points may need it`, {
+    object: archive,
+    next: `set archives.${archive}.keep; see what that removes: holdfast prune ${owner} --dry-run`,
+  })
 }
 
 function formatArchiveContents({ timelines, gaps, series, unread, others, unrecorded, unreadable }: WalArchiveSummary): string[] {
@@ -192,7 +188,7 @@ async function withArchive(context: CommandContext, archive: string, use: (opene
   const config = await loadConfig(context.options.config)
   const { repository: name } = getArchiveConfig(config, archive)
   const repository = config.repositories[name]
-  if (!repository) throw new HoldfastError('NOT_FOUND', `the archive "${archive}" has no repository in holdfast.yaml`, { object: archive })
+  if (!repository) throw errors.notFound(`the archive "${archive}" has no repository in holdfast.yaml`, { object: archive })
   const stop = listenForStopSignals()
   try {
     const store = await openStore(name, repository)
@@ -216,7 +212,7 @@ function getArchiveConfig({ archives }: Config, name: string): Config['archives'
   const archive = archives[name]
   if (archive) return archive
   const next = `choose one of archives in holdfast.yaml: ${Object.keys(archives).join(', ') || 'it has none'}`
-  throw new HoldfastError('NOT_FOUND', `there is no archive "${name}"`, { object: name, next })
+  throw errors.notFound(`there is no archive "${name}"`, { object: name, next })
 }
 
 const STOP_SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP'] as const

@@ -1,7 +1,7 @@
 /** Runs the checks of `holdfast doctor` from this machine. They write nothing except temporary probe objects. */
 import { loadConfig } from '../../config/load.ts'
 import type { Config } from '../../config/schema.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { CommandContext, OpenedServices } from '../context.ts'
 import { checkConfig, checkSecrets } from './config.ts'
 import { DOCTOR_AREAS, type DoctorArea, createDoctorRecorder, type DoctorCheck, type DoctorRecorder } from './checks.ts'
@@ -33,7 +33,7 @@ const AREA_CHECKS: Record<DoctorArea, AreaCheck> = {
 export async function runDoctor({ options, wiring }: CommandContext, only: readonly string[] = DOCTOR_AREAS): Promise<DoctorCheck[]> {
   const unknown = only.find((area) => !DOCTOR_AREAS.includes(area as DoctorArea))
   if (unknown)
-    throw new HoldfastError('INPUT_INVALID', `holdfast doctor has no area "${unknown}"`, {
+    throw errors.inputInvalid(`holdfast doctor has no area "${unknown}"`, {
       object: unknown,
       next: `choose from ${DOCTOR_AREAS.join(', ')}`,
     })

@@ -5,7 +5,7 @@ import { generateSigningKey } from '../../repository/catalog/signing.ts'
 import { DEFAULT_CONFIG_FILE } from '../../config/load.ts'
 import { repositorySchema } from '../../config/schema/storage.ts'
 import { formatBytes } from '../../core/format.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { formatConnection } from '../../postgres/client.ts'
 import { checkAgeKeys } from '../../repository/stream/check-keys.ts'
@@ -63,7 +63,7 @@ export async function createInstallation(files: InitPaths, server?: DiscoveredSe
   const { config, keys, identityFile, signingKeyFile, passwordFile } = files
   const identity = (await run({ program: 'age-keygen', args: [] })).stdout
   const recipient = /public key: (age1\w+)/.exec(identity)?.[1]
-  if (!recipient) throw new HoldfastError('PROCESS_FAILED', 'age-keygen printed no public key', { object: 'age-keygen' })
+  if (!recipient) throw errors.processFailed('age-keygen printed no public key', { object: 'age-keygen' })
   const { privateKeyPem, publicKey } = generateSigningKey()
   const databases = nameSources(server?.databases ?? [])
   const keyId = `key-${new Date().getUTCFullYear()}`
@@ -129,12 +129,12 @@ async function requireAbsent(file: string): Promise<void> {
 export async function writeNewFile(file: string, text: string, mode: number): Promise<void> {
   await writeFile(file, text, { mode, flag: 'wx' }).catch((error: NodeJS.ErrnoException) => {
     if (error.code === 'EEXIST') throw fileExistsError(file)
-    throw new HoldfastError('INPUT_INVALID', `Cannot write ${file}: ${error.message}`, { object: file, cause: error })
+    throw errors.inputInvalid(`Cannot write ${file}: ${error.message}`, { object: file, cause: error })
   })
 }
 
 function fileExistsError(file: string): HoldfastError {
-  return new HoldfastError('INPUT_INVALID', `Cannot write ${file}: it already exists`, {
+  return errors.inputInvalid(`Cannot write ${file}: it already exists`, {
     object: file,
     next: 'choose other names: holdfast init --config <file> --keys <folder>',
   })

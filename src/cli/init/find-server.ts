@@ -2,7 +2,7 @@
 import { readdir } from 'node:fs/promises'
 import { connect } from 'node:net'
 import { userInfo } from 'node:os'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import {
   type Client,
@@ -64,7 +64,7 @@ export async function findServer({
   }
   if (refused !== undefined) throw refused
   if (connection === undefined) return undefined
-  throw new HoldfastError('SOURCE_UNREACHABLE', `No PostgreSQL server answers on this machine, and the connection names no host`, {
+  throw errors.sourceUnreachable(`No PostgreSQL server answers on this machine, and the connection names no host`, {
     object: 'connection',
     retryable: false,
     next: `name the host: ${INIT_EXAMPLE}`,
@@ -122,7 +122,7 @@ function loginRefusedError(error: HoldfastError, words: ConnectionParams): Holdf
     ? `create a role that may read everything, and run holdfast init again:\n  sudo -u postgres psql -p ${port} -c ${quoteShellArg(role)}\nor name another role: ${INIT_EXAMPLE}`
     : `correct user and password: ${INIT_EXAMPLE}`
   const why = error.message.replace(/^.*?: /, '')
-  return new HoldfastError('SOURCE_UNREACHABLE', `The PostgreSQL server refuses the login of ${place}: ${why}`, {
+  return errors.sourceUnreachable(`The PostgreSQL server refuses the login of ${place}: ${why}`, {
     object: place,
     cause: error,
     retryable: false,
@@ -269,7 +269,7 @@ function listServerWarnings({ replica, role }: ServerFacts, unreadable: string[]
 
 function noDatabaseError(place: string, databases: DiscoveredDatabase[], { role, readsAll }: ServerFacts): HoldfastError {
   const found = databases.map(({ name, leftOut }) => `${name}: ${leftOut}`).join('; ')
-  return new HoldfastError('NOT_FOUND', `${place} has no database to back up (${found || 'it has none at all'})`, {
+  return errors.notFound(`${place} has no database to back up (${found || 'it has none at all'})`, {
     object: place,
     next: readsAll
       ? 'create a database, or name another server with --connection'

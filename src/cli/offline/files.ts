@@ -1,7 +1,7 @@
 /** Downloads the artifacts of a recovery point as plain files, and generates the commands that load them by hand. */
 import { mkdir } from 'node:fs/promises'
 import { dirname, join, relative, resolve } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import type { ArtifactSource, Progress } from '../../drivers/driver.ts'
@@ -39,7 +39,7 @@ export async function restoreFiles(
 function resolveArtifactPath({ part, key }: Artifact, into: string): string {
   const file = resolve(into, part)
   if (relative(into, file).startsWith('..') || file === into)
-    throw new HoldfastError('INTEGRITY', `the part ${key} refers to a file outside its folder`, { object: key })
+    throw errors.integrity(`the part ${key} refers to a file outside its folder`, { object: key })
   return file
 }
 

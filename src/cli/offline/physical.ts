@@ -4,7 +4,7 @@
  */
 import { access, appendFile, constants, mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Manifest, EngineBackupReference } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { linkShortPath, shortPath } from '../../drivers/common/scratch-dir.ts'
@@ -43,9 +43,7 @@ export async function restoreCluster(
   })
   const engine = createPgbackrest({ configFile, stanza: reference.stanza })
   if ((await engine.manifestDigest(reference.label)) !== reference.manifestDigest) {
-    throw new HoldfastError('INTEGRITY', `the pgBackRest manifest of ${reference.label} changed after the backup`, {
-      object: reference.label,
-    })
+    throw errors.integrity(`the pgBackRest manifest of ${reference.label} changed after the backup`, { object: reference.label })
   }
   await engine.restore({ label: reference.label, dataDir, workDir, signal, onProgress })
   await mkdir(join(into, 'socket'), { mode: 0o755 })

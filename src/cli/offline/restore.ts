@@ -7,7 +7,7 @@ import { createVerifier } from '../../repository/catalog/signing.ts'
 import { readKeyFile } from '../../config/keys.ts'
 import type { RepositoryConfig } from '../../config/schema.ts'
 import { chooseForRestore } from '../../core/shrink.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { Progress } from '../../drivers/driver.ts'
 import { createArtifactSource } from '../../repository/stream/artifact-source.ts'
@@ -60,11 +60,7 @@ export async function restoreOffline(request: OfflineRequest): Promise<OfflineRe
     const artifacts = createArtifactSource({ store, identityFile, headersOf: catalog.headers(), signal })
     await mkdir(into, { mode: 0o700 }).catch((cause: NodeJS.ErrnoException) => {
       const why = cause.code === 'EEXIST' ? 'it already exists' : cause.message
-      throw new HoldfastError('INPUT_INVALID', `Cannot create ${into}: ${why}`, {
-        object: into,
-        next: 'name a new folder with --into',
-        cause,
-      })
+      throw errors.inputInvalid(`Cannot create ${into}: ${why}`, { object: into, next: 'name a new folder with --into', cause })
     })
     try {
       const restored = manifest.reference
@@ -75,10 +71,7 @@ export async function restoreOffline(request: OfflineRequest): Promise<OfflineRe
     } catch (error) {
       await rm(into, { recursive: true, force: true, maxRetries: 5 })
       throw error instanceof HoldfastError && error.code === 'NOT_FOUND'
-        ? new HoldfastError('INTEGRITY', `Cannot restore ${source} ${manifest.id}: ${error.message}`, {
-            object: error.object,
-            cause: error,
-          })
+        ? errors.integrity(`Cannot restore ${source} ${manifest.id}: ${error.message}`, { object: error.object, cause: error })
         : error
     }
   } finally {
@@ -96,7 +89,7 @@ export function parseRepository(url: string): RepositoryConfig {
   if (host && path) return { type: 'ssh', host, path, ...(user && { user }), ...(port && { port: Number(port) }) }
   const found = /^s3:\/\/([^/]+)\/?(.*)$/.exec(url)
   if (!found?.[1])
-    throw new HoldfastError('INPUT_INVALID', `"${url}" is not the address of a repository`, {
+    throw errors.inputInvalid(`"${url}" is not the address of a repository`, {
       object: url,
       next: 'use folder:/path, s3://bucket/prefix or ssh://user@host/path',
     })
@@ -121,7 +114,7 @@ export function parseRepository(url: string): RepositoryConfig {
 function parsePublicKeys(words: string[]): Record<string, string> {
   for (const word of words) {
     if (/^[^=]+=[^=]/.test(word)) continue
-    throw new HoldfastError('INPUT_INVALID', 'a --public-key has no id: write id=base64', {
+    throw errors.inputInvalid('a --public-key has no id: write id=base64', {
       object: '--public-key',
       next: 'copy the id and the key from signing.publicKeys of the worker that signs, like --public-key key-2026=mQ9x…=',
     })
@@ -133,11 +126,7 @@ function parseNameValuePairs(words: string[], option: string, example: string): 
   return Object.fromEntries(
     words.map((word) => {
       const at = word.indexOf('=')
-      if (at < 1)
-        throw new HoldfastError('INPUT_INVALID', `"${word}" is not name=value`, {
-          object: word,
-          next: `write it like ${option} ${example}`,
-        })
+      if (at < 1) throw errors.inputInvalid(`"${word}" is not name=value`, { object: word, next: `write it like ${option} ${example}` })
       return [word.slice(0, at), word.slice(at + 1)]
     }),
   )
@@ -158,19 +147,12 @@ async function selectManifest(catalog: Catalog, request: OfflineRequest): Promis
   if (found) return { manifest: (await catalog.readManifest(source, found.id)).manifest, warnings: found.warnings }
   const problem = problems[0]
   if (problem) {
-    throw new HoldfastError(
-      'SIGNATURE_INVALID',
-      `${repository} has no recovery point of ${source} that these keys signed: ${problem.message}`,
-      {
-        object: problem.key,
-        next: 'give every public key with --public-key id=base64, as in signing.publicKeys',
-      },
-    )
+    throw errors.signatureInvalid(`${repository} has no recovery point of ${source} that these keys signed: ${problem.message}`, {
+      object: problem.key,
+      next: 'give every public key with --public-key id=base64, as in signing.publicKeys',
+    })
   }
-  throw new HoldfastError('NOT_FOUND', `${repository} has no recovery point of ${source}`, {
-    object: source,
-    next: CHECK_ADDRESS_HINT,
-  })
+  throw errors.notFound(`${repository} has no recovery point of ${source}`, { object: source, next: CHECK_ADDRESS_HINT })
 }
 
 /** If the ID is unknown, the error suggests existing IDs, because `holdfast list` does not work without a configuration. */
@@ -180,7 +162,7 @@ async function readManifestById(catalog: Catalog, { source, point, repository }:
   } catch (error) {
     if (!(error instanceof HoldfastError) || error.code !== 'NOT_FOUND') throw error
     const ids = (await catalog.listPoints(source)).slice(-MAX_SUGGESTED_IDS).map(({ id }) => id)
-    throw new HoldfastError('NOT_FOUND', `${repository} has no recovery point ${point} of ${source}`, {
+    throw errors.notFound(`${repository} has no recovery point ${point} of ${source}`, {
       object: point,
       next: ids.length > 0 ? `choose one of these, the newest first: ${ids.reverse().join(', ')}` : CHECK_ADDRESS_HINT,
       cause: error,

@@ -5,7 +5,7 @@
 import { buffer } from 'node:stream/consumers'
 import { Readable } from 'node:stream'
 import { createOmissions, VANISHED } from '../../core/omissions.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { parseSizeBytes } from '../../core/format.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
@@ -42,9 +42,7 @@ export async function backUpBucket(
     if (copies) return await backUpToCopyBucket(origin, copies, context, request, sink)
     return await withBucket(origin, (bucket) => backUpToPacks(origin, bucket, context, request, sink))
   } catch (error) {
-    throw context.signal.aborted
-      ? new HoldfastError('CANCELLED', 'the capture was cancelled', { object: origin.config.bucket, cause: error })
-      : error
+    throw context.signal.aborted ? errors.cancelled('the capture was cancelled', { object: origin.config.bucket, cause: error }) : error
   }
 }
 

@@ -7,7 +7,7 @@ import { DeleteObjectCommand } from '@aws-sdk/client-s3'
 import { isDeepStrictEqual } from 'node:util'
 import { createOmissions, type OmissionCollector, VANISHED } from '../../core/omissions.ts'
 import { parseSizeBytes } from '../../core/format.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
 import { mapOrdered } from '../common/map-ordered.ts'
 import {
@@ -174,7 +174,7 @@ async function copyToBucket(work: CopyJob, facts: BucketObjectInfo): Promise<Ver
   if (!copied) return undefined
   const { written, facts: now, blake3 } = copied
   if (written.version === undefined)
-    throw new HoldfastError('SOURCE_UNFIT', `${there.title} gave no version to ${JSON.stringify(now.key)}`, {
+    throw errors.sourceUnfit(`${there.title} gave no version to ${JSON.stringify(now.key)}`, {
       object: now.key,
       next: 'switch on versioning for this bucket',
     })

@@ -3,7 +3,7 @@
  * index of versions.
  */
 import { parseSizeBytes } from '../../core/format.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Inventory, Manifest } from '../../core/records.ts'
 import type { DriverContext, PreflightResult } from '../driver.ts'
 import { type BucketAccess, type BucketClient, getVersioningStatus, isSameStore, withBucket } from './client.ts'
@@ -75,7 +75,7 @@ export function createCopySource(copies: CopyBucket, point: BucketRestoreInput):
       withBucket(copies.origin, async (bucket) => {
         for await (const { entry, found } of matchStoredVersions(bucket, copies, point, entries)) {
           if (found && found.size === entry.size && found.etag === entry.at.etag) continue
-          throw new HoldfastError('INTEGRITY', `${JSON.stringify(entry.key)} in ${bucket.title} is not what ${manifest.id} recorded`, {
+          throw errors.integrity(`${JSON.stringify(entry.key)} in ${bucket.title} is not what ${manifest.id} recorded`, {
             object: entry.key,
             next: `choose another recovery point; check this one: holdfast verify ${manifest.source} ${manifest.id}`,
           })
@@ -154,7 +154,7 @@ function createVersionReader({ origin, below, context }: VersionLocation): Pick<
   const open = async (bucket: BucketClient, { key, at }: VersionedEntry) => {
     const object = await openObject({ ...createReadOptions(config, bucket, signal), tags: false }, below + key, at.version)
     if (object) return readCheckedBody(object)
-    throw new HoldfastError('INTEGRITY', `${bucket.title} no longer has the version ${at.version} of ${JSON.stringify(below + key)}`, {
+    throw errors.integrity(`${bucket.title} no longer has the version ${at.version} of ${JSON.stringify(below + key)}`, {
       object: key,
       next: 'find out what removes versions from the bucket: usually a lifecycle rule',
     })
@@ -187,5 +187,5 @@ function createVersionReader({ origin, below, context }: VersionLocation): Pick<
 
 function requireVersionedEntry(entry: ObjectIndexEntry): VersionedEntry {
   if ('at' in entry) return entry
-  throw new HoldfastError('INTEGRITY', `the index has no version for ${JSON.stringify(entry.key)}`, { object: entry.key })
+  throw errors.integrity(`the index has no version for ${JSON.stringify(entry.key)}`, { object: entry.key })
 }

@@ -2,7 +2,7 @@
  * Resolves and validates the destination of a restore into a bucket: the source bucket or another one in the same store, with an optional
  * prefix.
  */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { DriverContext, DriverRestoreOptions } from '../driver.ts'
 import { type BucketAccess, withBucket } from './client.ts'
 import type { ObjectIndexEntry } from './object-index.ts'
@@ -26,7 +26,7 @@ export function resolveDestination(origin: BucketAccess, { into, mode, parts }: 
   const defaultMode = into !== undefined ? 'empty' : parts ? 'upsert' : 'replace'
   const [name = '', ...rest] = (into ?? origin.config.bucket).split('/')
   if (name.length < 3)
-    throw new HoldfastError('INPUT_INVALID', `Cannot restore into ${JSON.stringify(into)}: it is not the name of a bucket`, {
+    throw errors.inputInvalid(`Cannot restore into ${JSON.stringify(into)}: it is not the name of a bucket`, {
       object: 'into',
       next: `give a bucket, or a bucket and a prefix: ${origin.config.bucket}/restored/`,
     })
@@ -48,13 +48,9 @@ export function getConfirmationTarget(origin: BucketAccess, choice: DriverRestor
 
 export function requireValidKeyLength({ below }: BucketDestination, { key }: Pick<ObjectIndexEntry, 'key'>): void {
   if (Buffer.byteLength(below) + Buffer.byteLength(key) <= MAX_KEY_BYTES) return
-  throw new HoldfastError(
-    'INPUT_INVALID',
+  throw errors.inputInvalid(
     `Cannot restore ${JSON.stringify(key)} below ${JSON.stringify(below)}: its key would be longer than ${MAX_KEY_BYTES} bytes`,
-    {
-      object: key,
-      next: 'choose a shorter prefix with --into, or another bucket',
-    },
+    { object: key, next: 'choose a shorter prefix with --into, or another bucket' },
   )
 }
 
@@ -92,7 +88,7 @@ export async function requireUnprotectedDestination(
 }
 
 const protectedBucketError = (object: string, why: string, sourceBucket: string) =>
-  new HoldfastError('INPUT_INVALID', why, {
+  errors.inputInvalid(why, {
     object,
     next: `restore into another bucket, or into an empty prefix: --mode empty --into ${sourceBucket}/restored/`,
   })

@@ -9,7 +9,7 @@ import { createInterface } from 'node:readline'
 import { isDeepStrictEqual } from 'node:util'
 import { DeleteObjectCommand } from '@aws-sdk/client-s3'
 import { parseSizeBytes } from '../../core/format.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { type ConfirmationPrompt, requireConfirmed } from '../common/confirm.ts'
 import { createMarkedDir, removeMarkedDir } from '../common/scratch-dir.ts'
@@ -73,10 +73,7 @@ export function createInPlaceRestore(origin: BucketAccess): InPlaceRestore {
         await checkBeforeWriting(origin, openObjectSource(origin, { manifest, source, context }), place)
       } catch (error) {
         throw context.signal.aborted
-          ? new HoldfastError('CANCELLED', 'reading the recovery point was cancelled', {
-              object: `${manifest.source}/${manifest.id}`,
-              cause: error,
-            })
+          ? errors.cancelled('reading the recovery point was cancelled', { object: `${manifest.source}/${manifest.id}`, cause: error })
           : error
       } finally {
         await removeMarkedDir(place.dir)
@@ -99,7 +96,7 @@ export function createInPlaceRestore(origin: BucketAccess): InPlaceRestore {
         )
       } catch (error) {
         throw context.signal.aborted
-          ? new HoldfastError('CANCELLED', `the restore into ${origin.config.bucket} was cancelled`, {
+          ? errors.cancelled(`the restore into ${origin.config.bucket} was cancelled`, {
               object: origin.config.bucket,
               cause: error,
               next: 'start it again: it continues with the objects that still differ',
@@ -137,7 +134,7 @@ async function checkBeforeWriting(
 }
 
 const missingWorkDirError = ({ wiring }: BucketAccess) =>
-  new HoldfastError('UNEXPECTED', 'a restore into a bucket needs a folder for its lists', { object: wiring.source })
+  errors.unexpected('a restore into a bucket needs a folder for its lists', { object: wiring.source })
 
 const MAX_LISTED_CHANGES = 20
 
@@ -184,7 +181,7 @@ async function* listLiveObjects(
     yield* listObjects(bucket, { prefix }, context)
   } catch (error) {
     if (!(error instanceof HoldfastError) || !isMissingBucket(error)) throw error
-    throw new HoldfastError('SOURCE_UNFIT', error.message, { object: error.object, cause: error, next: error.next })
+    throw errors.sourceUnfit(error.message, { object: error.object, cause: error, next: error.next })
   }
 }
 
@@ -260,7 +257,7 @@ async function requireEmpty(origin: BucketAccess, choice: DriverRestoreOptions, 
 }
 
 const notEmptyError = ({ title }: BucketClient, key: string) =>
-  new HoldfastError('SOURCE_UNFIT', `Cannot restore into ${title}: it is not empty, it has ${JSON.stringify(key)}`, {
+  errors.sourceUnfit(`Cannot restore into ${title}: it is not empty, it has ${JSON.stringify(key)}`, {
     object: key,
     next: 'add --mode upsert or --mode replace, or choose another place with --into',
   })
@@ -326,13 +323,9 @@ async function requireRestored(work: ApplyJob): Promise<void> {
         : entry.size !== listed.size && `has ${listed.size} bytes instead of ${entry.size}`
     if (!why) continue
     const key = work.to.below + (entry ?? listed)?.key
-    throw new HoldfastError(
-      'VERIFY_FAILED',
-      `${JSON.stringify(key)} ${why} after the restore: another program writes to ${work.bucket.title}`,
-      {
-        object: key,
-        next: 'stop that program, add it to applications in holdfast.yaml, and start the restore again',
-      },
-    )
+    throw errors.verifyFailed(`${JSON.stringify(key)} ${why} after the restore: another program writes to ${work.bucket.title}`, {
+      object: key,
+      next: 'stop that program, add it to applications in holdfast.yaml, and start the restore again',
+    })
   }
 }

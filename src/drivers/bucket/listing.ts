@@ -1,7 +1,7 @@
 /** Lists the objects and object versions of a bucket in key order, with workarounds for SeaweedFS. */
 import type { Readable } from 'node:stream'
 import { GetObjectCommand, ListObjectVersionsCommand, type ListObjectVersionsCommandOutput } from '@aws-sdk/client-s3'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { DriverContext } from '../driver.ts'
 import { type BucketClient, decodeKey, type ListedBucketObject, type ListingPage, listPages, unquoteEtag } from './client.ts'
 import { compareKeys } from './object-index.ts'
@@ -46,8 +46,7 @@ async function* listSortedPages(bucket: BucketClient, prefix: string, context: D
  */
 function requireKeyOrder(bucket: BucketClient, previousKey: string | undefined, key: string): void {
   if (previousKey === undefined || compareKeys(previousKey, key) < 0) return
-  throw new HoldfastError(
-    'SOURCE_UNFIT',
+  throw errors.sourceUnfit(
     `Cannot back up ${bucket.title}: it does not list its keys in byte order (${JSON.stringify(key)} comes after ${JSON.stringify(previousKey)})`,
     {
       object: key,

@@ -4,7 +4,7 @@ import { rm } from 'node:fs/promises'
 import { createInterface } from 'node:readline'
 import type { Readable } from 'node:stream'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
 import type { ArtifactSource, BackupRequest, DriverContext } from '../driver.ts'
 
@@ -71,7 +71,7 @@ function parseIndexLine<T>(line: string): T {
   try {
     return JSON.parse(line) as T
   } catch (error) {
-    throw new HoldfastError('INTEGRITY', 'the index of the recovery point has a line that is not JSON', { object: 'index', cause: error })
+    throw errors.integrity('the index of the recovery point has a line that is not JSON', { object: 'index', cause: error })
   }
 }
 
@@ -139,7 +139,7 @@ export const readIndexFile = <T extends BucketObjectInfo = ObjectIndexEntry>(pat
   parseIndex<T>(createReadStream(path, { highWaterMark: 256 * 1024 }))
 
 export function corruptPointError({ source, id }: Manifest, what: string): HoldfastError {
-  return new HoldfastError('INTEGRITY', `the recovery point ${id} ${what}`, { object: `${source}/${id}` })
+  return errors.integrity(`the recovery point ${id} ${what}`, { object: `${source}/${id}` })
 }
 
 interface Keyed {

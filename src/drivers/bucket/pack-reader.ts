@@ -4,7 +4,7 @@ import { createReadStream } from 'node:fs'
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { ArtifactSource } from '../driver.ts'
 import { getPacksByName } from './backup.ts'
@@ -165,8 +165,7 @@ class PackReader {
   }
 
   async skipTo(offset: number): Promise<void> {
-    if (offset < this.#at)
-      throw new HoldfastError('INTEGRITY', `the index lists two objects at the same position of ${this.name}`, { object: this.name })
+    if (offset < this.#at) throw errors.integrity(`the index lists two objects at the same position of ${this.name}`, { object: this.name })
     for await (const _ of this.take(offset - this.#at));
   }
 
@@ -180,7 +179,7 @@ class PackReader {
 
   async #fill(): Promise<void> {
     const { done, value } = await this.#chunks.next()
-    if (done) throw new HoldfastError('INTEGRITY', `${this.name} is shorter than its index says`, { object: this.name })
+    if (done) throw errors.integrity(`${this.name} is shorter than its index says`, { object: this.name })
     this.#buffer = value
   }
 }

@@ -8,7 +8,7 @@ import {
   GetObjectTaggingCommand,
   HeadObjectCommand,
 } from '@aws-sdk/client-s3'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import { type BucketClient, unquoteEtag } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
 import type { BucketObjectInfo } from './object-index.ts'
@@ -83,7 +83,7 @@ export async function* readCheckedBody({ facts: { key }, md5, body }: OpenObject
   }
   const found = hash?.digest('hex')
   if (found !== md5)
-    throw new HoldfastError('INTEGRITY', `${key} has the MD5 ${found}, but the store gives the ETag ${md5}`, {
+    throw errors.integrity(`${key} has the MD5 ${found}, but the store gives the ETag ${md5}`, {
       object: key,
       retryable: true,
       next: 'start it again; if the ETags of this store are not MD5 sums, set etags: opaque for the source',

@@ -3,7 +3,7 @@ import { createWriteStream } from 'node:fs'
 import { appendFile, mkdir, statfs } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { pipeline } from 'node:stream/promises'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { orCancelled } from '../common/cancelled.ts'
 import { createMarkedDir, removeMarkedDir } from '../common/scratch-dir.ts'
@@ -29,7 +29,7 @@ export async function restoreScratch(
 ): Promise<RestoreOutput> {
   const { manifest, context } = point
   if (choice.into !== undefined || choice.mode !== undefined)
-    throw new HoldfastError('INPUT_INVALID', 'Cannot use --into or --mode here: without --in-place, a bucket is restored to a new folder', {
+    throw errors.inputInvalid('Cannot use --into or --mode here: without --in-place, a bucket is restored to a new folder', {
       object: choice.into ?? choice.mode ?? dir,
       next: 'leave them out, or add --in-place',
     })
@@ -94,9 +94,7 @@ async function requireSpace(dir: string, index: string, picks: RequestedKeys): P
   const { bavail, bsize } = await statfs(dir)
   const [free, wanted] = [bavail * bsize, bytes + files * 4096]
   if (free >= wanted) return bytes
-  throw new HoldfastError('SPACE_SHORT', `Cannot restore into ${dir}: it has ${free} bytes free, and the objects may need ${wanted}`, {
-    object: dir,
-  })
+  throw errors.spaceShort(`Cannot restore into ${dir}: it has ${free} bytes free, and the objects may need ${wanted}`, { object: dir })
 }
 
 /** Selects where a restore reads objects from: the `copyTo` bucket, or the packs in the repository. */

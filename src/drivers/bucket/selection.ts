@@ -2,7 +2,7 @@
 import picomatch from 'picomatch'
 import { excludedBy, type OmissionCollector } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { BucketSourceConfig } from './config.ts'
 
 // Keys may contain newlines and leading dots.
@@ -71,7 +71,7 @@ export function createRequestedKeys(parts: readonly string[] | undefined): Reque
     requireAll() {
       const missing = patterns.filter(({ met }) => !met).map(({ text }) => text)
       if (missing.length === 0) return
-      throw new HoldfastError('NOT_FOUND', `no key in the recovery point matches ${missing.join(', ')}`, {
+      throw errors.notFound(`no key in the recovery point matches ${missing.join(', ')}`, {
         object: missing[0],
         next: 'use whole keys, prefixes that end in "/", or globs like photos/**/*.jpg',
       })

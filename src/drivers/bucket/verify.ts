@@ -2,7 +2,7 @@
 import { lstat, opendir, readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { VerificationCheck, Manifest } from '../../core/records.ts'
 import { digestOfFile } from '../common/digest.ts'
 import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
@@ -37,7 +37,7 @@ export async function verify(
     for (const check of checks) userChecks.push(await runUserCheck(dir, lookup, check, context))
     return [index, ...compareWithManifest(manifest, found, copies ? 'full' : depth), ...(read ? [read] : []), ...userChecks]
   } catch (error) {
-    throw context.signal.aborted ? new HoldfastError('CANCELLED', 'the verification was cancelled', { object: dir, cause: error }) : error
+    throw context.signal.aborted ? errors.cancelled('the verification was cancelled', { object: dir, cause: error }) : error
   }
 }
 

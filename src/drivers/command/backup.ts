@@ -2,7 +2,7 @@
  * Runs the preflight and the backup of a `command` source. The backup streams the standard output of `capture`, and succeeds only on exit
  * code 0.
  */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import { requireProgram } from '../../process/command.ts'
@@ -48,8 +48,7 @@ export async function backUpWithCommand(
 
 async function storeOutput(runner: CommandRunner, signal: AbortSignal, id: string, sink: ArtifactSink): Promise<Artifact> {
   const command = await runner.command('capture', { target: 'live', point: id })
-  if (!command)
-    throw new HoldfastError('CONFIG_INVALID', `Cannot back up ${runner.source}: it has no capture command`, { object: runner.source })
+  if (!command) throw errors.configInvalid(`Cannot back up ${runner.source}: it has no capture command`, { object: runner.source })
   const chain = startChain([command], { signal })
   try {
     return await sink.storeStream({ part: 'data', role: 'data', required: true, stream: chain.stdout })
@@ -96,7 +95,7 @@ export async function preflight(runner: CommandRunner, context: DriverContext): 
   )
   const output = checked && `${checked.stderr}${checked.stdout}`.trim().slice(-1000)
   if (checked?.exitCode === EX_TEMPFAIL)
-    throw new HoldfastError('SOURCE_UNREACHABLE', `Cannot back up ${runner.source} now: ${output}`, { object: runner.source })
+    throw errors.sourceUnreachable(`Cannot back up ${runner.source} now: ${output}`, { object: runner.source })
   const { versions, bytes } = parseCheckOutput(checked?.stdout ?? '')
   const ok = checked === undefined || checked.exitCode === 0
   return {

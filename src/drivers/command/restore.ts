@@ -1,6 +1,6 @@
 /** Passes a recovery point to the source's `restore` command, for a scratch directory or for a restore in place. */
 import { stat } from 'node:fs/promises'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Artifact, Manifest, VerificationCheck } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { startChain } from '../../process/chain.ts'
@@ -54,8 +54,7 @@ async function runRestoreCommand(
   context.onProgress({ phase: 'restore', totalBytes: manifest.sizeBytes })
   await runner.withinTime('restore', context.signal, async (signal) => {
     const command = await runner.command('restore', { ...variables, point: manifest.id })
-    if (!command)
-      throw new HoldfastError('CONFIG_INVALID', `Cannot restore ${runner.source}: it has no restore command`, { object: runner.source })
+    if (!command) throw errors.configInvalid(`Cannot restore ${runner.source}: it has no restore command`, { object: runner.source })
     const stdin = await source.read(artifact)
     let readError: unknown
     stdin.once('error', (error) => {
@@ -79,7 +78,7 @@ function getDataArtifact(manifest: Manifest): Artifact {
   const found = manifest.artifacts.find(({ role }) => role === 'data')
   if (found) return found
   const object = `${manifest.source}/${manifest.id}`
-  throw new HoldfastError('INTEGRITY', `the manifest of ${object} lists no data`, { object })
+  throw errors.integrity(`the manifest of ${object} lists no data`, { object })
 }
 
 /**
@@ -103,8 +102,7 @@ export function createInPlaceRestore(runner: CommandRunner): InPlaceRestore | un
     fingerprint: () => getStoreFingerprint(runner),
     check: (manifest, confirm) => requireConfirmedStore(runner, manifest, confirm),
     async stage(context, manifest, source, place) {
-      if (!place)
-        throw new HoldfastError('UNEXPECTED', 'a restore in place needs a folder to check the recovery point in', { object: runner.source })
+      if (!place) throw errors.unexpected('a restore in place needs a folder to check the recovery point in', { object: runner.source })
       const { target, bytes } = await restoreScratch(runner, context, manifest, source, place.dir)
       try {
         await requireChecksPassed(
@@ -130,7 +128,7 @@ async function getStoreFingerprint(runner: CommandRunner): Promise<string> {
   const result = await runner.call('fingerprint', { target: 'live' }, {})
   const line = result?.stdout.trim().split('\n')[0] ?? ''
   if (line !== '') return line
-  throw new HoldfastError('SOURCE_UNFIT', `Cannot identify ${runner.source}: its fingerprint command printed nothing`, {
+  throw errors.sourceUnfit(`Cannot identify ${runner.source}: its fingerprint command printed nothing`, {
     object: runner.source,
     next: 'make it print one line that identifies the store',
   })
@@ -148,7 +146,7 @@ async function restoreOverLiveStore(
   confirm: string,
   filling?: InPlaceCommitContext,
 ): Promise<InPlaceCommitResult> {
-  if (!filling) throw new HoldfastError('UNEXPECTED', 'a restore in place needs the data of the recovery point', { object: runner.source })
+  if (!filling) throw errors.unexpected('a restore in place needs the data of the recovery point', { object: runner.source })
   const { context, source } = filling
   await requireConfirmedStore(runner, manifest, confirm)
   await runRestoreCommand(runner, context, manifest, source, { target: 'live' })
@@ -163,7 +161,7 @@ function requireChecksPassed(checks: VerificationCheck[], manifest: Manifest, wh
   const failed = checks.filter(({ ok }) => !ok)
   if (failed.length === 0) return
   const descriptions = failed.slice(0, 5).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
-  throw new HoldfastError('VERIFY_FAILED', `${manifest.id} ${where} failed its checks: ${descriptions.join('; ')}`, {
+  throw errors.verifyFailed(`${manifest.id} ${where} failed its checks: ${descriptions.join('; ')}`, {
     object: `${manifest.source}/${manifest.id}`,
   })
 }

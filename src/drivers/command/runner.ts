@@ -1,6 +1,6 @@
 /** Runs the commands of a `command` source with its environment and timeout, redacts secrets, and parses their output. */
 import { parseDurationSeconds } from '../../core/format.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import type { VerificationCheck } from '../../core/records.ts'
 import type { Command } from '../../process/command.ts'
 import { run, type RunResult } from '../../process/run.ts'
@@ -85,7 +85,7 @@ export function createCommandRunner(
       const timeout = AbortSignal.timeout(parseDurationSeconds(config.timeout) * 1000)
       return act(AbortSignal.any([signal, timeout])).catch(async (error: unknown) => {
         if (!signal.aborted && timeout.aborted)
-          throw new HoldfastError('PROCESS_TIMEOUT', `${step} of ${source} did not finish within ${config.timeout}`, {
+          throw errors.processTimeout(`${step} of ${source} did not finish within ${config.timeout}`, {
             object: source,
             next: 'find out what it waited for, or raise timeout of the source',
           })

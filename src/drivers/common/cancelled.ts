@@ -1,5 +1,5 @@
 /** Reports the error of a cancelled driver operation as a cancellation. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 
 /**
  * Returns a CANCELLED error with `error` as its cause if the signal was aborted, otherwise `error` itself.
@@ -7,5 +7,5 @@ import { HoldfastError } from '../../core/errors.ts'
  * @param what - The operation, for the message, such as `the restore into /tmp/x`.
  */
 export function orCancelled(error: unknown, { aborted }: AbortSignal, what: string, object: string): unknown {
-  return aborted ? new HoldfastError('CANCELLED', `${what} was cancelled`, { object, cause: error }) : error
+  return aborted ? errors.cancelled(`${what} was cancelled`, { object, cause: error }) : error
 }

@@ -1,6 +1,6 @@
 /** The confirmation of a restore in place: the operator must repeat the fingerprint of the live target before it is replaced. */
 import { formatDuration } from '../../core/format.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
 import { formatInPlaceCommand } from '../../core/shell.ts'
@@ -25,7 +25,7 @@ export function confirmMismatch(
 ): HoldfastError {
   const why = confirm ? `The confirmation ${confirm} is wrong` : 'Nothing was changed yet. This restore in place needs a confirmation'
   const age = `The recovery point ${id} is ${formatDuration((Date.now() - Date.parse(createdAt)) / 1000)} old`
-  return new HoldfastError('CONFIRM_MISMATCH', `${why}: ${target} the fingerprint ${fingerprint}. ${age}`, {
+  return errors.confirmMismatch(`${why}: ${target} the fingerprint ${fingerprint}. ${age}`, {
     object: fingerprint,
     next: `if ${meaning}: ${formatInPlaceCommand({ source, recoveryPoint: id, confirm: fingerprint })}`,
     details: { fingerprint, confirms: { recoveryPoint: id, meaning } },

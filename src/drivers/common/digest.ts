@@ -1,6 +1,6 @@
 /** BLAKE3 digests of files and of unordered collections. */
 import { blake3, Blake3Hasher } from '@napi-rs/blake-hash'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import { readChunks } from '../../process/watchdog.ts'
 
 /**
@@ -14,8 +14,8 @@ export async function digestOfFile(path: string, signal?: AbortSignal): Promise<
   try {
     for await (const chunk of readChunks(path, signal)) hasher.update(chunk)
   } catch (error) {
-    if (signal?.aborted) throw new HoldfastError('CANCELLED', `reading ${path} was cancelled`, { object: path, cause: error })
-    throw new HoldfastError('PROCESS_FAILED', `Cannot read ${path}: ${messageOf(error)}`, { object: path, cause: error })
+    if (signal?.aborted) throw errors.cancelled(`reading ${path} was cancelled`, { object: path, cause: error })
+    throw errors.processFailed(`Cannot read ${path}: ${messageOf(error)}`, { object: path, cause: error })
   }
   return hasher.digest('hex')
 }

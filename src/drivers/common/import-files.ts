@@ -2,7 +2,7 @@
 import { readdir, stat } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 
 /**
  * Returns the given files and all files below the given directories, sorted and without duplicates.
@@ -31,14 +31,10 @@ export async function listImportFiles(paths: readonly string[]): Promise<string[
 export function requireAbsolutePaths(paths: readonly string[]): readonly string[] {
   const relative = paths.find((path) => !path.startsWith('/'))
   if (paths.length > 0 && relative === undefined) return paths
-  throw new HoldfastError(
-    'INPUT_INVALID',
-    relative === undefined ? 'no file or folder to import was given' : `"${relative}" is not a full path`,
-    {
-      object: relative ?? 'from',
-      next: 'give the full path of files or folders, like /var/backups/orders',
-    },
-  )
+  throw errors.inputInvalid(relative === undefined ? 'no file or folder to import was given' : `"${relative}" is not a full path`, {
+    object: relative ?? 'from',
+    next: 'give the full path of files or folders, like /var/backups/orders',
+  })
 }
 
 /**
@@ -50,7 +46,7 @@ export const statImportPath = (path: string) => stat(path).catch(throwUnreadable
 
 function throwUnreadable(path: string) {
   return (error: unknown): never => {
-    throw new HoldfastError('NOT_FOUND', `Cannot read ${path} on ${hostname()}: ${messageOf(error)}`, {
+    throw errors.notFound(`Cannot read ${path} on ${hostname()}: ${messageOf(error)}`, {
       object: path,
       next: 'correct the path, copy the files to the host of the worker, or let its user read them',
       cause: error,

@@ -1,5 +1,5 @@
 /** Helpers for drivers that read a recovery point: its parts, its inventory totals, and the targets that it supports. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
 import type { ArtifactSource, ReplayStopTarget } from '../driver.ts'
 
@@ -11,7 +11,7 @@ import type { ArtifactSource, ReplayStopTarget } from '../driver.ts'
 export function requireManifestPart(manifest: Manifest, part: string): Artifact {
   const found = manifest.artifacts.find((artifact) => artifact.part === part)
   const object = `${manifest.source}/${manifest.id}`
-  if (!found) throw new HoldfastError('INTEGRITY', `${object} has no part ${part}`, { object })
+  if (!found) throw errors.integrity(`${object} has no part ${part}`, { object })
   return found
 }
 
@@ -48,8 +48,5 @@ export function rejectPointInTimeTarget(
   next = SELECT_BY_ID_HINT,
 ): void {
   if (!to || to.latest) return
-  throw new HoldfastError('TARGET_OUT_OF_RANGE', `Cannot replay to a point in time: ${what} holds a single moment`, {
-    object: `${source}/${id}`,
-    next,
-  })
+  throw errors.targetOutOfRange(`Cannot replay to a point in time: ${what} holds a single moment`, { object: `${source}/${id}`, next })
 }

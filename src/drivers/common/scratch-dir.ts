@@ -6,7 +6,7 @@
 import { createHash } from 'node:crypto'
 import { chmod, chown, lstat, mkdir, readdir, readlink, rm, symlink, utimes, writeFile } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import { resolveRunAsUser } from '../../process/launch.ts'
 import { run } from '../../process/run.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
@@ -51,7 +51,7 @@ export async function requireMarkedDir(dir: string): Promise<void> {
   if (!found) return
   const entries = found.isDirectory() ? await readdir(dir) : undefined
   if (!entries || (entries.length > 0 && !entries.includes(MARKER_FILE)))
-    throw new HoldfastError('SOURCE_UNFIT', `Cannot use ${dir}: it has files that do not belong to a restore`, {
+    throw errors.sourceUnfit(`Cannot use ${dir}: it has files that do not belong to a restore`, {
       object: dir,
       next: 'choose another scratchDir, or delete the folder if nobody needs it',
     })
@@ -105,14 +105,9 @@ export async function linkShortPath(dir: string): Promise<void> {
   if (link === dir) return
   await symlink(resolve(dir), link).catch(async (cause: unknown) => {
     if (await isOwnLink(link, dir)) return
-    throw new HoldfastError(
-      'CONFIG_INVALID',
+    throw errors.configInvalid(
       `Cannot start a server in ${dir}: the path is too long for a socket, and linking it failed: ${messageOf(cause)}`,
-      {
-        object: link,
-        cause,
-        next: `delete ${link} if it exists, and let the worker write to /tmp`,
-      },
+      { object: link, cause, next: `delete ${link} if it exists, and let the worker write to /tmp` },
     )
   })
 }

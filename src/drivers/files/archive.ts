@@ -4,7 +4,7 @@
  * Index entries are computed from the tar stream itself, so they match the archive even if a file changes during the backup.
  */
 import { Readable } from 'node:stream'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import { type ChainStageResult, startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
 import { type TreeEntry, entryFromMember } from './tree-index.ts'
@@ -127,7 +127,7 @@ class PendingPaths {
       }
       this.#miss(next)
     }
-    throw new HoldfastError('UNEXPECTED', `tar archived ${formatPath(path)}, which was not on its list`, { object: formatPath(path) })
+    throw errors.unexpected(`tar archived ${formatPath(path)}, which was not on its list`, { object: formatPath(path) })
   }
 
   finish(): void {
@@ -255,8 +255,8 @@ export function parseTarMessages({ exitCode, stderr, truncated }: ChainStageResu
 
 function toTarError(line: string, root: string): HoldfastError {
   const [, name, why] = READ_FAILED_MESSAGE.exec(line) ?? []
-  if (name === undefined) return new HoldfastError('PROCESS_FAILED', `Cannot archive ${root}: ${line}`, { object: root })
-  return new HoldfastError('SOURCE_UNFIT', `Cannot read ${root}/${name}: ${why}`, {
+  if (name === undefined) return errors.processFailed(`Cannot archive ${root}: ${line}`, { object: root })
+  return errors.sourceUnfit(`Cannot read ${root}/${name}: ${why}`, {
     object: `${root}/${name}`,
     next: `let the worker's user read it, or add it to exclude of the source`,
   })

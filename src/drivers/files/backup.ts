@@ -1,7 +1,7 @@
 /** Backs up a directory tree as a tar archive, an index and summary counts. The artifacts are streamed without temporary files. */
 import { PassThrough, Readable } from 'node:stream'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { VANISHED } from '../../core/omissions.ts'
 import type { Artifact, Inventory, Omission } from '../../core/records.ts'
 import { orCancelled } from '../common/cancelled.ts'
@@ -100,12 +100,9 @@ async function storeTreeOnce(
           onSecret(secret) {
             if (!secret.passed) return void secrets.push(secret)
             late.late = secret
-            throw new HoldfastError(
-              'SOURCE_UNFIT',
+            throw errors.sourceUnfit(
               `Cannot leave out ${formatPathList([secret.path])}: a secret was found after a part of the file had been stored`,
-              {
-                object: config.root,
-              },
+              { object: config.root },
             )
           },
         },
@@ -130,7 +127,7 @@ async function storeTreeOnce(
   ])
   if (firstError) throw firstError
   const artifacts = stored.flatMap((one) => (one.status === 'fulfilled' ? [one.value] : []))
-  if (!outcome.archived) throw new HoldfastError('UNEXPECTED', 'the archive is cut off', { object: config.root })
+  if (!outcome.archived) throw errors.unexpected('the archive is cut off', { object: config.root })
   return { artifacts, counts: index.counts, indexDigest: index.digest(), archived: outcome.archived, passed: walkReport, secrets }
 }
 
@@ -191,7 +188,7 @@ function waitForDrain(stream: PassThrough): Promise<void> {
       act()
     }
     const drained = done(resolve)
-    const closed = done(() => reject(new HoldfastError('PROCESS_FAILED', 'storing the index failed')))
+    const closed = done(() => reject(errors.processFailed('storing the index failed')))
     stream.once('drain', drained).once('close', closed)
   })
 }

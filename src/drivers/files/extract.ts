@@ -5,7 +5,7 @@ import { createReadStream } from 'node:fs'
 import { mkdir, rm, rmdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
@@ -42,9 +42,7 @@ export async function fetchIndex({ manifest, source, gpg, context }: TreeRestore
   context.signal.throwIfAborted()
   const digest = await digestOfFile(file)
   if (digest !== getRecordedIndexDigest(manifest))
-    throw new HoldfastError('INTEGRITY', `the index of ${manifest.source}/${manifest.id} does not match its manifest`, {
-      object: artifact.key,
-    })
+    throw errors.integrity(`the index of ${manifest.source}/${manifest.id} does not match its manifest`, { object: artifact.key })
 }
 
 /** Streams the index from the repository without writing it to disk. */
@@ -108,9 +106,7 @@ async function* filterAndCheckArchive(
         const { value } = await index.next()
         const found = entryFromMember(member, digest)
         if (!value || !isSameEntry(value, found))
-          throw new HoldfastError('INTEGRITY', `${formatPath(member.path)} in the archive differs from the index`, {
-            object: formatPath(member.path),
-          })
+          throw errors.integrity(`${formatPath(member.path)} in the archive differs from the index`, { object: formatPath(member.path) })
         bytes += member.size
         if (bytes - reportedBytes > PROGRESS_BYTES) {
           reportedBytes = bytes
@@ -119,8 +115,7 @@ async function* filterAndCheckArchive(
         return true
       },
     })
-    if (!(await index.next()).done)
-      throw new HoldfastError('INTEGRITY', 'the archive has fewer files than its index', { object: indexFile })
+    if (!(await index.next()).done) throw errors.integrity('the archive has fewer files than its index', { object: indexFile })
   } finally {
     await index.return(undefined)
   }
@@ -143,7 +138,7 @@ function getArtifactByRole(manifest: Manifest, role: string): Artifact {
   const found = manifest.artifacts.find((artifact) => artifact.role === role)
   if (found) return found
   const object = `${manifest.source}/${manifest.id}`
-  throw new HoldfastError('INTEGRITY', `the manifest of ${object} lists no ${role}`, { object })
+  throw errors.integrity(`the manifest of ${object} lists no ${role}`, { object })
 }
 
 /** The archive members that a restore extracts: the requested paths, their parent directories and their hard link targets. */
@@ -178,7 +173,7 @@ export async function resolveRequestedPaths(
   }
   const missing = parts.filter((text) => !matched.has(text))
   if (missing.length > 0)
-    throw new HoldfastError('NOT_FOUND', `nothing in the recovery point matches ${missing.join(', ')}`, {
+    throw errors.notFound(`nothing in the recovery point matches ${missing.join(', ')}`, {
       object: missing[0],
       next: 'give a file name, or a path relative to the root of the source',
     })

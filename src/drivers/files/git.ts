@@ -2,7 +2,7 @@
 import { readFile, realpath, stat } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { join, relative } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Command } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
 import type { FilesSourceConfig } from './config.ts'
@@ -75,7 +75,7 @@ async function listChangedPaths(repository: GitRepository, signal: AbortSignal):
   const args = ['status', '--porcelain=v1', '-z', '--untracked-files=all', '--no-renames', '--', '.']
   const { stdout, truncated } = await run(gitCommand(repository, args), { signal, timeoutMs: TIMEOUT_MS })
   if (truncated)
-    throw new HoldfastError('SOURCE_UNFIT', `Cannot list the changes in ${repository.root}: there are too many`, {
+    throw errors.sourceUnfit(`Cannot list the changes in ${repository.root}: there are too many`, {
       object: repository.root,
       next: 'commit them once by hand',
     })

@@ -3,7 +3,7 @@
  * support.
  */
 import type { Readable } from 'node:stream'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
 import { type Chain, startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
@@ -48,7 +48,7 @@ export const getDecryptCommands = (artifact: Artifact, gpg: Gpg | undefined): Co
 export function toMissingKeyError(error: unknown, artifact: Artifact): unknown {
   if (!(error instanceof HoldfastError) || !/No secret key|decryption failed/.test(error.message)) return error
   const recipients = String(artifact['innerRecipients'] ?? '')
-  return new HoldfastError('KEY_MISSING', `Cannot decrypt ${artifact.part}: the keyring has no secret key for ${recipients}`, {
+  return errors.keyMissing(`Cannot decrypt ${artifact.part}: the keyring has no secret key for ${recipients}`, {
     object: artifact.key,
     next: `import the secret key into the keyring of the worker's user, or set gpg.home to the folder that has it`,
     cause: error,

@@ -1,6 +1,6 @@
 /** Restores a directory tree in place: stages the recovery point, checks it, and then swaps it in. */
 import { dirname } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { RestoreDiff, InPlaceRestore, PointReadContext, DriverRestoreOptions } from '../driver.ts'
 import {
@@ -61,12 +61,8 @@ export async function diffFiles(
 
 function rejectIntoOption({ into }: DriverRestoreOptions): void {
   if (into !== undefined)
-    throw new HoldfastError(
-      'INPUT_INVALID',
-      `Cannot combine --in-place with --into ${into}: a restore in place goes to the folder of the source`,
-      {
-        object: into,
-        next: 'leave out one of them',
-      },
-    )
+    throw errors.inputInvalid(`Cannot combine --in-place with --into ${into}: a restore in place goes to the folder of the source`, {
+      object: into,
+      next: 'leave out one of them',
+    })
 }

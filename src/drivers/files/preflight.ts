@@ -1,5 +1,5 @@
 /** Read-only checks before a backup of files: GNU tar, the selected files, GPG keys and the git repository. */
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import type { DriverContext, PreflightResult } from '../driver.ts'
 import type { FilesSourceConfig } from './config.ts'
@@ -39,7 +39,7 @@ async function getTarVersion(signal: AbortSignal): Promise<string> {
   const { stdout } = await run({ program: 'tar', args: ['--version'] }, { signal })
   const version = /^tar \(GNU tar\) (\S+)/.exec(stdout)?.[1]
   if (version) return version
-  throw new HoldfastError('TOOL_MISSING', `the program tar on this machine is not GNU tar: ${stdout.split('\n')[0]}`, {
+  throw errors.toolMissing(`the program tar on this machine is not GNU tar: ${stdout.split('\n')[0]}`, {
     object: 'tar',
     next: 'install GNU tar, and make sure that it is found as tar',
   })

@@ -1,6 +1,6 @@
 /** Restores files to a private scratch directory or to the directory given by `--into`, without touching the live tree. */
 import { basename, dirname } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { orCancelled } from '../common/cancelled.ts'
@@ -39,10 +39,7 @@ export async function restoreScratch(
 ): Promise<RestoreOutput> {
   if (choice.into !== undefined) return restoreInto(config, { manifest, source, gpg: config.gpg, context }, choice.into, { dir, choice })
   if (choice.mode !== undefined && choice.mode !== 'empty')
-    throw new HoldfastError('INPUT_INVALID', `--mode ${choice.mode} needs a folder to restore into`, {
-      object: choice.mode,
-      next: 'add --into <folder>',
-    })
+    throw errors.inputInvalid(`--mode ${choice.mode} needs a folder to restore into`, { object: choice.mode, next: 'add --into <folder>' })
   try {
     await makeScratch(dir)
     await requireSpace(dir, manifest)
@@ -114,7 +111,7 @@ async function rejectLiveOverlap(config: FilesSourceConfig, into: string, { root
       ? `overlaps with the live folder ${live}`
       : undefined
   if (why)
-    throw new HoldfastError('INPUT_INVALID', `Cannot restore into ${into}: it ${why}`, {
+    throw errors.inputInvalid(`Cannot restore into ${into}: it ${why}`, {
       object: into,
       next: 'choose another folder by its full path; to replace the live one, use --in-place',
     })

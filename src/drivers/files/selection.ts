@@ -2,7 +2,7 @@
 import type { BigIntStats, Dirent } from 'node:fs'
 import { lstat, opendir, readlink } from 'node:fs/promises'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { createOmissions, excludedBy, type OmissionCollector, type OmissionReason } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
 import { noteProgress } from '../../process/watchdog.ts'
@@ -211,12 +211,12 @@ export const isMissingPathError = (error: unknown): boolean => ['ENOENT', 'ENOTD
 function unreadableDirError(root: string, folder: BytePath, cause: unknown): HoldfastError {
   const path = folder === '.' ? root : `${root}/${formatPath(folder)}`
   if (isMissingPathError(cause))
-    return new HoldfastError('SOURCE_UNREACHABLE', `Cannot back up ${path}: there is no such folder`, {
+    return errors.sourceUnreachable(`Cannot back up ${path}: there is no such folder`, {
       object: path,
       cause,
       next: 'correct root of the source, or mount its disk',
     })
-  return new HoldfastError('SOURCE_UNFIT', `Cannot read ${path}: ${messageOf(cause)}`, {
+  return errors.sourceUnfit(`Cannot read ${path}: ${messageOf(cause)}`, {
     object: path,
     cause,
     next: `let the worker's user read it, or add it to exclude of the source`,

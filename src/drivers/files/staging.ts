@@ -7,7 +7,7 @@ import { constants, type BigIntStats } from 'node:fs'
 import { access, lstat, mkdir, readdir, readFile, readlink, realpath, rm, stat, statfs, writeFile } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { basename, dirname, join, resolve } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/ids.ts'
 import type { Manifest } from '../../core/records.ts'
 import { renameDurably, syncFolder, writeDurably, writeSynced } from '../../repository/stores/durable-files.ts'
@@ -53,13 +53,10 @@ export async function inspectDestination(given: string): Promise<TreeDestination
     throw error
   })
   if (found && !found.isDirectory())
-    throw new HoldfastError('SOURCE_UNFIT', `${root} is not a folder`, {
-      object: root,
-      next: 'move it away, or correct root of the source',
-    })
+    throw errors.sourceUnfit(`${root} is not a folder`, { object: root, next: 'move it away, or correct root of the source' })
   const parent = await stat(dirname(root), { bigint: true }).catch(() => undefined)
   if (!parent)
-    throw new HoldfastError('SOURCE_UNFIT', `the folder ${dirname(root)} does not exist`, {
+    throw errors.sourceUnfit(`the folder ${dirname(root)} does not exist`, {
       object: dirname(root),
       next: `mount it, or create it: mkdir -p ${dirname(root)}`,
     })
@@ -209,12 +206,9 @@ async function requireMatchesIndex({ context, manifest }: TreeRestoreInput, dir:
   )
   const failed = checks.filter(({ ok }) => !ok)
   if (failed.length === 0) return
-  throw new HoldfastError(
-    'VERIFY_FAILED',
+  throw errors.verifyFailed(
     `the files in ${getTreePath(dir)} differ from the index: ${failed.map(({ name, actual }) => `${name}: ${actual}`).join('; ')}`,
-    {
-      object: `${manifest.source}/${manifest.id}`,
-    },
+    { object: `${manifest.source}/${manifest.id}` },
   )
 }
 
@@ -234,7 +228,7 @@ export async function removeStagingDir(destination: TreeDestination, id: string)
 }
 
 export const staleAttemptError = (dir: string): HoldfastError =>
-  new HoldfastError('STORE_CONFLICT', `Cannot continue with ${dir}: another attempt of this restore replaced it`, {
+  errors.storeConflict(`Cannot continue with ${dir}: another attempt of this restore replaced it`, {
     object: dir,
     next: 'start the restore again',
   })
@@ -257,7 +251,7 @@ export async function requireConfirmedDirectory(
   const difference = await getDiff().catch(messageOf)
   const summary =
     typeof difference === 'string' ? `Holdfast cannot tell what it would change: ${difference}` : describeDifference(difference)
-  throw new HoldfastError('CONFIRM_MISMATCH', `${refusal.message}. ${summary}`, {
+  throw errors.confirmMismatch(`${refusal.message}. ${summary}`, {
     object: fingerprint,
     next: refusal.next,
     details: { ...refusal.details, ...(typeof difference === 'object' && { difference }) },
@@ -276,7 +270,5 @@ export async function requireSpace(folder: string, manifest: Manifest): Promise<
   const fileSystem = await statfs(folder).catch(() => statfs(dirname(folder)))
   const free = Number(fileSystem.bavail) * Number(fileSystem.bsize)
   if (free >= needed) return
-  throw new HoldfastError('SPACE_SHORT', `Cannot restore into ${folder}: it has ${free} bytes free, and the files may need ${needed}`, {
-    object: folder,
-  })
+  throw errors.spaceShort(`Cannot restore into ${folder}: it has ${free} bytes free, and the files may need ${needed}`, { object: folder })
 }

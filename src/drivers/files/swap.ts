@@ -2,7 +2,7 @@
 import { constants } from 'node:fs'
 import { chmod, chown, copyFile, link, lstat, mkdir, readlink, rename, rmdir, stat, symlink } from 'node:fs/promises'
 import { basename } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { renameDurably } from '../../repository/stores/durable-files.ts'
@@ -56,7 +56,7 @@ export async function commitStagedTree(
   { confirm, token }: TreeSwapConfirmation,
   filling?: InPlaceCommitContext,
 ): Promise<InPlaceCommitResult> {
-  if (!filling) throw new HoldfastError('UNEXPECTED', 'a restore of files in place needs the id of its run', { object: target.root })
+  if (!filling) throw errors.unexpected('a restore of files in place needs the id of its run', { object: target.root })
   const { context, choice } = filling
   const run = basename(filling.dir)
   const destination = await inspectDestination(target.root)
@@ -83,10 +83,7 @@ export async function commitStagedTree(
 async function requireToken(dir: string, token: string | undefined): Promise<void> {
   const found = await readToken(dir)
   if (found === undefined)
-    throw new HoldfastError('NOT_FOUND', `Cannot put the restored files in place: ${dir} is missing`, {
-      object: dir,
-      next: 'start the restore again',
-    })
+    throw errors.notFound(`Cannot put the restored files in place: ${dir} is missing`, { object: dir, next: 'start the restore again' })
   if (token !== undefined && found !== token) throw staleAttemptError(dir)
 }
 
@@ -113,7 +110,7 @@ export async function requireEmpty({ root, stat: rootStat }: TreeDestination, co
   for await (const { change } of listChanges(comparison)) {
     // Identical files are allowed, because an earlier attempt of this restore may have written them.
     if (change === 'added' || change === 'same') continue
-    throw new HoldfastError('INPUT_INVALID', `Cannot restore into ${root}: it is not empty`, {
+    throw errors.inputInvalid(`Cannot restore into ${root}: it is not empty`, {
       object: root,
       next: 'add --mode replace or --mode upsert, or choose another folder',
     })
@@ -137,7 +134,7 @@ async function swapWholeTree({ root }: TreeDestination, dir: string, { kept, con
   if (!(await lstat(getTreePath(dir)).catch(ifMissing(undefined)))) return
   const old = await stat(root, { bigint: true }).catch(ifMissing(undefined))
   if (old && !isConfirmed(old, confirmed))
-    throw new HoldfastError('SOURCE_UNFIT', `${root} is no longer the folder that was confirmed: another one has taken its place`, {
+    throw errors.sourceUnfit(`${root} is no longer the folder that was confirmed: another one has taken its place`, {
       object: root,
       next: `compare ${root}, ${kept} and ${dir} before you start again`,
     })
@@ -250,13 +247,9 @@ async function moveIntoPlace(swap: FileSwap, staged: TreeEntry, existing: TreeEn
   if (existing) await saveReplacedEntry(swap, staged, existing)
   await rename(from, to).catch((error: NodeJS.ErrnoException) => {
     if (error.code !== 'EXDEV') throw error
-    throw new HoldfastError(
-      'SOURCE_UNFIT',
+    throw errors.sourceUnfit(
       `Cannot restore ${swap.root}/${formatPath(staged.path)} in place: it is on a different file system than ${swap.root}`,
-      {
-        object: swap.root,
-        next: 'restore into a new folder, and copy from there what you need',
-      },
+      { object: swap.root, next: 'restore into a new folder, and copy from there what you need' },
     )
   })
 }

@@ -1,7 +1,7 @@
 /** A streaming parser and filter for tar archives in GNU tar's pax format, with support for sparse files. */
 import { setImmediate as breath } from 'node:timers/promises'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import { type BytePath, fromBytes, formatPath } from './paths.ts'
 
 /** How to handle a member: forward it, omit it, or buffer it until `end` decides. */
@@ -163,7 +163,7 @@ class ByteReader {
   async #next(): Promise<Buffer> {
     for (;;) {
       const { done, value } = await this.#chunks.next()
-      if (done) throw new HoldfastError('INTEGRITY', 'the tar archive is cut off', { object: 'tar' })
+      if (done) throw errors.integrity('the tar archive is cut off', { object: 'tar' })
       if (value.length > 0) return value
     }
   }
@@ -341,5 +341,5 @@ function readTextField(block: Buffer, offset: number, length: number): string {
 }
 
 function corruptArchiveError(what: string): HoldfastError {
-  return new HoldfastError('INTEGRITY', `the tar archive has ${what}`, { object: 'tar' })
+  return errors.integrity(`the tar archive has ${what}`, { object: 'tar' })
 }

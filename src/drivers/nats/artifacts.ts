@@ -1,6 +1,6 @@
 /** Defines and reads the artifacts and manifest records that a recovery point holds for each stream. */
 import { blake3 } from '@napi-rs/blake-hash'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import type { ArtifactSource } from '../driver.ts'
 import type { ConsumerInfo, StreamConfig, StreamInfo, StreamState } from './client.ts'
@@ -57,7 +57,7 @@ export function getStreamRecords(manifest: Manifest): Record<string, StreamRecor
   const { streams } = manifest.consistency as { streams?: Record<string, StreamRecord> }
   if (streams) return streams
   const object = `${manifest.source}/${manifest.id}`
-  throw new HoldfastError('INTEGRITY', `the manifest of ${object} lists no streams`, { object })
+  throw errors.integrity(`the manifest of ${object} lists no streams`, { object })
 }
 
 /**
@@ -68,7 +68,7 @@ export function selectStreamsToRestore(manifest: Manifest, parts: readonly strin
   const names = Object.keys(getStreamRecords(manifest)).sort()
   const unknown = parts?.find((part) => !names.includes(part))
   if (unknown === undefined) return parts ? names.filter((name) => parts.includes(name)) : names
-  throw new HoldfastError('INPUT_INVALID', `${manifest.source}/${manifest.id} has no stream ${unknown}`, {
+  throw errors.inputInvalid(`${manifest.source}/${manifest.id} has no stream ${unknown}`, {
     object: unknown,
     next: `choose from ${names.join(', ')}`,
   })
@@ -86,7 +86,7 @@ export function getStreamArtifacts(manifest: Manifest, name: string): StreamArti
   const find = (role: string): Artifact => {
     const found = manifest.artifacts.find((artifact) => artifact.role === role && artifact.part.startsWith(`${record.folder}/`))
     if (found) return found
-    throw new HoldfastError('INTEGRITY', `${manifest.source}/${manifest.id} has no ${role} of ${name}`, { object: name })
+    throw errors.integrity(`${manifest.source}/${manifest.id} has no ${role} of ${name}`, { object: name })
   }
   return { ...record, name, snapshot: find(ROLES.snapshot), answer: find(ROLES.answer), consumers: find(ROLES.consumers) }
 }
@@ -101,9 +101,7 @@ export async function readStoredStream(manifest: Manifest, source: ArtifactSourc
   const parts = getStreamArtifacts(manifest, name)
   const { config, state } = await readJson<SnapshotResponse>(source, parts.answer)
   if (config.name === name) return { parts, config, state, record: await readJson<ConsumersRecord>(source, parts.consumers) }
-  throw new HoldfastError('INTEGRITY', `${parts.answer.key} belongs to the stream ${config.name}, not to ${name}`, {
-    object: parts.answer.key,
-  })
+  throw errors.integrity(`${parts.answer.key} belongs to the stream ${config.name}, not to ${name}`, { object: parts.answer.key })
 }
 
 async function readJson<T>(source: ArtifactSource, artifact: Artifact): Promise<T> {

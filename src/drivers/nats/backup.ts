@@ -1,6 +1,6 @@
 /** Backs up NATS streams: uploads a snapshot of each stream and records its consumers and the inventory for verification. */
 import { createOmissions, excludedBy, type OmissionCollector, VANISHED } from '../../core/omissions.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { parseSizeBytes } from '../../core/format.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { sumFacts } from '../common/manifest.ts'
@@ -75,7 +75,7 @@ export async function backupStreams(
       Object.assign(inventory, result.inventory)
     }
     if (artifacts.length === 0)
-      throw new HoldfastError('SOURCE_UNFIT', `Cannot back up ${endpoint.servers}: it has no stream that the source includes`, {
+      throw errors.sourceUnfit(`Cannot back up ${endpoint.servers}: it has no stream that the source includes`, {
         object: endpoint.servers,
       })
     return {
@@ -146,10 +146,7 @@ async function backupStream(work: BackupState, before: StreamInfo): Promise<Stre
   const subjects = await digestSubjectsIfFew(js, name, state)
   const after = await streamInfo(js, name, { deleted_details: (state.num_deleted ?? 0) <= LISTED_DELETES })
   if (after.created !== before.created)
-    throw new HoldfastError('SOURCE_UNFIT', `the stream ${name} was deleted and created again during the backup`, {
-      object: name,
-      retryable: true,
-    })
+    throw errors.sourceUnfit(`the stream ${name} was deleted and created again during the backup`, { object: name, retryable: true })
   const captured: StreamObservation = {
     config,
     taken: state,

@@ -14,7 +14,7 @@ import {
   NatsError,
   nkeyAuthenticator,
 } from 'nats'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import type { DriverDependencies } from '../driver.ts'
@@ -54,8 +54,7 @@ export async function withJetStream<T>(
     if (signal?.aborted) throw new Error('aborted')
     return await work(createJetStream(nc, endpoint))
   } catch (error) {
-    if (signal?.aborted)
-      throw new HoldfastError('CANCELLED', `the work on ${endpoint.servers} was cancelled`, { object: endpoint.servers, cause: error })
+    if (signal?.aborted) throw errors.cancelled(`the work on ${endpoint.servers} was cancelled`, { object: endpoint.servers, cause: error })
     throw error instanceof NatsError ? connectionError(error, endpoint) : error
   } finally {
     signal?.removeEventListener('abort', close)
@@ -109,21 +108,21 @@ function connectionError(error: unknown, { servers }: NatsEndpoint, question?: s
       (one) => one === code,
     )
   )
-    return new HoldfastError('SOURCE_UNFIT', `${servers} rejects the credentials: ${messageOf(error)}`, {
+    return errors.sourceUnfit(`${servers} rejects the credentials: ${messageOf(error)}`, {
       ...about,
       next: 'correct token, user and password, nkeySeed or credentials of the source',
     })
   if (code === ErrorCode.PermissionsViolation)
-    return new HoldfastError('SOURCE_UNFIT', `${servers} denies access: ${messageOf(error)}`, {
+    return errors.sourceUnfit(`${servers} denies access: ${messageOf(error)}`, {
       ...about,
       next: 'let the user publish to $JS.API.> and $JS.SNAPSHOT.>, and subscribe to _INBOX.>',
     })
   if (code === ErrorCode.NoResponders)
-    return new HoldfastError('SOURCE_UNREACHABLE', `${servers} does not answer ${question ?? 'JetStream requests'}`, {
+    return errors.sourceUnreachable(`${servers} does not answer ${question ?? 'JetStream requests'}`, {
       ...about,
       next: 'check that JetStream is enabled for the account, that jsDomain is right, and that the cluster has a leader',
     })
-  return new HoldfastError('SOURCE_UNREACHABLE', `Cannot connect to ${servers}: ${messageOf(error)}`, about)
+  return errors.sourceUnreachable(`Cannot connect to ${servers}: ${messageOf(error)}`, about)
 }
 
 export const streamInfo = (js: JetStream, stream: string, body?: object): Promise<StreamInfo> => js.ask(`STREAM.INFO.${stream}`, body)
@@ -166,7 +165,7 @@ async function listAllPages<T, P extends JetStreamPage>(
   }
   return until(readAllPages, { timeoutMs: LEADERLESS_MS, everyMs: 200, what: question }).catch((error: unknown) => {
     if (missing.length === 0) throw error
-    throw new HoldfastError('SOURCE_UNREACHABLE', `${question}: no answer for ${missing.join(', ')}`, {
+    throw errors.sourceUnreachable(`${question}: no answer for ${missing.join(', ')}`, {
       object: missing[0] ?? question,
       next: 'wait until the cluster has elected leaders for them',
       cause: error,
@@ -289,7 +288,7 @@ function createAuthenticator(key: string, make: (bytes: Uint8Array) => Authentic
     authenticator('nonce')
     return authenticator
   } catch {
-    throw new HoldfastError('CONFIG_INVALID', `${key} of the source does not have the right form`, {
+    throw errors.configInvalid(`${key} of the source does not have the right form`, {
       object: key,
       next: key === 'nkeySeed' ? 'give the seed of a user, which begins with SU' : 'give the whole contents of a .creds file',
     })
@@ -300,7 +299,7 @@ async function resolveTlsOptions({ tls, servers }: NatsSourceConfig): Promise<Co
   if (!tls) return servers.some((server) => server.startsWith('tls://')) ? { tls: {} } : {}
   for (const file of Object.values(tls)) {
     await readFile(file).catch((error: unknown) => {
-      throw new HoldfastError('CONFIG_INVALID', `Cannot read ${file}: ${messageOf(error)}`, { object: file, cause: error })
+      throw errors.configInvalid(`Cannot read ${file}: ${messageOf(error)}`, { object: file, cause: error })
     })
   }
   return { tls }
@@ -311,7 +310,7 @@ export async function programVersion(program: string, signal?: AbortSignal): Pro
   const { stdout } = await run({ program, args: ['--version'] }, { signal })
   const found = /v?(\d+\.\d+\.\d+)/.exec(stdout)?.[1]
   if (found) return found
-  throw new HoldfastError('VERSION_UNFIT', `Cannot read the version of ${program}: it printed ${stdout.trim()}`, { object: program })
+  throw errors.versionUnfit(`Cannot read the version of ${program}: it printed ${stdout.trim()}`, { object: program })
 }
 
 /**

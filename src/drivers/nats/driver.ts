@@ -1,5 +1,5 @@
 /** Driver for NATS JetStream, which uses native snapshots to back up streams, consumers, key-value buckets and object buckets. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { rejectPointInTimeTarget } from '../common/manifest.ts'
 import type { DriverDependencies, SourceDriver } from '../driver.ts'
 import { backupStreams } from './backup.ts'
@@ -25,7 +25,7 @@ export const createDriver = async (
     async restore(context, manifest, source, { dir, to, choice }) {
       rejectPointInTimeTarget('a snapshot', manifest, to)
       if (choice?.mode)
-        throw new HoldfastError('INPUT_INVALID', '--mode needs --in-place: without it, the streams are restored to a new server', {
+        throw errors.inputInvalid('--mode needs --in-place: without it, the streams are restored to a new server', {
           object: `${manifest.source}/${manifest.id}`,
           next: 'leave --mode out, or add --in-place',
         })

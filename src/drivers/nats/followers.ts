@@ -4,7 +4,7 @@
  * A restored stream has a new creation time, so a sourcing stream would fetch all its messages again. Setting `opt_start_seq` beforehand
  * prevents the duplicates. A mirror does not detect the restore and would silently skip all messages up to its own last sequence.
  */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import {
   isOlder,
@@ -131,5 +131,4 @@ function sourceKey({ name, filter_subject: filter = '', external, subject_transf
   return JSON.stringify([name, filter, external?.api ?? '', transforms])
 }
 
-const followerError = (message: string, object: string, next: string): HoldfastError =>
-  new HoldfastError('SOURCE_UNFIT', message, { object, next })
+const followerError = (message: string, object: string, next: string): HoldfastError => errors.sourceUnfit(message, { object, next })

@@ -2,7 +2,7 @@
 import { statfs } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { requireConfirmed } from '../common/confirm.ts'
 import type { InPlaceRestore, DriverRestoreOptions } from '../driver.ts'
@@ -30,7 +30,7 @@ export function createInPlaceRestore(config: NatsSourceConfig, endpoint: NatsEnd
         const failed = (await verify(config, context, manifest, target, { depth: 'full', checks: [] })).filter(({ ok }) => !ok)
         if (failed.length === 0) return { database: target.database, bytes }
         const found = failed.slice(0, 5).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
-        throw new HoldfastError('VERIFY_FAILED', `the restored streams differ from the manifest: ${found.join('; ')}`, {
+        throw errors.verifyFailed(`the restored streams differ from the manifest: ${found.join('; ')}`, {
           object: `${manifest.source}/${manifest.id}`,
         })
       } finally {
@@ -39,7 +39,7 @@ export function createInPlaceRestore(config: NatsSourceConfig, endpoint: NatsEnd
       }
     },
     async commit(manifest, confirm, _oid, filling) {
-      if (!filling) throw new HoldfastError('UNEXPECTED', 'a restore of streams needs the repository', { object: manifest.id })
+      if (!filling) throw errors.unexpected('a restore of streams needs the repository', { object: manifest.id })
       const fresh = (js: JetStream) => checkPreconditions({ config, js, manifest, confirm, choice: filling.choice })
       return withJetStream(endpoint, filling.context.signal, (js) => replaceStreams({ js, manifest, confirm, filling, fresh }))
     },
@@ -78,13 +78,9 @@ async function checkPreconditions({ config, js, manifest, confirm, choice }: Pre
   const version = js.nc.info?.version ?? ''
   const newer = findNewerSnapshot(version, manifest, names)
   if (newer)
-    throw new HoldfastError(
-      'VERSION_UNFIT',
+    throw errors.versionUnfit(
       `Cannot restore ${newer.name}: its snapshot is from NATS ${newer.version}, and the server is NATS ${version}`,
-      {
-        object: newer.name,
-        next: `update the server to ${newer.version} or later`,
-      },
+      { object: newer.name, next: `update the server to ${newer.version} or later` },
     )
   const live = await listStreams(js)
   requireMode(choice, names, live)
@@ -104,13 +100,13 @@ async function requireConfirmedStreams({ config, js, manifest, confirm }: Omit<P
 
 function requireMode({ mode }: DriverRestoreOptions, names: readonly string[], live: readonly StreamInfo[]): void {
   if (mode === 'upsert')
-    throw new HoldfastError('INPUT_INVALID', 'Cannot use --mode upsert: a stream is always replaced as a whole', {
+    throw errors.inputInvalid('Cannot use --mode upsert: a stream is always replaced as a whole', {
       object: 'mode',
       next: 'use --mode empty or --mode replace',
     })
   const existing = live.map((info) => info.config.name).filter((name) => names.includes(name))
   if (mode !== 'empty' || existing.length === 0) return
-  throw new HoldfastError('SOURCE_UNFIT', `Cannot restore with --mode empty: the server already has ${existing.join(', ')}`, {
+  throw errors.sourceUnfit(`Cannot restore with --mode empty: the server already has ${existing.join(', ')}`, {
     object: existing[0] ?? '',
     next: 'choose only missing streams with --part, or use --mode replace, which deletes the existing ones',
   })
@@ -127,13 +123,9 @@ function requireNoOverlap(manifest: Manifest, names: readonly string[], live: re
           (config.subjects ?? []).filter((other) => doSubjectsOverlap(one, other)).map((other) => [one, other]),
         )[0] ?? []
       if (mine === undefined) continue
-      throw new HoldfastError(
-        'SOURCE_UNFIT',
+      throw errors.sourceUnfit(
         `Cannot restore ${name}: its subject ${mine} overlaps with ${theirs} of ${config.name}, which is not restored`,
-        {
-          object: config.name,
-          next: `change the subjects of ${config.name}, or delete it, then start the restore again`,
-        },
+        { object: config.name, next: `change the subjects of ${config.name}, or delete it, then start the restore again` },
       )
     }
   }
@@ -161,14 +153,10 @@ async function requireAccountQuota(
     const freed = sum(live.filter(({ config }) => names.includes(config.name) && config.storage === kind).map(({ state }) => state.bytes))
     const need = sum(names.map((name) => getStreamRecords(manifest)[name]).map((one) => (one?.storage === kind ? one.bytes : 0)))
     if (limit < 0 || used - freed + need <= limit) continue
-    throw new HoldfastError(
-      'SPACE_SHORT',
-      `Cannot restore: the account is limited to ${limit} bytes (${kind}), and would need ${used - freed + need}`,
-      {
-        object: kind,
-        next: `raise the limit of the account, or restore single streams with --part`,
-      },
-    )
+    throw errors.spaceShort(`Cannot restore: the account is limited to ${limit} bytes (${kind}), and would need ${used - freed + need}`, {
+      object: kind,
+      next: `raise the limit of the account, or restore single streams with --part`,
+    })
   }
 }
 

@@ -1,6 +1,6 @@
 /** Loads a snapshot into a server under an isolated stream configuration and recreates missing consumers. */
 import { createReadStream } from 'node:fs'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import {
   API_ERRORS,
@@ -92,7 +92,7 @@ const DAMAGED =
 
 function restoreError(stream: string, error: unknown): unknown {
   if (!(error instanceof HoldfastError) || error.details['errCode'] === undefined || !DAMAGED.test(error.message)) return error
-  return new HoldfastError('INTEGRITY', `the snapshot of ${stream} is damaged: ${error.message}`, { object: stream, cause: error })
+  return errors.integrity(`the snapshot of ${stream} is damaged: ${error.message}`, { object: stream, cause: error })
 }
 
 type RecordedConsumers = Pick<ConsumersRecord, 'consumers' | 'apart'>

@@ -1,5 +1,5 @@
 /** Read-only checks that a NATS backup can succeed. */
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import type { DriverContext, PreflightResult } from '../driver.ts'
 import {
   EXACT_SNAPSHOTS_VERSION,
@@ -22,13 +22,9 @@ export async function preflight(config: NatsSourceConfig, endpoint: NatsEndpoint
   return withJetStream(endpoint, context.signal, async (js) => {
     const version = js.nc.info?.version ?? ''
     if (isOlder(version, MIN_SERVER_VERSION))
-      throw new HoldfastError(
-        'VERSION_UNFIT',
+      throw errors.versionUnfit(
         `Cannot back up ${endpoint.servers}: it is NATS ${version}, and the oldest supported version is ${MIN_SERVER_VERSION}`,
-        {
-          object: endpoint.servers,
-          next: `update the server to ${MIN_SERVER_VERSION} or later`,
-        },
+        { object: endpoint.servers, next: `update the server to ${MIN_SERVER_VERSION} or later` },
       )
     await js.ask('INFO')
     const all = await listStreams(js)

@@ -8,7 +8,7 @@
 import { randomBytes } from 'node:crypto'
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { createMarkedDir, removeMarkedDir } from '../common/scratch-dir.ts'
 import type { InPlaceCommitContext, InPlaceCommitResult } from '../driver.ts'
@@ -139,7 +139,7 @@ async function deleteReplaced({ js, marks, journal }: ReplaceState, name: string
 }
 
 function streamRecreatedError(name: string): HoldfastError {
-  return new HoldfastError('STORE_CONFLICT', `Cannot replace ${name}: it is not the stream that was confirmed, but a newer one`, {
+  return errors.storeConflict(`Cannot replace ${name}: it is not the stream that was confirmed, but a newer one`, {
     object: name,
     next: `stop the program that creates ${name}, delete the stream if nobody needs it, and repeat the restore with the same confirmation`,
   })
@@ -179,7 +179,7 @@ async function requireMatchesInventory(
   })
   const failures = checks.filter(({ ok }) => !ok).map((one) => `${one.name}: expected ${one.expected}, found ${one.actual}`)
   if (failures.length === 0) return
-  throw new HoldfastError('VERIFY_FAILED', `${name} differs from the manifest, and accepts no messages: ${failures.join('; ')}`, {
+  throw errors.verifyFailed(`${name} differs from the manifest, and accepts no messages: ${failures.join('; ')}`, {
     object: name,
     retryable: true,
   })

@@ -1,7 +1,7 @@
 /** Restores the streams of a recovery point to a scratch server. */
 import { mkdir, rm, statfs, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { orCancelled } from '../common/cancelled.ts'
 import type { ArtifactSource, DriverContext, DriverRestoreOptions, RestoreOutput } from '../driver.ts'
@@ -93,13 +93,9 @@ async function requireVersion(program: string, manifest: Manifest, names: readon
   const version = await programVersion(program, signal)
   const newer = findNewerSnapshot(version, manifest, names)
   if (!newer) return
-  throw new HoldfastError(
-    'VERSION_UNFIT',
+  throw errors.versionUnfit(
     `Cannot restore ${newer.name}: its snapshot is from NATS ${newer.version}, and ${program} on this worker is ${version}`,
-    {
-      object: program,
-      next: `install nats-server ${newer.version} or later on the worker, or set programs.server of the source`,
-    },
+    { object: program, next: `install nats-server ${newer.version} or later on the worker, or set programs.server of the source` },
   )
 }
 
@@ -122,11 +118,8 @@ export async function requireSpace(dir: string, manifest: Manifest, names: reado
   const need = parts.reduce((sum, { bytes }) => sum + bytes, 0) + Math.max(0, ...parts.map(({ snapshot }) => snapshot.plainBytes ?? 0))
   const { bavail, bsize } = await statfs(dir)
   if (bavail * bsize >= need * 1.1) return
-  throw new HoldfastError(
-    'SPACE_SHORT',
+  throw errors.spaceShort(
     `Cannot restore into ${dir}: it has ${bavail * bsize} bytes free, and the restore needs about ${Math.ceil(need * 1.1)}`,
-    {
-      object: dir,
-    },
+    { object: dir },
   )
 }

@@ -2,7 +2,7 @@
 import { randomBytes } from 'node:crypto'
 import { readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { until } from '../../process/wait.ts'
@@ -64,7 +64,7 @@ export async function scratchUrl(dir: string): Promise<string> {
   const [file] = await portFiles(dir)
   const { nats = [] } = file ? (JSON.parse(await readFile(join(dir, file), 'utf8')) as { nats?: string[] }) : {}
   if (nats[0]) return nats[0]
-  throw new HoldfastError('SOURCE_UNREACHABLE', `the NATS server in ${dir} has not reported its address yet`, { object: dir })
+  throw errors.sourceUnreachable(`the NATS server in ${dir} has not reported its address yet`, { object: dir })
 }
 
 function createScratchEndpoint(dir: string): NatsEndpoint {
@@ -91,8 +91,5 @@ export async function destroyScratch(dir: string): Promise<void> {
 async function startFailedError(dir: string): Promise<HoldfastError> {
   const log = await readFile(logPath(dir), 'utf8').catch((error: unknown) => messageOf(error))
   const lines = log.trimEnd().split('\n').slice(-6).join(' | ')
-  return new HoldfastError('PROCESS_FAILED', `Cannot start a NATS server in ${dir}: ${lines}`, {
-    object: dir,
-    next: `read ${logPath(dir)}`,
-  })
+  return errors.processFailed(`Cannot start a NATS server in ${dir}: ${lines}`, { object: dir, next: `read ${logPath(dir)}` })
 }

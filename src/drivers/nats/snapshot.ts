@@ -6,7 +6,7 @@
  */
 import { Readable } from 'node:stream'
 import { createInbox, type Msg, type Subscription } from 'nats'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import { findStream, type JetStream, parseApiResponse, type StreamConfig, type StreamState } from './client.ts'
 
 export interface StreamSnapshot {
@@ -122,11 +122,11 @@ const hasFailed = (arrived: Msg | Error): boolean =>
 
 async function requireSameStream(js: JetStream, stream: string, created: string): Promise<void> {
   if ((await findStream(js, stream))?.created === created) return
-  throw new HoldfastError('NOT_FOUND', `the stream ${stream} was deleted during its snapshot`, { object: stream, retryable: true })
+  throw errors.notFound(`the stream ${stream} was deleted during its snapshot`, { object: stream, retryable: true })
 }
 
 const interruptedError = (stream: string, why: string): HoldfastError =>
-  new HoldfastError('SOURCE_UNREACHABLE', `the snapshot of ${stream} broke off: ${why}`, {
+  errors.sourceUnreachable(`the snapshot of ${stream} broke off: ${why}`, {
     object: stream,
     next: 'Holdfast tries again; if it keeps failing, check the log of the server and the speed of the repository',
   })

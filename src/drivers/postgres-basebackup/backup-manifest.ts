@@ -1,5 +1,5 @@
 /** Extracts PostgreSQL's `backup_manifest` from the tar stream of pg_basebackup and summarizes it. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 
 export interface BackupManifestSummary {
   files: number
@@ -19,7 +19,7 @@ export function summarizeBackupManifest(text: string): BackupManifestSummary {
   const { Files: files, 'WAL-Ranges': ranges } = JSON.parse(text) as PgBackupManifest
   // A backup of a standby has several ranges if the standby switched timelines during the backup. The newest range comes first.
   const [last, first] = [ranges[0], ranges.at(-1)]
-  if (!last || !first) throw new HoldfastError('INTEGRITY', 'the backup manifest names no WAL', { object: 'WAL-Ranges' })
+  if (!last || !first) throw errors.integrity('the backup manifest names no WAL', { object: 'WAL-Ranges' })
   return {
     files: files.length,
     bytes: files.reduce((sum, { Size: size }) => sum + size, 0),

@@ -3,7 +3,7 @@ import { mkdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
 import { parseLsn, segmentNumberBefore, segmentName, segmentNumberAt } from '../../core/wal.ts'
 import { asPolling } from '../../process/watchdog.ts'
@@ -178,9 +178,7 @@ async function storeWalSegments(
     context.signal.throwIfAborted()
     const file = join(folder, wal)
     if (!(await log.archiveGet(wal, file)))
-      throw new HoldfastError('ARCHIVE_UNHEALTHY', `the archive ${log.stanza} does not have ${wal}, which the backup needs`, {
-        object: wal,
-      })
+      throw errors.archiveUnhealthy(`the archive ${log.stanza} does not have ${wal}, which the backup needs`, { object: wal })
     stored.push(await sink.storeFile({ part: `wal/${wal}`, role: 'wal', required: true, file }))
     await rm(file)
   }
@@ -230,7 +228,7 @@ async function readArchivedCountIfWaiting(connection: string, sender: string): P
 }
 
 const archiverStalledError = () =>
-  new HoldfastError('ARCHIVE_UNHEALTHY', `Cannot finish the backup: PostgreSQL has archived no WAL for ${ARCHIVE_TIMEOUT_MS / 1000} s`, {
+  errors.archiveUnhealthy(`Cannot finish the backup: PostgreSQL has archived no WAL for ${ARCHIVE_TIMEOUT_MS / 1000} s`, {
     object: 'archive_command',
     next: 'read the log of PostgreSQL for the output of archive_command; run holdfast doctor',
   })

@@ -2,7 +2,7 @@
 import { readFile, rm } from 'node:fs/promises'
 import { extname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import type { Command } from '../../process/command.ts'
 import { nodeCommand } from '../../process/compile-cache.ts'
@@ -84,7 +84,7 @@ async function runPgBasebackup(
     throw translateError(error)
   })
   const facts = await readFile(`${file}.json`, 'utf8').catch(() => {
-    throw new HoldfastError('INTEGRITY', 'pg_basebackup ended well, but its backup has no manifest', { object: part })
+    throw errors.integrity('pg_basebackup ended well, but its backup has no manifest', { object: part })
   })
   const manifestArtifact = await sink.storeFile({ part: BACKUP_MANIFEST_ROLE, role: BACKUP_MANIFEST_ROLE, required: false, file })
   return {
@@ -117,7 +117,7 @@ function translateError(error: unknown): unknown {
   const message = messageOf(error)
   const next = ERROR_HINTS.find(([pattern]) => pattern.test(message))?.[1]
   if (next === undefined || !(error instanceof HoldfastError)) return error
-  return new HoldfastError('SOURCE_UNFIT', message, { object: 'pg_basebackup', cause: error, next })
+  return errors.sourceUnfit(message, { object: 'pg_basebackup', cause: error, next })
 }
 
 const ERROR_HINTS: readonly [RegExp, string][] = [

@@ -1,5 +1,5 @@
 /** Read access to the WAL archive that `holdfast wal-push` fills. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, formatLsn, parseSegmentName } from '../../core/wal.ts'
 import { listWalFiles, readPostgresArchive } from '../../repository/wal/list.ts'
 import { fetchWal, readWalWithFallback } from '../../repository/wal/fetch.ts'
@@ -65,7 +65,7 @@ function parseBackupStartLsn(name: string, segmentBytes: number): string {
 export function openWalArchive(name: string, archive: ((name: string) => Promise<FetchableWalArchive>) | undefined): PushedWalArchive {
   let opened: Promise<FetchableWalArchive> | undefined
   return createWalArchive(name, () => {
-    if (!archive) throw new HoldfastError('UNEXPECTED', 'the driver has no access to its log archive', { object: name })
+    if (!archive) throw errors.unexpected('the driver has no access to its log archive', { object: name })
     opened ??= archive(name)
     opened.catch(() => {
       opened = undefined

@@ -1,6 +1,6 @@
 /** Determines how far the event log is complete and how far each projector has read it, and records both in the manifest. */
 import { setTimeout as delay } from 'node:timers/promises'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Inventory, Manifest } from '../../core/records.ts'
 import { type Client, withClient } from '../../postgres/client.ts'
 import type { EventsConfig } from './config.ts'
@@ -93,7 +93,7 @@ export interface RecordedLog {
 export function readRecordedLog(manifest: Manifest): RecordedLog {
   const log = manifest.inventory?.[LOG_INVENTORY_KEY]
   const object = `${manifest.source}/${manifest.id}`
-  if (!log) throw new HoldfastError('INTEGRITY', `the manifest of ${object} does not describe its event log`, { object })
+  if (!log) throw errors.integrity(`the manifest of ${object} does not describe its event log`, { object })
   return {
     events: Number(log['events']),
     max: BigInt(log['maxSequence'] ?? 0),

@@ -1,5 +1,5 @@
 /** Restores an event store in place: the whole database through a staging database, optionally up to an event, or individual lenses. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { DriverRestoreOptions, InPlaceCommitContext, InPlaceCommitResult, InPlaceRestore } from '../driver.ts'
 import { withClient } from '../../postgres/client.ts'
@@ -56,7 +56,7 @@ export function createEventsInPlaceRestore(config: EventsSourceConfig, connectio
 
 function validateRestoreChoice({ parts, mode, toSequence }: DriverRestoreOptions): void {
   const refuse = (object: string, message: string, next: string): never => {
-    throw new HoldfastError('INPUT_INVALID', message, { object, next })
+    throw errors.inputInvalid(message, { object, next })
   }
   if (mode && !parts) refuse('mode', '--mode needs --part: it applies to single lenses', 'choose lenses with --part, or leave --mode out')
   if (parts && !mode)

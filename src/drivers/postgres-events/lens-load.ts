@@ -1,6 +1,6 @@
 /** Validates the selected lenses of a recovery point, and loads them with their watermarks into the live database in one transaction. */
 import { Readable } from 'node:stream'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import type { ArtifactSource, DriverRestoreOptions } from '../driver.ts'
@@ -59,13 +59,13 @@ async function selectLens(client: Client, config: EventsSourceConfig, manifest: 
   const object = `${manifest.source}/${manifest.id}`
   const projector = config.lenses[lens]?.projector
   if (projector === undefined)
-    throw new HoldfastError('INPUT_INVALID', `${manifest.source} has no lens "${lens}"`, {
+    throw errors.inputInvalid(`${manifest.source} has no lens "${lens}"`, {
       object: lens,
       next: `choose one of ${Object.keys(config.lenses).join(', ')}; everything else is restored with the whole recovery point`,
     })
   const artifact = manifest.artifacts.find((one) => one.role === 'lens' && one.part === lens)
   if (!artifact)
-    throw new HoldfastError('SOURCE_UNFIT', `${object} has no part ${lens}`, {
+    throw errors.sourceUnfit(`${object} has no part ${lens}`, {
       object,
       next: 'choose another recovery point, or rebuild the lens from the events',
     })
@@ -74,8 +74,7 @@ async function selectLens(client: Client, config: EventsSourceConfig, manifest: 
     (name) => !relations.some((one) => one.name === name),
   )
   if (relations.length === 0 || missing.length > 0)
-    throw new HoldfastError(
-      'SOURCE_UNFIT',
+    throw errors.sourceUnfit(
       `Cannot restore ${lens} into the live database: it has no ${missing.join(', ') || `tables in ${lens}`}, and a part holds only rows`,
       {
         object: lens,
@@ -134,7 +133,7 @@ export async function requireLoadable(
 }
 
 function unloadableError(lenses: readonly SelectedLens[], message: string, next: string): HoldfastError {
-  return new HoldfastError('SOURCE_UNFIT', message, { object: lenses.map(({ lens }) => lens).join(', '), next })
+  return errors.sourceUnfit(message, { object: lenses.map(({ lens }) => lens).join(', '), next })
 }
 
 /** Lists foreign keys from other tables to `tables`. Truncating with CASCADE would silently empty those other tables. */
@@ -251,14 +250,10 @@ export function requireWatermarksArtifact(manifest: Manifest): Artifact {
   const artifact = manifest.artifacts.find(({ role }) => role === 'watermarks')
   const object = `${manifest.source}/${manifest.id}`
   if (artifact) return artifact
-  throw new HoldfastError(
-    'SOURCE_UNFIT',
-    `Cannot restore a lens from ${object}: it has no watermarks, so the lens would not know where to continue`,
-    {
-      object,
-      next: 'restore the whole recovery point, or rebuild the lens from the events; add watermarks to the parts of the source for the next backup',
-    },
-  )
+  throw errors.sourceUnfit(`Cannot restore a lens from ${object}: it has no watermarks, so the lens would not know where to continue`, {
+    object,
+    next: 'restore the whole recovery point, or rebuild the lens from the events; add watermarks to the parts of the source for the next backup',
+  })
 }
 
 /**

@@ -2,7 +2,7 @@
 import { randomUUID } from 'node:crypto'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { DatabaseContent } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
@@ -54,15 +54,14 @@ export async function* generateCopyStatements(
     if (ENCODING.test(text)) yield `${text}\n`
     const [, table, columns = ''] = COPY.exec(text) ?? []
     if (table !== undefined) {
-      if (!expected.has(table))
-        throw new HoldfastError('INTEGRITY', `the part has rows of ${table}, which the manifest does not list`, { object: table })
+      if (!expected.has(table)) throw errors.integrity(`the part has rows of ${table}, which the manifest does not list`, { object: table })
       yield `${hooks.before(table)}\ncopy ${hooks.into(table)} ${columns} from stdin;\n`
       copying = { table, columns }
     }
     const [, name, value, called] = SEQUENCE.exec(text) ?? []
     if (name !== undefined) sequences.push(hooks.sequence(name, value ?? '', called ?? ''))
   }
-  if (copying) throw new HoldfastError('INTEGRITY', `the part is cut off within the rows of ${copying.table}`, { object: copying.table })
+  if (copying) throw errors.integrity(`the part is cut off within the rows of ${copying.table}`, { object: copying.table })
   for (const statement of sequences) yield `${statement}\n`
 }
 

@@ -1,5 +1,5 @@
 /** Restores an event store to a new instance, and rewinds a restored store to a given event number. */
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { ArtifactSource, DriverContext, RestoreOutput, DriverRestoreOptions, ReplayStopTarget } from '../driver.ts'
 import { type Client, withClient } from '../../postgres/client.ts'
@@ -25,7 +25,7 @@ export async function restore(
   { dir, to, choice = {} }: EventsRestoreOptions,
 ): Promise<RestoreOutput> {
   if (choice.parts || choice.mode)
-    throw new HoldfastError('INPUT_INVALID', '--part and --mode need --in-place: a new instance gets the whole recovery point', {
+    throw errors.inputInvalid('--part and --mode need --in-place: a new instance gets the whole recovery point', {
       object: choice.parts ? 'parts' : 'mode',
       next: 'add --in-place, or leave them out',
     })
@@ -46,14 +46,10 @@ export async function restore(
 function requireTargetSequence(target: ReplayStopTarget): number {
   if (target.sequence !== undefined) return target.sequence
   const given = Object.keys(target).filter((key) => key !== 'timeline')
-  throw new HoldfastError(
-    'INPUT_INVALID',
-    `Cannot recover an event store by ${given.join(', ') || 'nothing'}: it needs the sequence of an event`,
-    {
-      object: 'target',
-      next: 'add --sequence, like --sequence 12345; to recover by time, use a source with the driver postgres-physical',
-    },
-  )
+  throw errors.inputInvalid(`Cannot recover an event store by ${given.join(', ') || 'nothing'}: it needs the sequence of an event`, {
+    object: 'target',
+    next: 'add --sequence, like --sequence 12345; to recover by time, use a source with the driver postgres-physical',
+  })
 }
 
 /**
@@ -72,7 +68,7 @@ export function planEventRecovery(
   if (first) return { label: first.id, timeline: 1, pointId: first.id }
   const newest = points.at(-1)
   if (!newest)
-    throw new HoldfastError('TARGET_OUT_OF_RANGE', 'Cannot recover to an event: no recovery point has an event log', {
+    throw errors.targetOutOfRange('Cannot recover to an event: no recovery point has an event log', {
       object: 'sequence',
       next: 'take a backup first',
     })
@@ -88,13 +84,9 @@ export function planEventRecovery(
 export function requireSettled(manifest: Manifest, sequence: number): void {
   const object = `${manifest.source}/${manifest.id}`
   if (manifest.imported)
-    throw new HoldfastError(
-      'TARGET_OUT_OF_RANGE',
+    throw errors.targetOutOfRange(
       `Cannot restore ${object} up to event ${sequence}: it was imported, and does not say up to which event its log is complete`,
-      {
-        object,
-        next: 'restore it without --to-sequence, or choose a recovery point that Holdfast took',
-      },
+      { object, next: 'restore it without --to-sequence, or choose a recovery point that Holdfast took' },
     )
   const { max, settled, inFlightNumbers } = readRecordedLog(manifest)
   if (BigInt(sequence) <= settled) return
@@ -102,7 +94,7 @@ export function requireSettled(manifest: Manifest, sequence: number): void {
     settled < max
       ? `its log ends at ${max}, but is certainly complete only up to ${settled}: the events ${inFlightNumbers} may have been committed later`
       : `its log ends at ${max}`
-  throw new HoldfastError('TARGET_OUT_OF_RANGE', `Cannot restore ${object} up to event ${sequence}: ${why}`, {
+  throw errors.targetOutOfRange(`Cannot restore ${object} up to event ${sequence}: ${why}`, {
     object,
     next: `choose a later recovery point, or an event up to ${settled}`,
   })
@@ -162,7 +154,7 @@ export async function rewindToEvent(config: EventsSourceConfig, connection: stri
       await client.query(`delete from ${quoteQualifiedName(outbox.table)} where ${quoteQualifiedName(outbox.sequence)} > $1`, [sequence])
       await client.query(`delete from ${quoteQualifiedName(events.table)} where ${quoteQualifiedName(events.sequence)} > $1`, [sequence])
     } catch (error) {
-      throw new HoldfastError('SOURCE_UNFIT', `Cannot remove the events after ${sequence}: ${messageOf(error)}`, {
+      throw errors.sourceUnfit(`Cannot remove the events after ${sequence}: ${messageOf(error)}`, {
         object: events.table,
         cause: error,
         next: 'restore to a new instance without --to-sequence, and find what refers to these events',
@@ -179,13 +171,9 @@ async function requireInvariants(client: Client, config: EventsSourceConfig): Pr
   const { max } = await readLogSize(client, config.events)
   const failed = (await checkInvariants(client, config, max)).filter(({ ok }) => !ok)
   if (failed.length === 0) return
-  throw new HoldfastError(
-    'VERIFY_FAILED',
-    failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`).join('; '),
-    {
-      object: config.events.table,
-    },
-  )
+  throw errors.verifyFailed(failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`).join('; '), {
+    object: config.events.table,
+  })
 }
 
 /** Returns notes for the operator on which lenses must be rebuilt, and which other projectors had processed the deleted events. */

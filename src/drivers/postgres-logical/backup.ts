@@ -7,7 +7,7 @@ import { mkdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { createOmissions, excludedBy, type OmissionCollector } from '../../core/omissions.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { asPolling } from '../../process/watchdog.ts'
@@ -103,7 +103,7 @@ export async function backUpDatabase(
     }
   } catch (error) {
     throw context.signal.aborted
-      ? new HoldfastError('CANCELLED', 'the dump was cancelled', { object: server, cause: error })
+      ? errors.cancelled('the dump was cancelled', { object: server, cause: error })
       : translateLockTimeout(error, server)
   } finally {
     done()
@@ -391,8 +391,7 @@ function asTableRewrite(error: unknown): TableRewrittenError | undefined {
 
 function repeatedRewriteError({ tables }: TableRewrittenError, server: string): HoldfastError {
   const names = tables.slice(0, 5).join(', ')
-  return new HoldfastError(
-    'SOURCE_LOCKED',
+  return errors.sourceLocked(
     `Cannot back up ${names} of ${server}: something rewrites it again and again before pg_dump can lock it, so it would be empty in the backup`,
     { object: names, next: 'back up while no TRUNCATE, VACUUM FULL or ALTER TABLE runs, or add the table to excludeTables of the source' },
   )

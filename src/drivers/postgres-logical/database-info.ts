@@ -1,5 +1,5 @@
 /** Reads the database properties that a dump and a restore need, and converts them to and from the manifest. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { Client } from '../../postgres/client.ts'
 import type { TableSelection } from '../../postgres/relations.ts'
@@ -101,8 +101,7 @@ export function toRecordedDatabase(facts: DatabaseInfo): RecordedDatabase {
 export function readRecordedSource(manifest: Manifest): RecordedSource {
   const { database, selection } = manifest.consistency as Partial<RecordedSource>
   const object = `${manifest.source}/${manifest.id}`
-  if (!database?.name || !selection)
-    throw new HoldfastError('INTEGRITY', `the manifest of ${object} does not describe its database`, { object })
+  if (!database?.name || !selection) throw errors.integrity(`the manifest of ${object} does not describe its database`, { object })
   return { database, selection }
 }
 

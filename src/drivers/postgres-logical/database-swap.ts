@@ -2,7 +2,7 @@
  * Replaces a live database with a staging database: copies its properties, swaps the names atomically, and handles its replication slots
  * and subscriptions.
  */
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import { becomesTrue, until } from '../../process/wait.ts'
 import { type Client, withClient } from '../../postgres/client.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
@@ -35,8 +35,7 @@ export async function swapDatabaseNames(swap: DatabaseSwapOptions): Promise<void
       const failure = await trySwap(swap, killer)
       if (!failure) return
       if ((failure as { code?: string }).code !== '55006' || attempt === MAX_RENAME_ATTEMPTS) {
-        throw new HoldfastError(
-          'PROCESS_FAILED',
+        throw errors.processFailed(
           `Cannot put the restored database in place: swapping the names of ${swap.live} and ${swap.aside} failed: ${messageOf(failure)}`,
           {
             object: swap.live,
@@ -89,14 +88,10 @@ async function trySwap({ connection, maintenance, live, aside, oid, kept }: Data
 async function requireNoPreparedTransactions(client: Client, live: string): Promise<void> {
   const { rows } = await client.query<{ gid: string }>('select gid from pg_prepared_xacts where database = $1', [live])
   if (rows.length === 0) return
-  throw new HoldfastError(
-    'SOURCE_UNFIT',
-    `Cannot replace ${live}: it has prepared transactions: ${rows.map(({ gid }) => gid).join(', ')}`,
-    {
-      object: live,
-      next: `connect to ${live}, and run COMMIT PREPARED or ROLLBACK PREPARED for each`,
-    },
-  )
+  throw errors.sourceUnfit(`Cannot replace ${live}: it has prepared transactions: ${rows.map(({ gid }) => gid).join(', ')}`, {
+    object: live,
+    next: `connect to ${live}, and run COMMIT PREPARED or ROLLBACK PREPARED for each`,
+  })
 }
 
 /** Settings whose values are lists. They are stored with their elements already quoted. */

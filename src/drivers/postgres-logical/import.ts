@@ -4,7 +4,7 @@ import { open, stat } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import type { Readable } from 'node:stream'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
@@ -140,7 +140,7 @@ async function importDump(
 }
 
 function fileChangedError(file: string): HoldfastError {
-  return new HoldfastError('INTEGRITY', `Cannot import ${file}: it changed while it was read`, {
+  return errors.integrity(`Cannot import ${file}: it changed while it was read`, {
     object: file,
     next: 'wait until nobody writes to it, then start the import again',
   })

@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { requireConfirmed } from '../common/confirm.ts'
 import type { LogicalSourceConfig } from './config.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/ids.ts'
 import type { Manifest } from '../../core/records.ts'
 import { orCancelled } from '../common/cancelled.ts'
@@ -103,8 +103,7 @@ function requireFullBackup(manifest: Manifest): void {
     manifest.artifacts.some(({ role }) => ['database', 'directory-entry', 'data', 'plain'].includes(role))
   if (rows && !schemas?.length && !tables?.length && !excludeTables?.length) return
   const object = `${manifest.source}/${manifest.id}`
-  throw new HoldfastError(
-    'SOURCE_UNFIT',
+  throw errors.sourceUnfit(
     `Cannot restore ${object} in place: it has only ${rows ? 'a selection of tables' : 'definitions'}, so the rest of the database would be lost`,
     { object, next: `restore to a new instance, and copy back what you need: holdfast restore ${manifest.source} ${manifest.id}` },
   )
@@ -118,13 +117,9 @@ async function requirePrimarySuperuser(client: Client, connection: string, sourc
   )
   const object = describeConnection(connection)
   if (session?.replica)
-    throw new HoldfastError('SOURCE_UNFIT', `Cannot restore ${object} in place: it is a replica`, {
-      object,
-      next: 'connect the source to the primary',
-    })
+    throw errors.sourceUnfit(`Cannot restore ${object} in place: it is a replica`, { object, next: 'connect the source to the primary' })
   if (!session?.superuser)
-    throw new HoldfastError(
-      'SOURCE_UNFIT',
+    throw errors.sourceUnfit(
       `Cannot restore ${object} in place: its role is not a superuser, and could not give the tables back to their owners`,
       {
         object,
@@ -224,8 +219,7 @@ async function verifyStagingDatabase(
   const isExpected = (name: string) => (name === 'definitions' ? mayDiffer : hasCron(manifest) && /^(?:table|sequence) cron\./.test(name))
   const failed = checks.filter(({ ok, name }) => !ok && !isExpected(name))
   if (failed.length === 0) return
-  throw new HoldfastError(
-    'VERIFY_FAILED',
+  throw errors.verifyFailed(
     `Cannot put ${manifest.source}/${manifest.id} in place, because it does not come back whole on this server: ${[
       ...lacking,
       ...failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`),
@@ -264,7 +258,7 @@ async function commitStagingDatabase(
     const { rows } = await client.query<{ oid: string }>('select oid::text as oid from pg_database where datname = $1', [staging])
     if (rows[0] && stagedId !== undefined && rows[0].oid !== stagedId) throw stagingReplacedError(staging)
     if (!rows[0])
-      throw new HoldfastError('NOT_FOUND', `Cannot put the restored database in place: ${staging} is missing`, {
+      throw errors.notFound(`Cannot put the restored database in place: ${staging} is missing`, {
         object: staging,
         next: 'start the restore again',
       })
@@ -278,7 +272,7 @@ const describeKeptDatabase = (name: string): string =>
   `the old database is kept with all writes since the backup, and refuses connections. To look at it: alter database ${quoteIdentifier(name)} allow_connections true; to delete it: drop database ${quoteIdentifier(name)}`
 
 function stagingReplacedError(database: string): HoldfastError {
-  return new HoldfastError('STORE_CONFLICT', `Cannot continue with ${database}: another attempt of this restore replaced it`, {
+  return errors.storeConflict(`Cannot continue with ${database}: another attempt of this restore replaced it`, {
     object: database,
     next: 'start the restore again',
   })
@@ -314,8 +308,7 @@ async function requireWorkerSpace(config: LogicalSourceConfig, manifest: Manifes
   const folder = config.scratchDir ?? tmpdir()
   const { bavail, bsize } = await statfs(folder)
   if (bavail * bsize < manifest.sizeBytes)
-    throw new HoldfastError(
-      'SPACE_SHORT',
+    throw errors.spaceShort(
       `Cannot restore: ${folder} on the worker has ${bavail * bsize} bytes free, and the dump needs up to ${manifest.sizeBytes}`,
       { object: folder },
     )

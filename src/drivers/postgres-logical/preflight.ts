@@ -1,6 +1,6 @@
 /** Read-only checks that a source can be dumped, and that the dump can be restored in full. */
 import { join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { DriverContext, PreflightResult } from '../driver.ts'
 import { checkCollations, checkExtensions } from '../../postgres/preflight.ts'
 import { type Client, withClient } from '../../postgres/client.ts'
@@ -53,14 +53,10 @@ export async function preflightDatabase(
 function requirePgDumpVersion(config: ResolvedLogicalConfig, dump: string, facts: DatabaseInfo): void {
   const server = Math.floor(facts.versionNumber / 10_000)
   if (parseMajorVersion(dump) >= server) return
-  throw new HoldfastError(
-    'VERSION_UNFIT',
-    `Cannot back up a server of version ${facts.version} with pg_dump ${dump} in ${config.binDir}: it is too old`,
-    {
-      object: config.binDir,
-      next: `remove binDir from the source: Holdfast then finds the programs of PostgreSQL ${server} itself`,
-    },
-  )
+  throw errors.versionUnfit(`Cannot back up a server of version ${facts.version} with pg_dump ${dump} in ${config.binDir}: it is too old`, {
+    object: config.binDir,
+    next: `remove binDir from the source: Holdfast then finds the programs of PostgreSQL ${server} itself`,
+  })
 }
 
 /**

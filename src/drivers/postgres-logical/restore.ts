@@ -1,7 +1,7 @@
 /** Restores a logical recovery point to a new, isolated PostgreSQL instance. */
 import { statfs } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import { orCancelled } from '../common/cancelled.ts'
@@ -174,9 +174,7 @@ async function requireSpace(dir: string, manifest: Manifest, share: number): Pro
   const database = readRecordedSource(manifest).database.bytes * share
   const need = Math.ceil(database * 1.1 + Math.min(database, WAL_MB * 1024 ** 2) + manifest.sizeBytes * share)
   if (bavail * bsize >= need) return
-  throw new HoldfastError(
-    'SPACE_SHORT',
-    `Cannot restore into ${dir}: it has ${bavail * bsize} bytes free, and the restore needs about ${need}`,
-    { object: dir },
-  )
+  throw errors.spaceShort(`Cannot restore into ${dir}: it has ${bavail * bsize} bytes free, and the restore needs about ${need}`, {
+    object: dir,
+  })
 }

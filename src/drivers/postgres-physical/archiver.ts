@@ -1,5 +1,5 @@
 /** Checks that a cluster archives its WAL, and forces a WAL switch to bring the archive up to date. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import type { DriverContext, HealthCheckResult, SourcePreflightCheck } from '../driver.ts'
 import { type Client, withClient } from '../../postgres/client.ts'
@@ -218,7 +218,7 @@ async function readArchiverStats(client: Client): Promise<ArchiverStats> {
 }
 
 function notArchivedError(wal: string, why: string, cause?: unknown): HoldfastError {
-  return new HoldfastError('ARCHIVE_UNHEALTHY', `the WAL segment ${wal} did not reach the archive: ${why}`, {
+  return errors.archiveUnhealthy(`the WAL segment ${wal} did not reach the archive: ${why}`, {
     object: wal,
     cause,
     next: 'read the log of PostgreSQL for the output of archive_command; run holdfast doctor',

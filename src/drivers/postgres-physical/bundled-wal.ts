@@ -7,7 +7,7 @@
 import { readdir } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import { DEFAULT_SEGMENT_BYTES, parseLsn, parseSegmentName, segmentNumberBefore, segmentName } from '../../core/wal.ts'
 import type { ArtifactSink, ArtifactSource } from '../driver.ts'
@@ -25,7 +25,7 @@ const WAL_ROLE = 'wal'
  */
 export function listSegmentsToRestorePoint(walStop: string, lsn: string, segmentBytes = DEFAULT_SEGMENT_BYTES): string[] {
   const stop = parseSegmentName(walStop, segmentBytes)
-  if (!stop) throw new HoldfastError('INTEGRITY', `"${walStop}" is not the name of a WAL segment`, { object: walStop })
+  if (!stop) throw errors.integrity(`"${walStop}" is not the name of a WAL segment`, { object: walStop })
   const count = Math.max(0, segmentNumberBefore(parseLsn(lsn), segmentBytes) - stop.number)
   return Array.from({ length: count }, (_, index) =>
     segmentName({ timeline: stop.timeline, number: stop.number + 1 + index }, segmentBytes),
@@ -69,13 +69,9 @@ export async function storeBundledWal(
     for (const wal of segments) {
       const file = join(dir, wal)
       if (!(await setup.engine.archiveGet(wal, file)))
-        throw new HoldfastError(
-          'ARCHIVE_UNHEALTHY',
-          `the archive of ${setup.engine.stanza} no longer has ${wal}, which was archived a moment ago`,
-          {
-            object: wal,
-          },
-        )
+        throw errors.archiveUnhealthy(`the archive of ${setup.engine.stanza} no longer has ${wal}, which was archived a moment ago`, {
+          object: wal,
+        })
       const cat = { program: 'cat', args: [file], user: resolvePostgresUser(setup.osUser), cwd: '/' }
       stored.push(await sink.store({ part: partOf(wal), role: WAL_ROLE, required: true, stages: [cat] }))
     }

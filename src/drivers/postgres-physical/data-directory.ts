@@ -4,7 +4,7 @@
  */
 import { lstat, readdir, stat } from 'node:fs/promises'
 import { dirname } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import { processesIn } from '../../process/find-processes.ts'
 import { readJson, removeDurably, writeDurably } from '../../repository/stores/durable-files.ts'
 import { findBinDir, readDataDirVersion } from '../../postgres/programs.ts'
@@ -97,7 +97,7 @@ export async function isRunning({ dataDir }: Pick<LiveCluster, 'dataDir'>): Prom
 export async function requireStopped(cluster: LiveCluster): Promise<void> {
   const [first] = await processesIn(cluster.dataDir)
   if (!first) return
-  throw new HoldfastError('SOURCE_LOCKED', `Cannot replace ${cluster.dataDir}: ${first.name} (pid ${first.pid}) uses it`, {
+  throw errors.sourceLocked(`Cannot replace ${cluster.dataDir}: ${first.name} (pid ${first.pid}) uses it`, {
     object: cluster.dataDir,
     retryable: false,
     next: 'stop the server, then start the restore with --no-safety-backup; or set service.stop and service.start of the source',
@@ -116,7 +116,7 @@ export async function isNonEmptyDirectory(path: string): Promise<boolean> {
 }
 
 function sourceUnfitError(object: string, message: string, next: string): HoldfastError {
-  return new HoldfastError('SOURCE_UNFIT', message, { object, next })
+  return errors.sourceUnfit(message, { object, next })
 }
 
 /** Record of a directory swap in progress. It is stored next to the data directory and survives a crash of the machine. */

@@ -5,7 +5,7 @@
  */
 import { rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { processesIn } from '../../process/find-processes.ts'
 import { renameDurably } from '../../repository/stores/durable-files.ts'
@@ -52,14 +52,10 @@ export async function swapDataDirectory(
   if (!(await hasInode(dataDir, inode))) {
     const kept = await prepareSwap(cluster, manifest, request, journal)
     if (!(await hasInode(stagedDataDir, inode)))
-      throw new HoldfastError(
-        'NOT_FOUND',
-        `Cannot put the restored cluster in place: ${stagedDataDir} is missing, or belongs to another attempt`,
-        {
-          object: stagedDataDir,
-          next: 'start the restore again',
-        },
-      )
+      throw errors.notFound(`Cannot put the restored cluster in place: ${stagedDataDir} is missing, or belongs to another attempt`, {
+        object: stagedDataDir,
+        next: 'start the restore again',
+      })
     context.onProgress({ phase: 'stop the server' })
     await request.requireCurrent?.()
     await stopServer(cluster, context.signal)
@@ -81,8 +77,7 @@ async function renameIntoPlace(dataDir: string, copy: string, kept: string): Pro
   const [first] = await processesIn(kept)
   if (first) {
     await renameDurably(kept, dataDir)
-    throw new HoldfastError(
-      'SOURCE_LOCKED',
+    throw errors.sourceLocked(
       `Cannot replace ${dataDir}: ${first.name} (pid ${first.pid}) was started on it after the server was stopped`,
       {
         object: dataDir,
@@ -133,8 +128,7 @@ async function prepareSwap(
   const { dataDir } = cluster
   if (!journal || !(await isNonEmptyDirectory(journal.kept))) await request.confirmed()
   else if (await isNonEmptyDirectory(dataDir))
-    throw new HoldfastError(
-      'STORE_CONFLICT',
+    throw errors.storeConflict(
       `Cannot replace ${dataDir}: another program created it again meanwhile; the old cluster is at ${journal.kept}`,
       { object: dataDir, next: 'stop the server that created it, move the folder away, and start the restore again' },
     )

@@ -2,7 +2,7 @@
 import type { Readable } from 'node:stream'
 import type { ArchiveExpiry } from '../../contract/results.ts'
 import type { PhysicalSourceConfig } from './config.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { PitrChoice, RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { VerificationCheck, Manifest } from '../../core/records.ts'
 import type {
@@ -115,7 +115,7 @@ export function createPostgresPhysical(config: PhysicalSourceConfig, connection:
     const kept = keepFulls ?? fulls
     if (fulls === 0) return
     if (!Number.isInteger(kept) || kept < 1) {
-      throw new HoldfastError('INPUT_INVALID', `keepFulls cannot be ${keepFulls}`, {
+      throw errors.inputInvalid(`keepFulls cannot be ${keepFulls}`, {
         object: 'keepFulls',
         next: 'keep the log of at least one full backup',
       })

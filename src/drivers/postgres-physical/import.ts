@@ -1,5 +1,5 @@
 /** Imports existing pgBackRest backups as recovery points. The backups stay in the pgBackRest repository and are not copied. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { BackupImporter, ArtifactSink, BackupOutput, DriverContext, ImportableBackup, ImportScanResult } from '../driver.ts'
 import { type PhysicalBackupSetup, buildBackupReference, storePassphrase } from './backup.ts'
 import type { EngineBackup, EngineInfo, PhysicalEngine } from './engine.ts'
@@ -12,7 +12,7 @@ export function createImporter(setup: ImportSetup): BackupImporter {
     async scan(_, from, known, own = known) {
       const otherStanza = from.find((name) => name !== engine.stanza)
       if (otherStanza !== undefined)
-        throw new HoldfastError('INPUT_INVALID', `Cannot import the stanza ${otherStanza}: this source has the stanza ${engine.stanza}`, {
+        throw errors.inputInvalid(`Cannot import the stanza ${otherStanza}: this source has the stanza ${engine.stanza}`, {
           object: otherStanza,
           next: `leave it out`,
         })
@@ -88,7 +88,7 @@ async function importBackup(
   const { backups, postgresVersion } = await engine.info()
   const backup = backups.find(({ label }) => label === origin)
   if (!backup)
-    throw new HoldfastError('NOT_FOUND', `the stanza ${engine.stanza} no longer has the backup ${origin}`, {
+    throw errors.notFound(`the stanza ${engine.stanza} no longer has the backup ${origin}`, {
       object: origin,
       next: 'switch off the retention of pgBackRest itself, then start the import again',
     })

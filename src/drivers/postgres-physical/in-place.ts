@@ -6,7 +6,7 @@
  */
 import { mkdir, readdir, readFile, stat } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { parseLsn, segmentName, segmentNumberAt } from '../../core/wal.ts'
@@ -60,7 +60,7 @@ export function createInPlaceRestore(setup: PhysicalInPlaceSetup): InPlaceRestor
       const cluster = setup.place
       const { standby } = await inspectDataDirectory(cluster)
       if (standby)
-        throw new HoldfastError('SOURCE_UNFIT', `Cannot restore ${cluster.dataDir} in place: it is a standby, and copies its primary`, {
+        throw errors.sourceUnfit(`Cannot restore ${cluster.dataDir} in place: it is a standby, and copies its primary`, {
           object: cluster.dataDir,
           next: 'restore the primary in place, then rebuild this standby',
         })
@@ -112,7 +112,7 @@ async function requireSameMajorVersion({ dataDir }: LiveCluster, { source, id, v
   const taken = versions['postgresql']
   if (live === undefined || taken === undefined || parseMajorVersion(live) === parseMajorVersion(taken)) return
   const of = `it is a backup of PostgreSQL ${parseMajorVersion(taken)}, and ${dataDir} is of PostgreSQL ${parseMajorVersion(live)}`
-  throw new HoldfastError('VERSION_UNFIT', `Cannot restore ${id} in place: ${of}`, {
+  throw errors.versionUnfit(`Cannot restore ${id} in place: ${of}`, {
     object: dataDir,
     next: `restore to a new instance, and copy back what you need: holdfast restore ${source} ${id}`,
   })
@@ -162,21 +162,17 @@ async function verifyStagedCluster(
   const found = await verifyPhysical(by, context, manifest, target, { depth: 'restore', checks })
   const failed = found.filter(({ ok }) => !ok)
   if (failed.length === 0) return
-  throw new HoldfastError(
-    'VERIFY_FAILED',
-    failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`).join('; '),
-    {
-      object: `${manifest.source}/${manifest.id}`,
-      next: `holdfast verify ${manifest.source} ${manifest.id} --depth full; if that fails, use another recovery point`,
-    },
-  )
+  throw errors.verifyFailed(failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`).join('; '), {
+    object: `${manifest.source}/${manifest.id}`,
+    next: `holdfast verify ${manifest.source} ${manifest.id} --depth full; if that fails, use another recovery point`,
+  })
 }
 
 /** Rejects backups with external tablespaces, because the replaced cluster's files occupy their locations. */
 async function rejectTablespaces(engine: PhysicalInPlaceSetup['engine'], manifest: Manifest): Promise<void> {
   const [first] = await engine.tablespaces(getPhysicalBackup(manifest).label)
   if (first === undefined) return
-  throw new HoldfastError('SOURCE_UNFIT', 'Cannot restore in place: the cluster has tablespaces outside its data directory', {
+  throw errors.sourceUnfit('Cannot restore in place: the cluster has tablespaces outside its data directory', {
     object: `tablespace ${basename(first)}`,
     next: 'restore to a new instance, or stop the server and restore by hand with pgbackrest restore --tablespace-map-all',
   })

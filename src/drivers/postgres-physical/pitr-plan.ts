@@ -1,5 +1,5 @@
 /** Plans point-in-time recovery: describes base backups, computes the recoverable windows and selects the base backup for a target. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { choosePitrBase, computePitrWindows, type PitrBase, type PitrChoice, type RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { EngineBackupReference, Manifest } from '../../core/records.ts'
 import { parseSegmentTimeline, type WalArchiveListing } from '../../core/wal.ts'
@@ -27,7 +27,7 @@ export interface PhysicalBackup {
 export function getPhysicalBackup({ id, reference, consistency }: Manifest): PhysicalBackup {
   const found = reference ?? (consistency['backup'] as PhysicalBackup | undefined)
   if (found) return found
-  throw new HoldfastError('INTEGRITY', `the manifest of ${id} has no physical backup`, { object: id })
+  throw errors.integrity(`the manifest of ${id} has no physical backup`, { object: id })
 }
 
 /**
@@ -36,7 +36,7 @@ export function getPhysicalBackup({ id, reference, consistency }: Manifest): Phy
  */
 export function getBackupReference({ id, reference }: Manifest): EngineBackupReference {
   if (reference) return reference
-  throw new HoldfastError('INTEGRITY', `the manifest of ${id} names no physical backup`, { object: id })
+  throw errors.integrity(`the manifest of ${id} names no physical backup`, { object: id })
 }
 
 /** Converts a manifest to a base backup for the point-in-time planner. */
@@ -153,7 +153,7 @@ export function selectBaseAcrossSystems(
 
 function rejectSequenceTarget(target: ReplayStopTarget): void {
   if (target.sequence !== undefined)
-    throw new HoldfastError('INPUT_INVALID', 'a physical source knows no sequence of events: it stops at a time, lsn, xid or name', {
+    throw errors.inputInvalid('a physical source knows no sequence of events: it stops at a time, lsn, xid or name', {
       object: 'sequence',
       next: 'give the time, or a source of driver postgres-events',
     })

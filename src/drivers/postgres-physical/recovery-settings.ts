@@ -4,7 +4,7 @@
  */
 import { chmod, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import type { ReplayStopTarget } from '../driver.ts'
 import { changeOwner, resolvePostgresUser } from '../../postgres/instance.ts'
@@ -33,7 +33,7 @@ function targetSettings(stop: RecoveryStop): Record<string, string> {
   if (stop.xid !== undefined) return { recovery_target_xid: stop.xid }
   if (stop.name !== undefined) return { recovery_target_name: stop.name }
   if (stop.latest) return {}
-  throw new HoldfastError('INPUT_INVALID', 'the target has no time, lsn, xid, name or latest', { object: 'target' })
+  throw errors.inputInvalid('the target has no time, lsn, xid, name or latest', { object: 'target' })
 }
 
 /**

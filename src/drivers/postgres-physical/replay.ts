@@ -3,7 +3,7 @@
  * its target.
  */
 import { open } from 'node:fs/promises'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import type { Progress } from '../driver.ts'
 import { withClient } from '../../postgres/client.ts'
@@ -162,21 +162,21 @@ export function replayFailure(log: ReplayLog, object: string, cause?: unknown): 
     isDataAtFault,
   }
   if (log.beforeConsistency)
-    return new HoldfastError('TARGET_OUT_OF_RANGE', 'the target is before the end of the backup that replay began with', {
+    return errors.targetOutOfRange('the target is before the end of the backup that replay began with', {
       object,
       details,
       cause,
       next: 'begin with an earlier recovery point',
     })
   if (log.endedEarly) {
-    return new HoldfastError('TARGET_NOT_REACHED', `the archived WAL ends before the target: ${where}`, {
+    return errors.targetNotReached(`the archived WAL ends before the target: ${where}`, {
       object,
       details,
       cause,
       next: `choose an earlier target, or "latest": for a time after ${log.lastCommit ?? 'the last commit'} it gives the same state if nothing was committed since`,
     })
   }
-  return new HoldfastError('INTEGRITY', `the copy ended while it replayed: ${where}: ${log.complaints.at(-1) ?? 'its log says nothing'}`, {
+  return errors.integrity(`the copy ended while it replayed: ${where}: ${log.complaints.at(-1) ?? 'its log says nothing'}`, {
     object,
     details,
     cause,

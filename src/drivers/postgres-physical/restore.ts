@@ -1,7 +1,7 @@
 /** Restores a physical backup to an isolated instance and replays WAL up to the target. */
 import { copyFile, stat, statfs, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import { choosePitrBase, describeTarget, parseRecoveryTarget } from '../../core/pitr-plan.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
@@ -209,7 +209,7 @@ export async function planReplay(
 async function requireSameBackup(engine: RestoreEngine, { label, manifestDigest }: PhysicalBackup): Promise<void> {
   const found = await engine.manifestDigest(label)
   if (found === manifestDigest) return
-  throw new HoldfastError('INTEGRITY', `the engine's manifest of ${label} is not the one that was recorded`, {
+  throw errors.integrity(`the engine's manifest of ${label} is not the one that was recorded`, {
     object: label,
     details: { expected: manifestDigest, found },
   })
@@ -269,7 +269,7 @@ async function replay(
     requiredSettings = { ...requiredSettings, ...outcome.raised }
     await stopInstance({ dataDir })
   }
-  throw new HoldfastError('SOURCE_UNFIT', `the source raised its limits more than ${MAX_SETTING_RESTARTS} times before the target`, {
+  throw errors.sourceUnfit(`the source raised its limits more than ${MAX_SETTING_RESTARTS} times before the target`, {
     object: dataDir,
     details: requiredSettings,
     next: 'begin with a later recovery point',
@@ -304,17 +304,16 @@ function requireTargetReached(
     (to.lsn !== undefined && parseLsn(stopped.lsn) > parseLsn(to.lsn)) ||
     (to.xid !== undefined && stopped.paused && stopped.xid !== undefined && stopped.xid !== String(BigInt(to.xid) & 0xffff_ffffn))
   if (past) {
-    throw new HoldfastError(
-      'TARGET_NOT_REACHED',
-      `replay went past ${describeTarget(to)}: it stopped ${stopped.reason}, at ${stopped.lsn}`,
-      { object: describeTarget(to), details: { stopped } },
-    )
+    throw errors.targetNotReached(`replay went past ${describeTarget(to)}: it stopped ${stopped.reason}, at ${stopped.lsn}`, {
+      object: describeTarget(to),
+      details: { stopped },
+    })
   }
   if (!to.latest) return
   // PostgreSQL treats a network failure of `restore_command` as the end of the archive.
   const newest = newestSegment(archive, timeline)
   if (newest && lastReplayed(stopped.reason) < newest) {
-    throw new HoldfastError('TARGET_NOT_REACHED', `replay ended ${stopped.reason}, before the end of the archive: ${newest}`, {
+    throw errors.targetNotReached(`replay ended ${stopped.reason}, before the end of the archive: ${newest}`, {
       object: newest,
       retryable: true,
       details: { stopped },
@@ -349,7 +348,7 @@ export async function requireSpace(dir: string, bytes: number, alternative = 'ch
   const found = await statNearestFileSystem(dir)
   const free = found.bavail * found.bsize
   if (free >= needed) return
-  throw new HoldfastError('SPACE_SHORT', `${dir} has ${formatMiB(free)} free and the restore needs ${formatMiB(needed)}`, {
+  throw errors.spaceShort(`${dir} has ${formatMiB(free)} free and the restore needs ${formatMiB(needed)}`, {
     object: dir,
     next: `free ${formatMiB(needed - free)} there, or ${alternative}`,
     details: { free, needed },

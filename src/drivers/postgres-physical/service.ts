@@ -1,6 +1,6 @@
 /** Stops and starts the live server with the source's `service` commands, and waits until it accepts writes. */
 import { join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { signalAll } from '../../process/find-processes.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
@@ -82,7 +82,7 @@ export async function startServer(cluster: LiveCluster, systemId: string | undef
       if (!ended || !running || startingUp) lastRecoveringAt = Date.now()
       else if (!mayPass || Date.now() - lastRecoveringAt > CONNECT_RETRY_MS) return { unseen: why }
       if (Date.now() - lastSeenRunningAt < PROCESS_START_TIMEOUT_MS) return false
-      throw new HoldfastError('PROCESS_FAILED', `Cannot start PostgreSQL on ${cluster.dataDir}: ${startError ?? why}`, {
+      throw errors.processFailed(`Cannot start PostgreSQL on ${cluster.dataDir}: ${startError ?? why}`, {
         object: cluster.dataDir,
         next: 'read the log of PostgreSQL. The restore tries again, and finally puts the old cluster back, unless the new one has finished its recovery',
       })

@@ -1,7 +1,7 @@
 /** Backs up Qdrant: stores the snapshots in the repository, exports the points and builds the inventory for verification. */
 import { Readable } from 'node:stream'
 import { createOmissions, type OmissionCollector, VANISHED } from '../../core/omissions.ts'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { sumFacts } from '../common/manifest.ts'
 import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
@@ -80,7 +80,7 @@ async function readAttemptNotes(server: QdrantServer, { id, snapshot }: BackupRe
   const { notes, attempt } = snapshot ?? {}
   const written = typeof notes === 'string' ? await readNotes(server, notes) : undefined
   if (!written)
-    throw new HoldfastError('NOT_FOUND', `Cannot upload ${id}: its snapshots are no longer on ${server.url}`, {
+    throw errors.notFound(`Cannot upload ${id}: its snapshots are no longer on ${server.url}`, {
       object: id,
       next: 'start the backup again',
     })
@@ -141,7 +141,7 @@ function describeLimitedVerification({ config }: QdrantContext, { collection, co
 async function storeSnapshot({ nodes, sink, context }: BackupState, note: SnapshotNote, several: boolean): Promise<Artifact> {
   const { collection, made, peer, shards } = note
   const node = nodes.find(({ url }) => url === note.node)
-  if (!node || !made) throw new HoldfastError('SOURCE_UNFIT', `${note.node} is no longer a node of the source`, { object: note.node })
+  if (!node || !made) throw errors.sourceUnfit(`${note.node} is no longer a node of the source`, { object: note.node })
   context.onProgress({ phase: `snapshot of ${collection}`, totalBytes: made.size })
   const stream = await downloadSnapshot(node, collection, made)
   const artifact = await sink.storeStream({

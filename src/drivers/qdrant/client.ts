@@ -3,7 +3,7 @@ import { readFile } from 'node:fs/promises'
 import { QdrantClient } from '@qdrant/js-client-rest'
 import { Agent } from 'undici'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { watchRequest, type WatchedResource } from '../../process/watchdog.ts'
 import type { QdrantSourceConfig } from './config.ts'
 
@@ -75,7 +75,7 @@ export async function withServer<T>(
       const watched = setting === 'snapshot' ? createSnapshotProbe({ url: `${url}:${port}${prefix}`, dispatcher, timeouts }) : {}
       const { data } = await watchRequest({ label: `Qdrant at ${endpoint.url}`, ...watched }, request(api, init))
       if (data?.result === undefined)
-        throw new HoldfastError('SOURCE_UNFIT', `${endpoint.url}: ${what}: the answer has no result`, { object: endpoint.url })
+        throw errors.sourceUnfit(`${endpoint.url}: ${what}: the answer has no result`, { object: endpoint.url })
       return data.result
     } catch (error) {
       throw toRequestError(error, requestInfo)
@@ -111,10 +111,7 @@ function parseAddress(text: string): { url: string; port: number; prefix: string
 
 async function readCaFile(file: string): Promise<Buffer> {
   return readFile(file).catch((error: NodeJS.ErrnoException) => {
-    throw new HoldfastError('SECRET_MISSING', `Cannot read tls.caFile ${file}: ${error.code}`, {
-      object: file,
-      next: "let the worker's user read it",
-    })
+    throw errors.secretMissing(`Cannot read tls.caFile ${file}: ${error.code}`, { object: file, next: "let the worker's user read it" })
   })
 }
 
@@ -123,18 +120,17 @@ export function createHttpError(url: string, what: string, status: number, serve
   const message = `${url}: ${what}: ${serverMessage || `status ${status}`}`
   const about = { object: url, details: { status } }
   if (status === 401)
-    return new HoldfastError('SOURCE_UNREACHABLE', `${url} rejects the API key: ${serverMessage}`, {
+    return errors.sourceUnreachable(`${url} rejects the API key: ${serverMessage}`, {
       ...about,
       retryable: false,
       next: 'check apiKey and scratch.apiKey of the source',
     })
-  if (status === 403)
-    return new HoldfastError('SOURCE_UNFIT', message, { ...about, next: 'use a key that may manage collections and snapshots' })
-  if (status === 404) return new HoldfastError('NOT_FOUND', message, { ...about, next: 'check that the collection still exists' })
-  if (/no space left|not enough.*space/i.test(serverMessage)) return new HoldfastError('SPACE_SHORT', message, about)
+  if (status === 403) return errors.sourceUnfit(message, { ...about, next: 'use a key that may manage collections and snapshots' })
+  if (status === 404) return errors.notFound(message, { ...about, next: 'check that the collection still exists' })
+  if (/no space left|not enough.*space/i.test(serverMessage)) return errors.spaceShort(message, about)
   // Retryable: rate limits, timeouts, and errors of the server or a proxy.
-  if (status === 429 || status === 408 || status >= 500) return new HoldfastError('SOURCE_UNREACHABLE', message, about)
-  return new HoldfastError('SOURCE_UNFIT', message, { ...about, next: 'read the answer of the server in the message; its log has more' })
+  if (status === 429 || status === 408 || status >= 500) return errors.sourceUnreachable(message, about)
+  return errors.sourceUnfit(message, { ...about, next: 'read the answer of the server in the message; its log has more' })
 }
 
 export const isStatus = (error: unknown, status: number): boolean => error instanceof HoldfastError && error.details['status'] === status
@@ -162,10 +158,10 @@ export interface QdrantRequestInfo {
 
 /** Converts any error thrown by a request to a `HoldfastError`. */
 export function toRequestError(error: unknown, { url, what, signal, timeout }: QdrantRequestInfo): unknown {
-  if (signal?.aborted) return new HoldfastError('CANCELLED', `${what} was cancelled`, { object: url, cause: error })
+  if (signal?.aborted) return errors.cancelled(`${what} was cancelled`, { object: url, cause: error })
   if (error instanceof HoldfastError) return error
   if (timeout?.signal.aborted)
-    return new HoldfastError('SOURCE_UNREACHABLE', `${url} did not answer within ${timeout.ms / 1000} s: ${what}`, {
+    return errors.sourceUnreachable(`${url} did not answer within ${timeout.ms / 1000} s: ${what}`, {
       object: url,
       cause: error,
       next: `check the load of the server; if it only needs more time, raise timeouts.${timeout.setting} of the source`,
@@ -173,15 +169,11 @@ export function toRequestError(error: unknown, { url, what, signal, timeout }: Q
   const { status, data } = error as { status?: unknown; data?: unknown }
   if (typeof status === 'number') return createHttpError(url, what, status, extractErrorMessage(data))
   const cause = (error as { cause?: unknown }).cause
-  return new HoldfastError(
-    'SOURCE_UNREACHABLE',
-    `Cannot connect to ${url}: ${what}: ${messageOf(cause instanceof Error ? cause : error)}`,
-    {
-      object: url,
-      cause: error,
-      next: 'check that the server runs, and that this worker can reach it',
-    },
-  )
+  return errors.sourceUnreachable(`Cannot connect to ${url}: ${what}: ${messageOf(cause instanceof Error ? cause : error)}`, {
+    object: url,
+    cause: error,
+    next: 'check that the server runs, and that this worker can reach it',
+  })
 }
 
 export interface QdrantContext {

@@ -1,5 +1,5 @@
 /** Restore in place for Qdrant: identifies the live server, checks the preconditions and commits the staged collections. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { type ConfirmationPrompt, requireConfirmed } from '../common/confirm.ts'
@@ -98,7 +98,7 @@ function requireSameServer(fingerprint: string, confirm: string): void {
   const [host, peers] = fingerprint.split('/')
   const [wantedHost, wantedPeers] = confirm.split('/')
   if (host === wantedHost && (peers === wantedPeers || wantedPeers === '-')) return
-  throw new HoldfastError('CONFIRM_MISMATCH', `The confirmation ${confirm} is wrong: this server has the fingerprint ${fingerprint}`, {
+  throw errors.confirmMismatch(`The confirmation ${confirm} is wrong: this server has the fingerprint ${fingerprint}`, {
     object: fingerprint,
     details: { fingerprint },
   })
@@ -108,7 +108,7 @@ function requireValidOptions(manifest: Manifest, choice: DriverRestoreOptions): 
   const wanted = selectCollectionsToRestore(manifest, choice)
   if (isExportRestore(choice)) for (const collection of wanted) requireArtifact(manifest, collection, 'export')
   if (choice.into === undefined || !choice.into.startsWith('holdfast_')) return
-  throw new HoldfastError('INPUT_INVALID', `Cannot restore into ${choice.into}: Holdfast uses such names for temporary collections`, {
+  throw errors.inputInvalid(`Cannot restore into ${choice.into}: Holdfast uses such names for temporary collections`, {
     object: 'into',
     next: 'choose another name',
   })
@@ -125,24 +125,17 @@ async function requireCompatibleTarget(
   const name = into ?? collection
   const existing = await findCollection(first, name)
   if (existing && (into !== undefined || mode === 'empty'))
-    throw new HoldfastError('SOURCE_UNFIT', `Cannot restore into ${name}: the server already has a collection of that name`, {
+    throw errors.sourceUnfit(`Cannot restore into ${name}: the server already has a collection of that name`, {
       object: name,
       next: into === undefined ? 'leave --mode out to replace it' : 'choose another name',
     })
   if ((await listUserAliases(first)).some(({ alias_name }) => alias_name === name))
-    throw new HoldfastError('SOURCE_UNFIT', `Cannot restore into ${name}: it is now an alias`, {
-      object: name,
-      next: 'choose another name with --into',
-    })
+    throw errors.sourceUnfit(`Cannot restore into ${name}: it is now an alias`, { object: name, next: 'choose another name with --into' })
   if (existing && digestSettings(existing).shape !== manifest.inventory?.[collectionInventoryKey(collection)]?.['shape'])
-    throw new HoldfastError(
-      'SOURCE_UNFIT',
-      `Cannot restore ${collection}: its vectors or its number of shards changed since ${manifest.id}`,
-      {
-        object: collection,
-        next: 'choose another name with --into, or delete the collection first',
-      },
-    )
+    throw errors.sourceUnfit(`Cannot restore ${collection}: its vectors or its number of shards changed since ${manifest.id}`, {
+      object: collection,
+      next: 'choose another name with --into, or delete the collection first',
+    })
   if (!isExportRestore(choice))
     await requireSameShardPlacement(nodes, manifest, collection, collections.includes(collection) && into === undefined)
 }
@@ -160,14 +153,10 @@ async function requireSameShardPlacement(nodes: QdrantNodes, manifest: Manifest,
     ),
   )
   if (fits && snapshots.length === nodes.length) return
-  throw new HoldfastError(
-    'SOURCE_UNFIT',
-    `Cannot restore the snapshot of ${collection}: its shards have moved to other nodes since ${manifest.id}`,
-    {
-      object: collection,
-      next: 'restore its export instead: --mode upsert',
-    },
-  )
+  throw errors.sourceUnfit(`Cannot restore the snapshot of ${collection}: its shards have moved to other nodes since ${manifest.id}`, {
+    object: collection,
+    next: 'restore its export instead: --mode upsert',
+  })
 }
 
 interface CommitState {
@@ -190,7 +179,7 @@ async function commitCollections(
   stagedId: string | undefined,
   given: LiveFilling | undefined,
 ): Promise<InPlaceCommitResult> {
-  if (!given) throw new HoldfastError('INPUT_INVALID', 'Cannot finish the restore: it needs the repository', { object: manifest.id })
+  if (!given) throw errors.inputInvalid('Cannot finish the restore: it needs the repository', { object: manifest.id })
   const plan = decodePlan(stagedId)
   const swapping: CommitState = {
     work,
@@ -231,7 +220,7 @@ async function overwriteCollection(swapping: CommitState, planned: CollectionPla
       async last() {
         // A stale attempt must not overwrite data written since another attempt finished the restore.
         if (await isStillStaged()) return
-        throw new HoldfastError('CANCELLED', `another attempt has already restored ${final}`, { object: final })
+        throw errors.cancelled(`another attempt has already restored ${final}`, { object: final })
       },
     })
   }
@@ -281,13 +270,9 @@ async function switchAliases(server: QdrantServer, plan: readonly CollectionPlan
   const changes = wanted.filter(({ alias_name, collection_name }) => now.get(alias_name) !== collection_name)
   const gone = changes.find(({ collection_name }) => !names.includes(collection_name))
   if (gone)
-    throw new HoldfastError(
-      'NOT_FOUND',
+    throw errors.notFound(
       `Cannot switch ${gone.alias_name} to the restored collection: ${gone.collection_name} is missing, or belongs to another attempt`,
-      {
-        object: gone.collection_name,
-        next: 'start the restore again',
-      },
+      { object: gone.collection_name, next: 'start the restore again' },
     )
   await changeAliases(
     server,
@@ -299,8 +284,7 @@ async function switchAliases(server: QdrantServer, plan: readonly CollectionPlan
   const after = new Map((await listUserAliases(server)).map(({ alias_name, collection_name }) => [alias_name, collection_name]))
   const wrong = wanted.find(({ alias_name, collection_name }) => after.get(alias_name) !== collection_name)
   if (wrong)
-    throw new HoldfastError(
-      'VERIFY_FAILED',
+    throw errors.verifyFailed(
       `Qdrant accepted the alias change, but ${wrong.alias_name} points to ${after.get(wrong.alias_name) ?? 'nothing'} instead of ${wrong.collection_name}`,
       { object: wrong.alias_name, retryable: true, next: 'stop other programs that change aliases, then start the restore again' },
     )

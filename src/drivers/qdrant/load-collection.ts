@@ -1,6 +1,6 @@
 /** Loads a collection from its snapshots, which need a compatible server version, or from its export, which any version accepts. */
 import type { Schemas } from '@qdrant/js-client-rest'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import type { ArtifactSource, DriverContext } from '../driver.ts'
 import { type CollectionAlias, type CollectionInfo, findCollection } from './collections.ts'
@@ -97,7 +97,7 @@ async function createCollectionFromConfig(
 ): Promise<void> {
   const { params, hnsw_config, optimizer_config, wal_config, quantization_config, ...rest } = config
   if (params.sharding_method === 'custom')
-    throw new HoldfastError('INPUT_INVALID', `Cannot restore ${collection_name} from its export: it has named shards`, {
+    throw errors.inputInvalid(`Cannot restore ${collection_name} from its export: it has named shards`, {
       object: collection_name,
       next: 'restore its snapshot: leave --mode out',
     })
@@ -198,8 +198,7 @@ export function requireCompatibleVersion(manifest: Manifest, server: string, url
 }
 
 const versionError = (manifest: Manifest, server: string, url: string) =>
-  new HoldfastError(
-    'VERSION_UNFIT',
+  errors.versionUnfit(
     `Cannot restore ${manifest.id} to ${url}: its snapshots are from Qdrant ${getBackupVersion(manifest)}, and the server is ${server}`,
     {
       object: url,

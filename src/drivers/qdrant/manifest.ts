@@ -1,5 +1,5 @@
 /** Defines the artifacts and inventory entries in the manifest of a Qdrant recovery point. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
 import type { DriverRestoreOptions } from '../driver.ts'
 import type { CollectionAlias, CollectionInfo } from './collections.ts'
@@ -34,7 +34,7 @@ export const findArtifacts = ({ artifacts }: Manifest, collection: string, role:
 export function requireArtifact(manifest: Manifest, collection: string, role: QdrantArtifactRole): Artifact {
   const [found] = findArtifacts(manifest, collection, role)
   if (found) return found
-  throw new HoldfastError('NOT_FOUND', `${manifest.source}/${manifest.id} has no ${role} of ${collection}`, {
+  throw errors.notFound(`${manifest.source}/${manifest.id} has no ${role} of ${collection}`, {
     object: collection,
     next:
       role === 'export'
@@ -46,7 +46,7 @@ export function requireArtifact(manifest: Manifest, collection: string, role: Qd
 /** Returns an artifact's original size in bytes, which an upload needs for its `content-length` header. */
 export function requirePlainBytes({ plainBytes, key }: Artifact): number {
   if (plainBytes !== undefined) return plainBytes
-  throw new HoldfastError('INTEGRITY', `the manifest does not say how large ${key} is`, { object: key })
+  throw errors.integrity(`the manifest does not say how large ${key} is`, { object: key })
 }
 
 /**
@@ -57,13 +57,10 @@ export function selectCollectionsToRestore(manifest: Manifest, { parts, into }: 
   const known = listStoredCollections(manifest)
   const unknown = parts?.find((part) => !known.includes(part))
   if (unknown !== undefined)
-    throw new HoldfastError('INPUT_INVALID', `${manifest.id} has no collection ${unknown}`, {
-      object: unknown,
-      next: `choose from ${known.join(', ')}`,
-    })
+    throw errors.inputInvalid(`${manifest.id} has no collection ${unknown}`, { object: unknown, next: `choose from ${known.join(', ')}` })
   const wanted = parts ? known.filter((name) => parts.includes(name)) : known
   if (into !== undefined && wanted.length !== 1)
-    throw new HoldfastError('INPUT_INVALID', '--into needs exactly one collection', { object: into, next: 'choose one with --part' })
+    throw errors.inputInvalid('--into needs exactly one collection', { object: into, next: 'choose one with --part' })
   return wanted
 }
 

@@ -2,7 +2,7 @@
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { blake3 } from '@napi-rs/blake-hash'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { orCancelled } from '../common/cancelled.ts'
@@ -37,7 +37,7 @@ export async function restoreScratch(
   { dir, promote = false, choice = {} }: QdrantRestoreOptions,
 ): Promise<RestoreOutput> {
   if (choice.into !== undefined)
-    throw new HoldfastError('INPUT_INVALID', '--into needs --in-place: it names a new collection on the live server', {
+    throw errors.inputInvalid('--into needs --in-place: it names a new collection on the live server', {
       object: 'into',
       next: 'add --in-place, or leave --into out',
     })
@@ -103,7 +103,7 @@ async function restoreCollection(
           async last() {
             // A stale attempt must not recreate a collection that a later attempt has removed.
             if (await readScratch(dir)) return
-            throw new HoldfastError('CANCELLED', `the restore into ${dir} was cancelled`, { object: dir })
+            throw errors.cancelled(`the restore into ${dir} was cancelled`, { object: dir })
           },
         })
   await fill.catch(async (error: unknown) => {
@@ -126,7 +126,7 @@ function requireStandaloneScratch(
 ): void {
   const several = (config.nodes?.length ?? 1) > 1 || wanted.some((collection) => findArtifacts(manifest, collection, 'snapshot').length > 1)
   if (!several || from === 'export' || config.scratch.url !== undefined) return
-  throw new HoldfastError('SOURCE_UNFIT', 'Cannot restore snapshots of a cluster to a new instance', {
+  throw errors.sourceUnfit('Cannot restore snapshots of a cluster to a new instance', {
     object: 'scratch.url',
     next: 'set scratch.url of the source to a Qdrant server without a cluster, or restore the export: --mode upsert',
   })

@@ -9,7 +9,7 @@ import { type IncomingMessage, request as httpRequest } from 'node:http'
 import { request as httpsRequest } from 'node:https'
 import { Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import { watchRequest } from '../../process/watchdog.ts'
 import type { SnapshotDescription } from './collections.ts'
 import { createHttpError, createSnapshotProbe, extractErrorMessage, type QdrantServer, toRequestError } from './client.ts'
@@ -48,8 +48,7 @@ async function* verifyDownload(
   }
   const checksum = hash.digest('hex')
   if (size === expected.size && checksum === (expected.checksum ?? checksum)) return
-  throw new HoldfastError(
-    'INTEGRITY',
+  throw errors.integrity(
     `${requestInfo.what} arrived damaged: ${size} bytes with SHA-256 ${checksum}; Qdrant reported ${expected.size} bytes with ${expected.checksum ?? 'no checksum'}`,
     {
       object: requestInfo.url,
@@ -97,7 +96,7 @@ export async function uploadSnapshot(
   // The idle timeout is `timeouts.snapshot`, because the server sends nothing while it recovers the collection.
   sending.setTimeout(server.timeouts.snapshot, () =>
     sending.destroy(
-      new HoldfastError('SOURCE_UNREACHABLE', `${server.url} sent nothing for ${server.timeouts.snapshot / 1000} s: ${what}`, {
+      errors.sourceUnreachable(`${server.url} sent nothing for ${server.timeouts.snapshot / 1000} s: ${what}`, {
         object: server.url,
         next: 'if the server only needs more time, raise timeouts.snapshot of the source',
       }),
@@ -154,8 +153,5 @@ function requireRecovered(server: QdrantServer, what: string, { status, text }: 
   if (status === 200) return
   const serverMessage = extractErrorMessage(text)
   if (!DAMAGED.test(serverMessage)) throw createHttpError(server.url, what, status, serverMessage)
-  throw new HoldfastError('INTEGRITY', `${server.url} reports that the snapshot is damaged: ${serverMessage}`, {
-    object: what,
-    details: { status },
-  })
+  throw errors.integrity(`${server.url} reports that the snapshot is damaged: ${serverMessage}`, { object: what, details: { status } })
 }

@@ -1,6 +1,6 @@
 /** Creates and removes the server-side snapshots of a backup, recording each request in the backup notes first. */
 import { setTimeout as pause } from 'node:timers/promises'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import { parsePointId } from '../../core/ids.ts'
 import { excludedBy, VANISHED } from '../../core/omissions.ts'
 import type { BackupRequest, DriverContext, SnapshotHandle } from '../driver.ts'
@@ -144,7 +144,7 @@ function isRefusal(error: unknown): boolean {
 
 async function requestSnapshot(node: QdrantServer, collection_name: string): Promise<SnapshotDescription> {
   if (node.signal?.aborted)
-    throw new HoldfastError('CANCELLED', `the snapshot of ${collection_name} was cancelled before it began`, {
+    throw errors.cancelled(`the snapshot of ${collection_name} was cancelled before it began`, {
       object: collection_name,
       details: { sent: false },
     })
@@ -161,14 +161,10 @@ export async function removeSnapshots(work: QdrantContext, context: DriverContex
   await withNodes(work, context.signal, async (nodes) => {
     const pending = await removeNotedSnapshots(nodes, notesCollectionName(work.source, id))
     if (pending.length === 0) return
-    throw new HoldfastError(
-      'PROCESS_TIMEOUT',
-      `the server may still be making a snapshot of ${pending.join(', ')} for an attempt that was killed`,
-      {
-        object: notesCollectionName(work.source, id),
-        next: 'nothing: the next backup removes the snapshot',
-      },
-    )
+    throw errors.processTimeout(`the server may still be making a snapshot of ${pending.join(', ')} for an attempt that was killed`, {
+      object: notesCollectionName(work.source, id),
+      next: 'nothing: the next backup removes the snapshot',
+    })
   })
 }
 
@@ -244,17 +240,13 @@ async function waitForUnrecordedSnapshots(
 }
 
 const unknownNodeError = (node: string, collection: string, notes: string) =>
-  new HoldfastError(
-    'SOURCE_UNFIT',
-    `Cannot remove a snapshot of ${collection}: it is on ${node}, which is no longer a node of the source`,
-    {
-      object: notes,
-      next: `delete it there by hand, then delete the collection ${notes}`,
-    },
-  )
+  errors.sourceUnfit(`Cannot remove a snapshot of ${collection}: it is on ${node}, which is no longer a node of the source`, {
+    object: notes,
+    next: `delete it there by hand, then delete the collection ${notes}`,
+  })
 
 const ambiguousSnapshotsError = (names: readonly string[]) =>
-  new HoldfastError('SOURCE_UNFIT', `Cannot tell which of these snapshots a killed backup left behind: ${names.join(', ')}`, {
+  errors.sourceUnfit(`Cannot tell which of these snapshots a killed backup left behind: ${names.join(', ')}`, {
     object: names[0],
     next: 'delete those that nobody needs: DELETE /collections/<collection>/snapshots/<name>',
   })

@@ -1,5 +1,5 @@
 /** Stages a restore in place: plans each collection, restores it under another name on the live server and verifies it. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { DriverRestoreOptions } from '../driver.ts'
 import {
@@ -80,7 +80,7 @@ async function requireUnusedNames(server: QdrantServer, plan: readonly Collectio
     .flatMap(({ aside, aliases }) => [...(aside === undefined ? [] : [aside]), ...aliases])
     .find((name) => names.includes(name))
   if (taken === undefined) return
-  throw new HoldfastError('SOURCE_UNFIT', `Cannot restore: the server already has a collection ${taken}`, {
+  throw errors.sourceUnfit(`Cannot restore: the server already has a collection ${taken}`, {
     object: taken,
     next: 'choose another name with --into, or delete the collection first',
   })
@@ -118,7 +118,7 @@ async function stageCollection(
   })
   const failed = checks.filter(({ ok }) => !ok)
   if (failed.length === 0) return
-  throw new HoldfastError('VERIFY_FAILED', failed.map((one) => `${one.name}: expected ${one.expected}, found ${one.actual}`).join('; '), {
+  throw errors.verifyFailed(failed.map((one) => `${one.name}: expected ${one.expected}, found ${one.actual}`).join('; '), {
     object: `${manifest.source}/${manifest.id}`,
     next: `nothing was replaced; check the recovery point: holdfast verify ${manifest.source} ${manifest.id}`,
   })
@@ -230,5 +230,5 @@ const encodePlan = (plan: readonly CollectionPlan[]): string => JSON.stringify(p
 
 export function decodePlan(stagedId: string | undefined): CollectionPlan[] {
   if (stagedId !== undefined) return JSON.parse(stagedId) as CollectionPlan[]
-  throw new HoldfastError('INPUT_INVALID', 'Cannot finish the restore: no collection was restored', { object: 'oid' })
+  throw errors.inputInvalid('Cannot finish the restore: no collection was restored', { object: 'oid' })
 }

@@ -2,7 +2,7 @@
 import { createHash } from 'node:crypto'
 import { isAbsolute, join, relative } from 'node:path'
 import { z } from 'zod'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { readPart } from '../common/manifest.ts'
@@ -77,15 +77,11 @@ export function parseListing(text: string): ListedNodeFile[] {
   }))
   const odd = found.find(({ sha256, bytes: size }) => !/^[0-9a-f]{64}$/.test(sha256) || size < 0)
   if (odd || found.length !== bytes.size)
-    throw new HoldfastError(
-      'SOURCE_UNFIT',
-      `a file changed while its folder was listed, or has a line break in its name: ${odd?.name ?? 'unknown'}`,
-      {
-        object: odd?.name ?? '',
-        next: 'start it again',
-        retryable: true,
-      },
-    )
+    throw errors.sourceUnfit(`a file changed while its folder was listed, or has a line break in its name: ${odd?.name ?? 'unknown'}`, {
+      object: odd?.name ?? '',
+      next: 'start it again',
+      retryable: true,
+    })
   return found.sort((a, b) => (a.name < b.name ? -1 : 1))
 }
 

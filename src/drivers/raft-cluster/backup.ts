@@ -1,7 +1,7 @@
 /** Uploads a staged snapshot together with the cluster metadata and the configuration of every node. */
 import { join } from 'node:path'
 import { createOmissions } from '../../core/omissions.ts'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Omission, Artifact, Inventory } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import {
@@ -50,10 +50,7 @@ export async function uploadBackup(
   const stage = await findStagedSnapshot(origin, id, signal)
   const node = listNodes(config).find(({ name }) => name === stage?.node)
   if (!stage || !node)
-    throw new HoldfastError('NOT_FOUND', `Cannot find the snapshot of ${id} on any reachable node`, {
-      object: id,
-      next: 'start the backup again',
-    })
+    throw errors.notFound(`Cannot find the snapshot of ${id} on any reachable node`, { object: id, next: 'start the backup again' })
   const folder = stagingDirPath(node, source, id)
   const before = await listStagedFiles(node, folder, signal)
   if (digestListing(before) !== stage.sha256) throw snapshotChangedError(node, id, 'since it was taken')
@@ -84,7 +81,7 @@ export async function uploadBackup(
 }
 
 function snapshotChangedError(node: RaftNode, id: string, when: string): HoldfastError {
-  return new HoldfastError('INTEGRITY', `the snapshot of ${id} on ${node.name} changed ${when}`, {
+  return errors.integrity(`the snapshot of ${id} on ${node.name} changed ${when}`, {
     object: id,
     next: 'start the backup again; if it happens again, check the disk of the node',
   })
@@ -105,7 +102,7 @@ async function storeTar(
     await chain.done
     return artifact
   } catch (error) {
-    throw signal.aborted ? new HoldfastError('CANCELLED', 'the upload was cancelled', { object: folder, cause: error }) : error
+    throw signal.aborted ? errors.cancelled('the upload was cancelled', { object: folder, cause: error }) : error
   } finally {
     await chain.stop()
   }

@@ -1,7 +1,7 @@
 /** Provides access to the cluster's nodes through their admin API, the configured admin commands and a shell. */
 import { basename, dirname, join } from 'node:path'
 import { z } from 'zod'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import type { Command } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
@@ -38,14 +38,10 @@ export async function readMetrics(config: RaftClusterConfig, node: RaftNode, sig
   const metrics = Object.fromEntries((Object.keys(config.metrics) as (keyof RaftMetrics)[]).map(one)) as RaftMetrics
   const lacking = (Object.keys(metrics) as (keyof RaftMetrics)[]).filter((key) => Number.isNaN(metrics[key]))
   if (lacking.length === 0) return metrics
-  throw new HoldfastError(
-    'SOURCE_UNFIT',
-    `${node.url}${config.endpoints.metrics} has no ${lacking.map((key) => config.metrics[key]).join(', ')}`,
-    {
-      object: node.url,
-      next: `set metrics.${lacking[0]} of the source to the name that the node uses`,
-    },
-  )
+  throw errors.sourceUnfit(`${node.url}${config.endpoints.metrics} has no ${lacking.map((key) => config.metrics[key]).join(', ')}`, {
+    object: node.url,
+    next: `set metrics.${lacking[0]} of the source to the name that the node uses`,
+  })
 }
 
 export interface AdminApiReply {
@@ -65,7 +61,7 @@ export async function callAdminApi(url: string, method: string, signal?: AbortSi
     const location = reply.headers.get('location')
     return { ok: reply.ok, status: reply.status, text, ...(location && { leader: new URL(location, url).host }) }
   } catch (error) {
-    if (signal?.aborted) throw new HoldfastError('CANCELLED', `${method} ${url} was cancelled`, { object: url, cause: error })
+    if (signal?.aborted) throw errors.cancelled(`${method} ${url} was cancelled`, { object: url, cause: error })
     return undefined
   }
 }
@@ -92,7 +88,7 @@ export async function waitForLeader(
     return await until(findSingleLeader, { timeoutMs, everyMs: 200, what: `one of ${named.join(', ')} to lead`, ...(signal && { signal }) })
   } catch (error) {
     if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_TIMEOUT') throw error
-    throw new HoldfastError('SOURCE_UNREACHABLE', `the cluster has no leader: ${messageOf(error)}`, {
+    throw errors.sourceUnreachable(`the cluster has no leader: ${messageOf(error)}`, {
       object: named.join(', '),
       next: 'check that a majority of the nodes runs; if the cluster is lost: holdfast restore <source> --in-place --no-safety-backup',
       cause: error,
@@ -132,7 +128,7 @@ export async function readClusterInfo(
   try {
     return { info: infoSchema.parse(JSON.parse(text)), text }
   } catch (error) {
-    throw new HoldfastError('SOURCE_UNFIT', `Cannot read the output of commands.info: ${messageOf(error)}`, {
+    throw errors.sourceUnfit(`Cannot read the output of commands.info: ${messageOf(error)}`, {
       object: node.addr,
       next: 'make it print JSON with cluster and members',
       cause: error,
@@ -231,5 +227,5 @@ export async function getFreeBytes(node: RaftNode, signal?: AbortSignal): Promis
   const output = await runOnNode(node, `df -P -B1 ${shellLine(node.asideDir ?? dirname(node.dataDir))}`, { signal })
   const free = Number(output.trim().split('\n').at(-1)?.split(/\s+/)[3])
   if (Number.isFinite(free)) return free
-  throw new HoldfastError('PROCESS_FAILED', `Cannot read the free space of ${node.name}: df printed ${output}`, { object: node.name })
+  throw errors.processFailed(`Cannot read the free space of ${node.name}: df printed ${output}`, { object: node.name })
 }

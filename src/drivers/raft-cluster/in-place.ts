@@ -3,7 +3,7 @@
  */
 import { rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import { orCancelled } from '../common/cancelled.ts'
@@ -85,21 +85,17 @@ async function requireConfirmedCluster(origin: RaftContext, manifest: Manifest, 
 function requireServices({ config }: RaftContext): void {
   const lacking = listNodes(config).filter(({ service }) => !service)
   if (lacking.length === 0) return
-  throw new HoldfastError(
-    'SOURCE_UNFIT',
-    `Cannot restore in place: there is no command to stop and start ${lacking.map(({ name }) => name).join(', ')}`,
-    {
-      object: lacking[0]?.name ?? '',
-      next: `set nodes.${lacking[0]?.name}.service.stop and start, like [ssh, ${lacking[0]?.name}, systemctl, stop, neumann]`,
-    },
-  )
+  throw errors.sourceUnfit(`Cannot restore in place: there is no command to stop and start ${lacking.map(({ name }) => name).join(', ')}`, {
+    object: lacking[0]?.name ?? '',
+    next: `set nodes.${lacking[0]?.name}.service.stop and start, like [ssh, ${lacking[0]?.name}, systemctl, stop, neumann]`,
+  })
 }
 
 async function requireFirstNode({ config }: RaftContext): Promise<RaftNode> {
   const [first] = listNodes(config)
   const why = await getShellError(first)
   if (why === undefined) return first
-  throw new HoldfastError('SOURCE_UNREACHABLE', `Cannot read the files of ${first.name}: ${why}`, {
+  throw errors.sourceUnreachable(`Cannot read the files of ${first.name}: ${why}`, {
     object: first.name,
     next: `correct nodes.${first.name}.shell, or put another node first in nodes`,
   })
@@ -108,13 +104,9 @@ async function requireFirstNode({ config }: RaftContext): Promise<RaftNode> {
 async function requireSpace(node: RaftNode, need: number): Promise<void> {
   const free = await getFreeBytes(node)
   if (free >= need) return
-  throw new HoldfastError(
-    'SPACE_SHORT',
+  throw errors.spaceShort(
     `Cannot restore in place: ${node.name} has ${free} bytes free next to ${node.dataDir}, and the restore needs ${need}`,
-    {
-      object: node.name,
-      next: 'free space there, or set asideDir to another folder on the same file system',
-    },
+    { object: node.name, next: 'free space there, or set asideDir to another folder on the same file system' },
   )
 }
 
@@ -238,7 +230,7 @@ async function replayWalOnNode(
 }
 
 function mismatchError({ source, id }: Manifest, node: RaftNode, what: string): HoldfastError {
-  return new HoldfastError('VERIFY_FAILED', `the restored data on ${node.name} differs from the backup: ${what}`, {
+  return errors.verifyFailed(`the restored data on ${node.name} differs from the backup: ${what}`, {
     object: `${source}/${id}`,
     next: `holdfast verify ${source} ${id}; if that fails, choose another recovery point; if not, check the disk of ${node.name}`,
   })

@@ -1,7 +1,7 @@
 /** Provisions, stops and starts the nodes of a cluster during a restore in place. */
 import { dirname } from 'node:path'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import { until, type UntilOptions } from '../../process/wait.ts'
@@ -33,7 +33,7 @@ const SERVICE_MS = 300_000
 
 async function runServiceCommand(node: RaftNode, action: 'stop' | 'start', signal?: AbortSignal): Promise<void> {
   const [program, ...args] = node.service?.[action] ?? []
-  if (program === undefined) throw new HoldfastError('SOURCE_UNFIT', `nodes.${node.name} has no service.${action}`, { object: node.name })
+  if (program === undefined) throw errors.sourceUnfit(`nodes.${node.name} has no service.${action}`, { object: node.name })
   await run({ program, args }, { timeoutMs: SERVICE_MS, ...(signal && { signal }) })
 }
 
@@ -126,7 +126,7 @@ async function bootstrapCluster(config: RaftClusterConfig, first: RaftNode, { si
 
 function addTimeoutDetail(error: unknown, detail: string): unknown {
   if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_TIMEOUT') return error
-  return new HoldfastError('PROCESS_TIMEOUT', `${messageOf(error)}: ${detail}`, { object: error.object ?? '', cause: error })
+  return errors.processTimeout(`${messageOf(error)}: ${detail}`, { object: error.object ?? '', cause: error })
 }
 
 const HOOK_MS = 3 * 3_600_000
@@ -153,7 +153,7 @@ export async function provisionNodes(
     }
     const why = await getShellError(node, signal)
     if (why !== undefined)
-      throw new HoldfastError('SOURCE_UNREACHABLE', `Cannot read the files of ${node.name}: ${why}`, {
+      throw errors.sourceUnreachable(`Cannot read the files of ${node.name}: ${why}`, {
         object: node.name,
         next: `correct nodes.${node.name}.shell; if the machine is gone, let provision create another one`,
       })
@@ -170,7 +170,7 @@ async function restoreNodeConfig(
 ): Promise<void> {
   const part = configPart(node.name)
   if (!manifest.artifacts.some((artifact) => artifact.part === part))
-    throw new HoldfastError('SOURCE_UNFIT', `Cannot start ${node.name}: it has no configuration, and ${manifest.id} has none for it`, {
+    throw errors.sourceUnfit(`Cannot start ${node.name}: it has no configuration, and ${manifest.id} has none for it`, {
       object: node.name,
       next: `put its configuration into ${node.configDir}, then start the restore again`,
     })

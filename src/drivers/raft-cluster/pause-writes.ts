@@ -5,7 +5,7 @@
  * someone else and is never ended.
  */
 import { join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../driver.ts'
 import {
   getShellError,
@@ -55,13 +55,9 @@ export async function withWritesPaused<T>(
 async function writePauseMarkers({ config, source }: RaftContext, id: string, signal: AbortSignal): Promise<void> {
   const nodes = await listReachableNodes(config, signal)
   if (nodes.length === 0)
-    throw new HoldfastError(
-      'SOURCE_UNREACHABLE',
-      'Cannot pause writes: the files of no node can be reached, so the pause could not be recorded',
-      {
-        object: source,
-      },
-    )
+    throw errors.sourceUnreachable('Cannot pause writes: the files of no node can be reached, so the pause could not be recorded', {
+      object: source,
+    })
   const text = `${JSON.stringify({ id, nodes: nodes.map(({ name }) => name) } satisfies PauseMarker)}\n`
   for (const node of nodes) await writeNodeFile(node, pauseMarkerPath(node, source, id), text, signal)
 }
@@ -123,7 +119,7 @@ async function resume({ config }: RaftContext): Promise<void> {
     })
   }
   if ((await waitForLeader(config)).metrics.writesPaused !== 1) return
-  throw new HoldfastError('PROCESS_FAILED', `Writes are still paused, because resuming them after the backup failed: ${problem}`, {
+  throw errors.processFailed(`Writes are still paused, because resuming them after the backup failed: ${problem}`, {
     object: listNodes(config)[0].addr,
     next: `resume them now: ${config.commands.resume.join(' ').replace('{admin}', config.programs.admin).replace('{addr}', listNodes(config)[0].addr)}`,
   })

@@ -1,6 +1,6 @@
 /** Read-only checks that a Raft cluster backup can succeed. */
 import { join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { DriverContext, PreflightResult } from '../driver.ts'
 import { measureNodeBytes } from './backup.ts'
 import {
@@ -22,7 +22,7 @@ export async function preflight(origin: RaftContext, { signal, onProgress }: Dri
   const { node: leader, metrics } = await waitForLeader(config, signal)
   const why = await getShellError(leader, signal)
   if (why !== undefined)
-    throw new HoldfastError('SOURCE_UNREACHABLE', `Cannot read the files of the leader ${leader.name}: ${why}`, {
+    throw errors.sourceUnreachable(`Cannot read the files of the leader ${leader.name}: ${why}`, {
       object: leader.name,
       next: `correct nodes.${leader.name}.shell: it runs a line of shell on that node`,
     })

@@ -5,7 +5,7 @@
  * from it. A journal on the first node allows a retry to resume and a rollback to undo the commit.
  */
 import { dirname, join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/ids.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { DriverContext, InPlaceCommitResult } from '../driver.ts'
@@ -67,13 +67,9 @@ export async function replaceCluster(
   }
   const stagingDir = join(dirname(siblingPath(first, '')), options.made.slice(first.name.length + 1))
   if (!existing && !(await existsOnNode(first, stagingDir)))
-    throw new HoldfastError(
-      'NOT_FOUND',
+    throw errors.notFound(
       `Cannot put the restored data in place: ${stagingDir} on ${first.name} is missing, or belongs to another attempt`,
-      {
-        object: stagingDir,
-        next: 'start the restore again',
-      },
+      { object: stagingDir, next: 'start the restore again' },
     )
   await writeNodeFile(first, journalPath(first), JSON.stringify(note))
   try {
@@ -84,7 +80,7 @@ export async function replaceCluster(
       (second: unknown) => `putting the old data back failed: ${messageOf(second)}`,
     )
     if (context?.signal.aborted) throw error
-    throw new HoldfastError('VERIFY_FAILED', `the cluster did not start with the restored data: ${messageOf(error)}; ${back}`, {
+    throw errors.verifyFailed(`the cluster did not start with the restored data: ${messageOf(error)}; ${back}`, {
       object: first.name,
       cause: error,
       next: 'read the logs of the nodes, then start the restore again',
@@ -155,7 +151,7 @@ async function requireCleared(origin: RaftContext, first: RaftNode, signal: Abor
     if (node.name === first.name) continue
     for (const part of listStateDirs(origin))
       if (await existsOnNode(node, join(node.dataDir, part), signal))
-        throw new HoldfastError('SOURCE_UNFIT', `Cannot clear ${node.name}: something created ${join(node.dataDir, part)} again`, {
+        throw errors.sourceUnfit(`Cannot clear ${node.name}: something created ${join(node.dataDir, part)} again`, {
           object: node.name,
           next: `stop the store on ${node.name}, then start the restore again`,
         })
@@ -210,7 +206,7 @@ async function readJournal(node: RaftNode): Promise<CommitJournal | undefined> {
 }
 
 function concurrentRestoreError(node: RaftNode, note: CommitJournal): HoldfastError {
-  return new HoldfastError('STORE_CONFLICT', `another restore of this cluster began at ${note.made}, and has not finished`, {
+  return errors.storeConflict(`another restore of this cluster began at ${note.made}, and has not finished`, {
     object: node.name,
     next: `make sure that it no longer runs. What it moved is next to dataDir of each node, as *.pre_restore_${note.stamp}. When the cluster is as you want it, delete ${journalPath(node)}`,
   })

@@ -2,7 +2,7 @@
 import { cp, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { createServer } from 'node:net'
 import { join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import { markerEnv, stopMarked } from '../../process/find-processes.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
@@ -72,9 +72,7 @@ export async function copyForNode(config: RaftClusterConfig, dir: string): Promi
 export async function startScratchNode(config: RaftClusterConfig, dir: string, signal: AbortSignal): Promise<ScratchClusterConfig> {
   const { scratch } = config
   if (!scratch)
-    throw new HoldfastError('CONFIG_INVALID', 'Cannot start a node to check the restore: the source has no scratch.start', {
-      object: 'scratch.start',
-    })
+    throw errors.configInvalid('Cannot start a node to check the restore: the source has no scratch.start', { object: 'scratch.start' })
   const running = await findRunningNode(config, dir, signal)
   if (running) return running
   const addr = (await readFile(join(dir, ADDRESS_FILE), 'utf8').catch(ifMissing(undefined))) ?? `127.0.0.1:${await freePort()}`
@@ -105,10 +103,7 @@ const hasEnded = (dir: string): Promise<boolean> => readFile(join(dir, EXIT_CODE
 async function startFailedError(dir: string): Promise<HoldfastError> {
   const log = await readFile(join(dir, LOG_FILE), 'utf8').catch(() => '')
   const logTail = log.trimEnd().split('\n').slice(-6).join(' | ')
-  return new HoldfastError('PROCESS_FAILED', `the node in ${dir} stopped: ${logTail.slice(-1000)}`, {
-    object: dir,
-    next: `read ${join(dir, LOG_FILE)}`,
-  })
+  return errors.processFailed(`the node in ${dir} stopped: ${logTail.slice(-1000)}`, { object: dir, next: `read ${join(dir, LOG_FILE)}` })
 }
 
 function freePort(): Promise<number> {

@@ -8,7 +8,7 @@ import { createHash } from 'node:crypto'
 import { join } from 'node:path'
 import { z } from 'zod'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import type { BackupRequest, DriverContext, SnapshotHandle } from '../driver.ts'
 import {
@@ -126,7 +126,7 @@ async function requireSpace({ folders }: RaftClusterConfig, node: RaftNode, sign
   const need = Number((await runOnNode(node, `du -sB1 ${shellLine(store)} | cut -f1`, { signal })).trim())
   const free = await getFreeBytes(node, signal)
   if (free > need) return
-  throw new HoldfastError('SPACE_SHORT', `Cannot copy ${store} on ${node.name}: it needs ${need} bytes, and ${free} are free`, {
+  throw errors.spaceShort(`Cannot copy ${store} on ${node.name}: it needs ${need} bytes, and ${free} are free`, {
     object: node.name,
     next: 'free space next to dataDir, set asideDir to another folder on the same file system, or back up with --kind snapshot',
   })
@@ -134,7 +134,7 @@ async function requireSpace({ folders }: RaftClusterConfig, node: RaftNode, sign
 
 async function requireStillPaused(config: RaftClusterConfig, node: RaftNode, signal: AbortSignal): Promise<void> {
   if ((await readMetrics(config, node, signal))?.writesPaused === 1) return
-  throw new HoldfastError('SOURCE_LOCKED', 'another program resumed the writes that were paused for this backup', {
+  throw errors.sourceLocked('another program resumed the writes that were paused for this backup', {
     object: node.url,
     next: 'Holdfast tries again; find out who else runs commands.resume',
   })
@@ -191,7 +191,7 @@ async function copyStore(node: RaftNode, from: string, to: string, signal: Abort
     wrong = diffListings(original, copied)
     if (wrong.length === 0) return
   }
-  throw new HoldfastError('SOURCE_LOCKED', `Cannot copy ${from} on ${node.name}: it changes although writes are paused: ${wrong[0]}`, {
+  throw errors.sourceLocked(`Cannot copy ${from} on ${node.name}: it changes although writes are paused: ${wrong[0]}`, {
     object: node.name,
     next: 'find out what writes there, or back up with --kind snapshot',
   })
@@ -239,7 +239,7 @@ async function takeSnapshot(config: RaftClusterConfig, context: DriverContext): 
   }
   return until(taken, { timeoutMs, everyMs: 200, what: 'a snapshot on the leader', signal }).catch((error: unknown) => {
     if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_TIMEOUT' || why === '') throw error
-    throw new HoldfastError('PROCESS_TIMEOUT', `${error.message}; last state: ${why}`, { object: error.object ?? '', cause: error })
+    throw errors.processTimeout(`${error.message}; last state: ${why}`, { object: error.object ?? '', cause: error })
   })
 }
 
@@ -258,14 +258,10 @@ async function requestSnapshot(config: RaftClusterConfig, context: DriverContext
   if (reply.status === 409 && (await readMetrics(config, node, signal))?.snapshotInProgress === 1)
     throw new RetrySnapshotError('another snapshot was under way')
   if (!reply.ok)
-    throw new HoldfastError(
-      'SOURCE_UNFIT',
-      `Cannot take a snapshot on ${node.name}: HTTP ${reply.status}: ${reply.text.trim().slice(0, 500)}`,
-      {
-        object: node.url,
-        next: `correct what the message names; to try it by hand: curl -X ${method} ${node.url}${path}`,
-      },
-    )
+    throw errors.sourceUnfit(`Cannot take a snapshot on ${node.name}: HTTP ${reply.status}: ${reply.text.trim().slice(0, 500)}`, {
+      object: node.url,
+      next: `correct what the message names; to try it by hand: curl -X ${method} ${node.url}${path}`,
+    })
   const reported = parseSnapshotResponse(reply.text)
   const wanted = Math.max(reported.index ?? 0, before.appliedIndex)
   const after = await waitForSnapshot(config, context, { node, before, wanted })
@@ -278,7 +274,7 @@ async function requestSnapshot(config: RaftClusterConfig, context: DriverContext
 function requireConfiguredLeader(config: RaftClusterConfig, leader: string | undefined): void {
   const known = listNodes(config).map(({ addr }) => addr)
   if (leader === undefined || known.includes(leader)) return
-  throw new HoldfastError('SOURCE_UNFIT', `the leader ${leader} is not among the nodes of the source: ${known.join(', ')}`, {
+  throw errors.sourceUnfit(`the leader ${leader} is not among the nodes of the source: ${known.join(', ')}`, {
     object: leader,
     next: 'add it to nodes, with the address that the cluster uses for it',
   })
@@ -303,7 +299,7 @@ async function waitForSnapshot(
     const now = await readMetrics(config, node, signal)
     if (!now) throw new RetrySnapshotError(`${node.name} went away while it took a snapshot`)
     if (now.snapshotFailures > before.snapshotFailures)
-      throw new HoldfastError('PROCESS_FAILED', `the snapshot on ${node.name} failed`, {
+      throw errors.processFailed(`the snapshot on ${node.name} failed`, {
         object: node.url,
         next: `read the log of ${node.name}; its disk may be full`,
       })
@@ -335,7 +331,7 @@ async function findNewestSnapshot(node: RaftNode, { folders }: RaftClusterConfig
   const folder = `${node.dataDir}/${folders.snapshots}`
   const name = (await runOnNode(node, `${shellLine('ls', '-t', folder)} | head -n 1`, { signal })).trim()
   if (name !== '') return name
-  throw new HoldfastError('SOURCE_UNFIT', `${node.name} has no snapshot in ${folder}`, {
+  throw errors.sourceUnfit(`${node.name} has no snapshot in ${folder}`, {
     object: folder,
     next: 'correct dataDir of the node, or folders.snapshots of the source',
   })

@@ -1,7 +1,7 @@
 /** Verifies restored Raft data: file checksums, the engine's own check, and queries on a scratch node. */
 import { stat } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { VerificationCheck, Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
@@ -140,7 +140,7 @@ export async function readEntryCount(config: RaftClusterConfig, addr: string, si
   const output = await runAdminCommand(config, 'stats', { addr }, signal)
   const entries = /^total_entries[\s:=]+(\d+)\s*$/m.exec(output)?.[1]
   if (entries !== undefined) return Number(entries)
-  throw new HoldfastError('SOURCE_UNFIT', `commands.stats printed no total_entries: ${output.slice(0, 300)}`, { object: addr })
+  throw errors.sourceUnfit(`commands.stats printed no total_entries: ${output.slice(0, 300)}`, { object: addr })
 }
 
 async function runUserCheck(

@@ -1,7 +1,7 @@
 /** Reads the cluster's WAL archive, plans and checks point-in-time replays, and keeps the histories before and after a restore apart. */
 import { mkdir, readdir, stat } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { compareEntryRanges, type EntryGap, type LogSegment, parseEntryRange } from '../../core/log-segments.ts'
 import type { RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -68,7 +68,7 @@ export async function openArchive(
  */
 export function requireCurrentArchive({ wal }: Pick<RaftClusterConfig, 'wal'>): string {
   if (wal) return getArchiveName(wal)
-  throw new HoldfastError('TARGET_OUT_OF_RANGE', 'Cannot recover to a point in time: the source has no archive of its log', {
+  throw errors.targetOutOfRange('Cannot recover to a point in time: the source has no archive of its log', {
     object: 'wal',
     next: 'restore a recovery point by its id; to recover to any moment in the future, set wal of the source',
   })
@@ -80,7 +80,7 @@ async function openRepositoryArchive(
   open: DriverDependencies['archive'],
   options?: { together?: boolean },
 ): Promise<RaftWalArchive> {
-  if (!open) throw new HoldfastError('UNEXPECTED', 'the driver has no access to its log archive', { object: name })
+  if (!open) throw errors.unexpected('the driver has no access to its log archive', { object: name })
   const archive = await open(name, options)
   const { held } = await listWalFiles(archive)
   const damaged: string[] = []
@@ -100,14 +100,14 @@ async function openRepositoryArchive(
       const { found, instead } = await readWalWithFallback(archive, (place) => fetchWal(place, segment.name, path, signal))
       if (instead) damaged.push(`${instead.why}; it was read from ${instead.replica.copyIn ?? 'its own repository'}`)
       if (found) return
-      throw new HoldfastError('TARGET_OUT_OF_RANGE', `${segment.name} was removed from ${name} meanwhile`, { object: segment.name })
+      throw errors.targetOutOfRange(`${segment.name} was removed from ${name} meanwhile`, { object: segment.name })
     },
   }
 }
 
 async function openDirectoryArchive(dir: string, names: string): Promise<RaftWalArchive> {
   const fileNames = await readdir(dir).catch((error: unknown) => {
-    throw new HoldfastError('SOURCE_UNREACHABLE', `Cannot read the archive ${dir}: ${messageOf(error)}`, {
+    throw errors.sourceUnreachable(`Cannot read the archive ${dir}: ${messageOf(error)}`, {
       object: dir,
       next: 'mount it on the worker, or correct wal.dir',
     })
@@ -166,14 +166,10 @@ export interface WalReplayPlan extends SegmentChain {
 export async function planReplay(from: ArchiveContext, to: ReplayStopTarget, manifest: Manifest): Promise<WalReplayPlan> {
   requireTimeOrLatest(to)
   if (to.time !== undefined && Date.parse(to.time) < Date.parse(manifest.consistency.time))
-    throw new HoldfastError(
-      'TARGET_OUT_OF_RANGE',
-      `Cannot recover to ${to.time} from ${manifest.id}: it is newer, from ${manifest.consistency.time}`,
-      {
-        object: manifest.id,
-        next: 'choose an older recovery point',
-      },
-    )
+    throw errors.targetOutOfRange(`Cannot recover to ${to.time} from ${manifest.id}: it is newer, from ${manifest.consistency.time}`, {
+      object: manifest.id,
+      next: 'choose an older recovery point',
+    })
   const { archive, ...chain } = await findSegmentChain(from, manifest)
   const last = chain.segments.pop()
   const times = last && (await archive.times(last))
@@ -207,14 +203,14 @@ export function describeReplicaWal({ archive, segments, through }: WalReplayPlan
 function requireRecordedArchive(manifest: Manifest): string {
   const own = getInventoryValue(manifest, 'wal', 'archive')
   if (typeof own === 'string') return own
-  throw new HoldfastError('TARGET_OUT_OF_RANGE', `Cannot replay the log after ${manifest.id}: it was taken without a log archive`, {
+  throw errors.targetOutOfRange(`Cannot replay the log after ${manifest.id}: it was taken without a log archive`, {
     object: manifest.id,
     next: 'choose a moment after a backup that was taken with wal set',
   })
 }
 
 function walGapError(name: string, { from, to }: EntryGap): HoldfastError {
-  return new HoldfastError('TARGET_OUT_OF_RANGE', `the archive ${name} has a gap: entries ${from} to ${to} are missing`, {
+  return errors.targetOutOfRange(`the archive ${name} has a gap: entries ${from} to ${to} are missing`, {
     object: name,
     next: 'choose a moment before the gap, or after the next recovery point; back up now, so that later moments can be recovered',
   })
@@ -240,19 +236,15 @@ export async function selectBaseBackup(from: ArchiveContext, to: ReplayStopTarge
     return newest
   }
   const oldest = manifests.map(({ consistency }) => consistency.time).sort()[0] ?? 'never'
-  throw new HoldfastError(
-    'TARGET_OUT_OF_RANGE',
+  throw errors.targetOutOfRange(
     `no recovery point with an archive of its log is as old as ${to.time ?? `the log in ${now}`}; the oldest of any is of ${oldest}`,
-    {
-      object: to.time ?? now,
-      next: 'choose a later moment; back up now, so that later moments can be recovered',
-    },
+    { object: to.time ?? now, next: 'choose a later moment; back up now, so that later moments can be recovered' },
   )
 }
 
 export function requireTimeOrLatest(to: ReplayStopTarget): void {
   if (to.time !== undefined || to.latest) return
-  throw new HoldfastError('INPUT_INVALID', 'Cannot recover to this target: a Raft log is replayed to a time, or to its end', {
+  throw errors.inputInvalid('Cannot recover to this target: a Raft log is replayed to a time, or to its end', {
     object: Object.keys(to)[0] ?? 'target',
     next: 'use --time, like --time 2026-01-15T12:00:00Z, or --latest',
   })
@@ -319,14 +311,10 @@ export async function requireNewArchive({ config }: RaftContext, manifest: Manif
   if (typeof old !== 'string' || !config.wal) return
   const next = `set wal of the source and archive_command of every node to a new archive, and add ${old} to wal.earlier: older recovery points still need it`
   if (getArchiveName(config.wal) === old)
-    throw new HoldfastError(
-      'SOURCE_UNFIT',
-      `Cannot restore ${manifest.id}: the restored cluster would mix its log with the one in ${old}`,
-      {
-        object: old,
-        next,
-      },
-    )
+    throw errors.sourceUnfit(`Cannot restore ${manifest.id}: the restored cluster would mix its log with the one in ${old}`, {
+      object: old,
+      next,
+    })
   const word = `(^|[^[:alnum:]_/-])${old.replaceAll(/[^\w/-]/g, '\\$&')}([^[:alnum:]_-]|$)`
   for (const node of listNodes(config)) {
     if ((await getShellError(node)) !== undefined) continue
@@ -335,13 +323,9 @@ export async function requireNewArchive({ config }: RaftContext, manifest: Manif
       `if [ -d ${shellLine(node.configDir)} ]; then grep -rlE ${shellLine('-e', word)} ${shellLine('--', node.configDir)} || true; fi`,
     )
     if (found.trim() !== '')
-      throw new HoldfastError(
-        'SOURCE_UNFIT',
+      throw errors.sourceUnfit(
         `Cannot restore: ${node.name} would archive its log into ${old} again: ${found.trim().split('\n').join(', ')}`,
-        {
-          object: node.name,
-          next,
-        },
+        { object: node.name, next },
       )
   }
 }
@@ -362,7 +346,7 @@ export type ReplayStop = NonNullable<RestoreOutput['stoppedAt']>
 /** Converts a failed replay to INTEGRITY, because a retry cannot fix truncated or damaged WAL. */
 export function toReplayError(error: unknown, { archive }: WalReplayPlan, signal: AbortSignal): unknown {
   if (signal.aborted || !(error instanceof HoldfastError) || error.code !== 'PROCESS_FAILED') return error
-  return new HoldfastError('INTEGRITY', `Cannot replay the log in ${archive.name}: ${error.message}`, {
+  return errors.integrity(`Cannot replay the log in ${archive.name}: ${error.message}`, {
     object: archive.name,
     cause: error,
     next: 'choose a moment before the damage, or one after the next recovery point',
@@ -381,8 +365,7 @@ export function requireTargetReached(output: string, to: ReplayStopTarget, manif
     if (route.gap) throw walGapError(archive.name, route.gap)
     const end = route.segments.at(-1)?.archivedAt
     if (!end || route.wholeUntil.getTime() < Date.parse(to.time))
-      throw new HoldfastError(
-        'TARGET_NOT_REACHED',
+      throw errors.targetNotReached(
         `the archive ${archive.name} ends with entry ${route.through}${end ? `, written to until ${route.wholeUntil.toISOString()}` : ''}; later writes up to ${to.time} may be missing`,
         {
           object: manifest.id,

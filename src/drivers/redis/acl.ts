@@ -1,5 +1,5 @@
 /** Backs up and restores ACL users, which an RDB file does not contain. Passwords appear only as hashes, as in `ACL LIST`. */
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import type { RedisClient } from './client.ts'
 
 export const ACL_PART = 'acl'
@@ -14,7 +14,7 @@ export async function setUsers(client: RedisClient, text: string): Promise<strin
   const users = text.trimEnd().split('\n').map(parseUserLine)
   for (const { name, rules } of users) {
     await client.call('ACL', 'SETUSER', name, 'reset', ...rules).catch((error: unknown) => {
-      throw new HoldfastError('PROCESS_FAILED', `Cannot restore the user ${name}: ${messageOf(error)}`, { object: name })
+      throw errors.processFailed(`Cannot restore the user ${name}: ${messageOf(error)}`, { object: name })
     })
   }
   const actual = new Map(
@@ -26,14 +26,10 @@ export async function setUsers(client: RedisClient, text: string): Promise<strin
   )
   const wrong = users.filter(({ name, rules }) => actual.get(name) !== getLoginRules(rules)).map(({ name }) => name)
   if (wrong.length > 0)
-    throw new HoldfastError(
-      'VERIFY_FAILED',
-      `the server accepted the users ${wrong.join(', ')}, but ACL LIST does not show them as restored`,
-      {
-        object: ACL_PART,
-        next: 'stop other programs that change the users, then start the restore again',
-      },
-    )
+    throw errors.verifyFailed(`the server accepted the users ${wrong.join(', ')}, but ACL LIST does not show them as restored`, {
+      object: ACL_PART,
+      next: 'stop other programs that change the users, then start the restore again',
+    })
   return users.map(({ name }) => name)
 }
 
@@ -47,7 +43,6 @@ const getLoginRules = (rules: readonly string[]): string =>
 /** Parses `user <name> <rule> …`. A rule may be a selector: several words in parentheses. */
 function parseUserLine(line: string): { name: string; rules: string[] } {
   const [, name, rest] = /^user (\S+) (.*)$/.exec(line) ?? []
-  if (name === undefined || rest === undefined)
-    throw new HoldfastError('INTEGRITY', 'the part acl is not a list of users', { object: ACL_PART })
+  if (name === undefined || rest === undefined) throw errors.integrity('the part acl is not a list of users', { object: ACL_PART })
   return { name, rules: rest.match(/\([^)]*\)|\S+/g) ?? [] }
 }

@@ -6,7 +6,7 @@
 import { createReadStream } from 'node:fs'
 import { link, rm } from 'node:fs/promises'
 import { Readable } from 'node:stream'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { createOmissions, excludedBy, type OmissionCollector } from '../../core/omissions.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { copyLargeFile } from '../../process/watchdog.ts'
@@ -149,7 +149,7 @@ async function loadAndInspect(
   context.onProgress({ phase: 'load' })
   await startScratch({ config, dir, databases, tied: true, signal }).catch((error: unknown) => {
     if (signal.aborted || !(error instanceof HoldfastError) || error.code !== 'PROCESS_FAILED') throw error
-    throw new HoldfastError('INTEGRITY', `Cannot load the RDB file of ${work.source}, although its checksum is right: ${error.message}`, {
+    throw errors.integrity(`Cannot load the RDB file of ${work.source}, although its checksum is right: ${error.message}`, {
       object: work.source,
       cause: error,
       retryable: true,
@@ -227,7 +227,7 @@ export async function requireRdbMatchesServer(
   }
   wrong.push(...(await findGraphMismatches(live, after, inventory)))
   if (wrong.length === 0) return
-  throw new HoldfastError('INTEGRITY', `the RDB file differs from the data of the server: ${wrong.join('; ')}`, {
+  throw errors.integrity(`the RDB file differs from the data of the server: ${wrong.join('; ')}`, {
     next: 'check the log of the server, then back up again: nothing wrote to it meanwhile',
     retryable: true,
   })

@@ -3,7 +3,7 @@ import { readFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Redis, type RedisOptions } from 'ioredis'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import { currentWatchdog, watchRequest } from '../../process/watchdog.ts'
@@ -37,7 +37,7 @@ async function resolveEndpoint(config: RedisSourceConfig, secret: (reference: st
 function parseUrl(text: string): URL {
   const url = URL.canParse(text) ? new URL(text) : undefined
   if (url && ['redis:', 'rediss:'].includes(url.protocol) && url.hostname !== '' && ['', '/'].includes(url.pathname)) return url
-  throw new HoldfastError('CONFIG_INVALID', 'url of the source is not an address like redis://host:6379', {
+  throw errors.configInvalid('url of the source is not an address like redis://host:6379', {
     object: 'url',
     next: 'write redis://host:port or rediss://host:port, without the number of a database: all of them are backed up',
   })
@@ -148,7 +148,7 @@ export function describeRefusal(address: string, reply: string): string {
 
 /** Not retryable: the server's disk needs an operator. */
 export function refusalError(address: string, reply: string, cause?: unknown): HoldfastError {
-  return new HoldfastError('SOURCE_UNFIT', describeRefusal(address, reply), {
+  return errors.sourceUnfit(describeRefusal(address, reply), {
     object: address,
     cause,
     next: 'read the log of the server: its disk may be full or read-only, or it has too little memory to fork. A backup needs no disk on the server with fetch: replication and repl-diskless-sync yes',
@@ -169,7 +169,7 @@ function toRedisError(address: string, error: unknown, lost: unknown): unknown {
   const cause = /Connection is closed|max retries/i.test(messageOf(error)) && lost !== undefined ? lost : error
   const message = messageOf(cause)
   if (AUTH_ERROR.test(message))
-    return new HoldfastError('SOURCE_UNREACHABLE', `${address} rejects the user or the password: ${message}`, {
+    return errors.sourceUnreachable(`${address} rejects the user or the password: ${message}`, {
       object: address,
       cause,
       retryable: false,
@@ -177,21 +177,17 @@ function toRedisError(address: string, error: unknown, lost: unknown): unknown {
     })
   if (MISCONF.test(message)) return refusalError(address, message, cause)
   if (/^NOPERM/.test(message))
-    return new HoldfastError('SOURCE_UNFIT', `${address}: ${message}`, {
+    return errors.sourceUnfit(`${address}: ${message}`, {
       object: address,
       cause,
       next: 'allow the command to the user of the source: ACL SETUSER <user> +<command>; src/drivers/redis/README.md lists all that it needs',
     })
   if (CONNECTION_ERROR.test(message) || CONNECTION_ERROR.test(String((cause as { code?: string }).code ?? '')))
-    return new HoldfastError(
-      'SOURCE_UNREACHABLE',
-      `Cannot connect to ${address}: ${message || String((cause as { code?: string }).code)}`,
-      {
-        object: address,
-        cause,
-        next: 'check that the server runs, and that this worker can reach it',
-      },
-    )
+    return errors.sourceUnreachable(`Cannot connect to ${address}: ${message || String((cause as { code?: string }).code)}`, {
+      object: address,
+      cause,
+      next: 'check that the server runs, and that this worker can reach it',
+    })
   return error
 }
 
@@ -289,8 +285,7 @@ export async function readEngineLabel(client: RedisClient): Promise<string> {
 export async function programEngine(program: string, signal?: AbortSignal): Promise<RedisEngine> {
   const { stdout } = await run({ program, args: ['--version'] }, { signal })
   const version = /(\d+\.\d+(?:\.\d+)*)/.exec(stdout)?.[1]
-  if (!version)
-    throw new HoldfastError('VERSION_UNFIT', `Cannot read the version of ${program}: it printed ${stdout.trim()}`, { object: program })
+  if (!version) throw errors.versionUnfit(`Cannot read the version of ${program}: it printed ${stdout.trim()}`, { object: program })
   return { name: /valkey/i.test(stdout) ? 'valkey' : 'redis', version }
 }
 

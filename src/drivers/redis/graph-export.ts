@@ -6,7 +6,7 @@
 import { createInterface } from 'node:readline'
 import type { Readable } from 'node:stream'
 import { blake3 } from '@napi-rs/blake-hash'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import type { RedisClient } from './client.ts'
 import {
@@ -183,7 +183,7 @@ async function runLine(client: RedisClient, into: GraphName, line: string): Prom
   const [command = '', ...words] = parseCommandLine(line)
   words[command === 'GRAPH.CONSTRAINT' ? 1 : 0] = into.name
   await client.call(command, ...words).catch((error: unknown) => {
-    throw new HoldfastError('PROCESS_FAILED', `Cannot import into ${graphInventoryKey(into)}: ${messageOf(error)}`, {
+    throw errors.processFailed(`Cannot import into ${graphInventoryKey(into)}: ${messageOf(error)}`, {
       object: into.name,
       cause: error,
       details: { command: line.slice(0, 300) },
@@ -201,7 +201,7 @@ async function awaitDefinitions(client: RedisClient, graph: GraphName, signal: A
     async () => {
       const all = [...(await states('indexes')), ...(await states('constraints'))]
       if (all.includes('FAILED'))
-        throw new HoldfastError('VERIFY_FAILED', `a constraint of ${graphInventoryKey(graph)} is violated`, { object: graph.name })
+        throw errors.verifyFailed(`a constraint of ${graphInventoryKey(graph)} is violated`, { object: graph.name })
       return all.every((state) => state === 'OPERATIONAL')
     },
     { timeoutMs: DEFINITIONS_TIMEOUT_MS, everyMs: 50, what: `the indexes and constraints of ${graphInventoryKey(graph)}`, signal },

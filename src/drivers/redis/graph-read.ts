@@ -3,7 +3,7 @@
  *
  * Isolated and unlabeled nodes, self-loops and parallel edges are included.
  */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { RedisClient } from './client.ts'
 import type { GraphName } from './manifest.ts'
 
@@ -145,7 +145,7 @@ const MAP = '10'
 function toCypherLiteral([type, value]: GraphReplyCell): string {
   const write = WRITERS[type]
   if (write) return write(value)
-  throw new HoldfastError('SOURCE_UNFIT', `Cannot export a graph: Cypher cannot write its values of type ${type}`, {
+  throw errors.sourceUnfit(`Cannot export a graph: Cypher cannot write its values of type ${type}`, {
     object: type,
     next: 'set graphs.export to false: the RDB file has the graph anyway',
   })
@@ -202,7 +202,7 @@ export const quoteString = (text: string): string =>
  */
 export function quoteName(name: string): string {
   if (!name.includes('`')) return `\`${name}\``
-  throw new HoldfastError('SOURCE_UNFIT', `Cannot export a graph: Cypher cannot write the name ${name}`, {
+  throw errors.sourceUnfit(`Cannot export a graph: Cypher cannot write the name ${name}`, {
     object: name,
     next: 'rename it, or set graphs.export to false: the RDB file has the graph anyway',
   })

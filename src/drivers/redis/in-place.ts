@@ -1,6 +1,6 @@
 /** Restore in place for Redis: restores selected graphs and ACL users, or delegates to `replace-server.ts` for the whole server. */
 import { basename } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
 import type { ArtifactSource, DriverContext, DriverRestoreOptions, InPlaceCommitResult, InPlaceRestore } from '../driver.ts'
 import { setUsers } from './acl.ts'
@@ -53,7 +53,7 @@ export function createInPlaceRestore(work: RedisContext): InPlaceRestore {
 
 function requireValidOptions(manifest: Manifest, choice: DriverRestoreOptions): void {
   if (choice.mode === 'upsert')
-    throw new HoldfastError('INPUT_INVALID', 'Cannot use --mode upsert: a graph or a server is always replaced as a whole', {
+    throw errors.inputInvalid('Cannot use --mode upsert: a graph or a server is always replaced as a whole', {
       object: 'mode',
       next: 'use --mode empty or --mode replace',
     })
@@ -68,7 +68,7 @@ function createPartsRestore(work: RedisContext, choice: DriverRestoreOptions) {
       const wanted = selectedGraphs(manifest)
       if (wanted.length === 0) return
       if (!(GRAPH_MODULE in (await listModules(client))))
-        throw new HoldfastError('VERSION_UNFIT', 'Cannot restore a graph: the live server does not have the FalkorDB module', {
+        throw errors.versionUnfit('Cannot restore a graph: the live server does not have the FalkorDB module', {
           object: GRAPH_MODULE,
           next: 'load the module into the server',
         })
@@ -167,8 +167,7 @@ async function requireGraphMatches(
   const found = { ...(await countGraph(client, staged)), digest: await graphDigest(client, staged) }
   if (found.nodes === nodes && found.edges === edges && found.digest === digest) return
   await removeGraph(client, staged)
-  throw new HoldfastError(
-    'VERIFY_FAILED',
+  throw errors.verifyFailed(
     `${graphInventoryKey(graph)} differs from the manifest: expected ${nodes} nodes, ${edges} edges, ${digest}; found ${found.nodes}, ${found.edges}, ${found.digest}`,
     { object: graph.name },
   )
@@ -186,7 +185,7 @@ async function commitGraph(client: RedisClient, { aside, into, old, replace }: G
   if (!(await graphExists(client, aside))) {
     // An earlier attempt may already have renamed it.
     if (await graphExists(client, into)) return (await graphExists(client, old)) ? old : undefined
-    throw new HoldfastError('NOT_FOUND', `Cannot put the restored graph in place: ${aside.name} is missing`, {
+    throw errors.notFound(`Cannot put the restored graph in place: ${aside.name} is missing`, {
       object: aside.name,
       next: 'start the restore again',
     })
@@ -206,7 +205,7 @@ async function commitGraph(client: RedisClient, { aside, into, old, replace }: G
 }
 
 function graphExistsError({ name }: GraphName): HoldfastError {
-  return new HoldfastError('SOURCE_UNFIT', `Cannot restore the graph ${name}: the live server already has it`, {
+  return errors.sourceUnfit(`Cannot restore the graph ${name}: the live server already has it`, {
     object: name,
     next: 'use --mode replace, which keeps the old graph under another name, or choose a new name with --into',
   })

@@ -1,6 +1,6 @@
 /** Names, selects and compares the artifacts and inventory entries in the manifest of a Redis recovery point. */
 import { blake3 } from '@napi-rs/blake-hash'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
 import type { DriverRestoreOptions } from '../driver.ts'
 import { ACL_PART } from './acl.ts'
@@ -29,16 +29,13 @@ export function selectGraphs(manifest: Manifest, { parts = [], into }: DriverRes
         ...graphs.map(({ graph, artifact }) => (graph.db === 0 ? graph.name : artifact.part)),
         ...(hasUsers(manifest) ? [ACL_PART] : []),
       ]
-      throw new HoldfastError('INPUT_INVALID', `${manifest.id} has no part ${part}`, {
+      throw errors.inputInvalid(`${manifest.id} has no part ${part}`, {
         object: part,
         next: known.length > 0 ? `choose from ${known.join(', ')}` : 'leave --part out: the RDB file is restored as a whole',
       })
     })
   if (into !== undefined && wanted.length !== 1)
-    throw new HoldfastError('INPUT_INVALID', '--into needs exactly one graph', {
-      object: into,
-      next: 'choose one with --part, or leave --into out',
-    })
+    throw errors.inputInvalid('--into needs exactly one graph', { object: into, next: 'choose one with --part, or leave --into out' })
   return wanted
 }
 

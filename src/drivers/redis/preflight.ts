@@ -1,7 +1,7 @@
 /** Read-only checks that a Redis backup can succeed. */
 import { access, constants } from 'node:fs/promises'
 import { freemem } from 'node:os'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { DriverContext, PreflightResult } from '../driver.ts'
 import {
   checkProgramVersion,
@@ -64,24 +64,16 @@ export async function preflight({ config, server }: RedisContext, context: Drive
 function requireVersions(place: string, { name, version }: RedisEngine, { 'redis-cli': _, ...programs }: Record<string, string>): void {
   const title = name === 'valkey' ? 'Valkey' : 'Redis'
   if (compareVersions(version, MIN_SERVER_VERSION) < 0)
-    throw new HoldfastError(
-      'VERSION_UNFIT',
+    throw errors.versionUnfit(
       `Cannot back up ${place}: it is ${title} ${version}, and the oldest supported version is ${MIN_SERVER_VERSION}`,
-      {
-        object: place,
-        next: `upgrade the server to ${MIN_SERVER_VERSION} or later`,
-      },
+      { object: place, next: `upgrade the server to ${MIN_SERVER_VERSION} or later` },
     )
   for (const [program, of] of Object.entries(programs))
     if (compareVersions(of, version) < 0)
-      throw new HoldfastError(
-        'VERSION_UNFIT',
-        `Cannot back up ${place}: it is version ${version}, and ${program} on this worker is older: ${of}`,
-        {
-          object: program,
-          next: `install the programs of ${title} ${version} and set programs of the source to their paths`,
-        },
-      )
+      throw errors.versionUnfit(`Cannot back up ${place}: it is version ${version}, and ${program} on this worker is older: ${of}`, {
+        object: program,
+        next: `install the programs of ${title} ${version} and set programs of the source to their paths`,
+      })
 }
 
 const checkNotClustered = (info: Info): PreflightCheck => ({

@@ -1,7 +1,7 @@
 /** Obtains an RDB file through replication or from the server's data directory, and checks its integrity. */
 import { link, rename, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { copyLargeFile } from '../../process/watchdog.ts'
@@ -40,8 +40,7 @@ export async function fetchByReplication(
       run({ program: config.programs.cli, args: [...args, '--rdb', file], env }, { signal, accept: [0, 1] }),
     )
     if (!/Transfer finished with success/.test(stderr))
-      throw new HoldfastError(
-        'PROCESS_FAILED',
+      throw errors.processFailed(
         `Cannot read the data of ${formatAddress(server)}: the RDB stream broke off: ${stderr.trim().slice(-500)}`,
         {
           object: formatAddress(server),
@@ -83,7 +82,7 @@ export async function saveAndWait(client: RedisClient, address: string, { signal
     // `rdb_saves` increases when a save begins, not when it is scheduled. Save times have a resolution of one second.
     if (now['rdb_bgsave_in_progress'] !== '0' || Number(now['rdb_saves']) <= saves) return false
     if (now['rdb_last_bgsave_status'] === 'ok' && Number(now['rdb_last_save_time']) >= requestedAt) return true
-    throw new HoldfastError('PROCESS_FAILED', `${address} could not save its data`, {
+    throw errors.processFailed(`${address} could not save its data`, {
       object: address,
       next: 'read the log of the server; its disk may be full, or it has too little memory to fork',
     })
@@ -119,7 +118,7 @@ export async function retainSavedFile(
 }
 
 function wrongFileError(file: string, why: string): HoldfastError {
-  return new HoldfastError('SOURCE_UNFIT', `${file} is not the file that the server saved: ${why}`, {
+  return errors.sourceUnfit(`${file} is not the file that the server saved: ${why}`, {
     object: file,
     next: 'correct dataDir and dbfilename of the source; the server shows its own with CONFIG GET dir and CONFIG GET dbfilename',
   })
@@ -147,7 +146,7 @@ export async function checkRdb(program: string, file: string, signal?: AbortSign
   const { stdout, exitCode } = await run({ program, args: [file] }, { accept: [0, 1], signal })
   const tooNew = /Can't handle RDB format version (\d+)/.exec(stdout)
   if (tooNew)
-    throw new HoldfastError('VERSION_UNFIT', `${program} is older than the server: it does not know RDB format ${tooNew[1]}`, {
+    throw errors.versionUnfit(`${program} is older than the server: it does not know RDB format ${tooNew[1]}`, {
       object: program,
       next: 'set programs.checkRdb to the redis-check-rdb of the version that the server has',
     })
@@ -176,7 +175,7 @@ const extractErrorLines = (text: string): string =>
     .join(' ')
 
 function damagedRdbError(file: string, why: string): HoldfastError {
-  return new HoldfastError('INTEGRITY', `the RDB file ${file} is damaged: ${why}`, {
+  return errors.integrity(`the RDB file ${file} is damaged: ${why}`, {
     object: file,
     next: 'check the disk and the log of the server, then back up again',
     // Retryable, because a new save produces a new file.

@@ -7,7 +7,7 @@
 import { mkdir, statfs } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join as under } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest, VerificationCheck } from '../../core/records.ts'
 import { until } from '../../process/wait.ts'
 import { orCancelled } from '../common/cancelled.ts'
@@ -116,14 +116,10 @@ async function commitByReplication(
     // A promoted server keeps its former master's ID in `master_replid2`. A match means that an earlier attempt finished the commit.
     if (info['role'] === 'master' && stagedId !== undefined && info['master_replid2'] === stagedId) return stopReplication(client)
     const link = await readReplicationLink(dir).catch((error: unknown) => {
-      throw new HoldfastError('NOT_FOUND', `the restored server in ${dir} does not run`, {
-        object: dir,
-        cause: error,
-        next: 'start the restore again',
-      })
+      throw errors.notFound(`the restored server in ${dir} does not run`, { object: dir, cause: error, next: 'start the restore again' })
     })
     if (link.role !== 'master' || (stagedId !== undefined && link.replid !== stagedId))
-      throw new HoldfastError('STORE_CONFLICT', `Cannot continue with ${dir}: another attempt of this restore replaced it`, {
+      throw errors.storeConflict(`Cannot continue with ${dir}: another attempt of this restore replaced it`, {
         object: dir,
         next: 'start the restore again',
       })
@@ -136,7 +132,7 @@ async function commitByReplication(
     const skipReason = await verifyLiveServer(work, context, client, confirmed.manifest, dir)
     await stopReplication(client)
     if ((await readInfo(client, 'replication'))['role'] !== 'master')
-      throw new HoldfastError('STORE_CONFLICT', `${address} has the restored data, but is still a replica and refuses writes`, {
+      throw errors.storeConflict(`${address} has the restored data, but is still a replica and refuses writes`, {
         object: address,
         next: 'find out what changes its replication, like Sentinel, then run REPLICAOF NO ONE on it',
       })
@@ -200,7 +196,7 @@ function requireChecksPassed(manifest: Manifest, checks: VerificationCheck[]): v
   const failed = checks.filter(({ ok }) => !ok)
   if (failed.length === 0) return
   const details = failed.slice(0, 5).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
-  throw new HoldfastError('VERIFY_FAILED', `the restored data differs from the manifest: ${details.join('; ')}`, {
+  throw errors.verifyFailed(`the restored data differs from the manifest: ${details.join('; ')}`, {
     object: `${manifest.source}/${manifest.id}`,
     next: 'restore the safety backup if INFO replication of the live server shows the master 127.0.0.1:0: it then has this data, and accepts no writes',
   })
@@ -245,32 +241,25 @@ async function requireCanReplicate({ config, server }: RedisContext, client: Red
   const used = Number(manifest.consistency['usedMemory'] ?? 0)
   const most = Number(info['maxmemory'])
   if (most > 0 && used > most)
-    throw new HoldfastError(
-      'SPACE_SHORT',
-      `Cannot restore in place: the data needs ${used} bytes of memory, and maxmemory of the server is ${most}`,
-      {
-        object: 'maxmemory',
-        next: 'raise maxmemory of the server',
-      },
-    )
+    throw errors.spaceShort(`Cannot restore in place: the data needs ${used} bytes of memory, and maxmemory of the server is ${most}`, {
+      object: 'maxmemory',
+      next: 'raise maxmemory of the server',
+    })
   const folder = config.scratchDir ?? tmpdir()
   await mkdir(folder, { recursive: true })
   const { bavail, bsize } = await statfs(folder)
   // Two RDB files are needed: the recovery point's, and the live server's for the comparison.
   if (bavail * bsize < 2 * manifest.sizeBytes)
-    throw new HoldfastError(
-      'SPACE_SHORT',
+    throw errors.spaceShort(
       `Cannot restore: ${folder} on the worker has ${bavail * bsize} bytes free, and the restore needs ${2 * manifest.sizeBytes}`,
-      {
-        object: folder,
-      },
+      { object: folder },
     )
 }
 
 async function requireEmpty(client: RedisClient): Promise<void> {
   const has = Object.entries(await readKeyspace(client)).map(([db, { keys }]) => `${keys} keys in db ${db}`)
   if (has.length > 0)
-    throw new HoldfastError('SOURCE_UNFIT', `Cannot restore with --mode empty: the live server has ${has.join(', ')}`, {
+    throw errors.sourceUnfit(`Cannot restore with --mode empty: the live server has ${has.join(', ')}`, {
       next: 'use --mode replace, or leave --mode out',
     })
 }
@@ -316,8 +305,7 @@ async function requireVersions(program: string, client: RedisClient, live: Redis
   const was = manifest.versions[live.name] ?? live.version
   const isSame = own.name === live.name && getReleaseSeries(own.version) === getReleaseSeries(live.version)
   if (!isSame || compareVersions(getReleaseSeries(live.version), getReleaseSeries(was)) < 0)
-    throw new HoldfastError(
-      'VERSION_UNFIT',
+    throw errors.versionUnfit(
       `Cannot restore in place: the live server is ${live.name} ${live.version}, ${program} is ${own.name} ${own.version}, and the recovery point is from ${was}`,
       {
         object: program,
@@ -327,16 +315,12 @@ async function requireVersions(program: string, client: RedisClient, live: Redis
   const graphs = manifest.versions[`module ${GRAPH_MODULE}`]
   const has = graphs && (await listModules(client))[GRAPH_MODULE]
   if (graphs && (has === undefined || Number(has) < Number(graphs)))
-    throw new HoldfastError(
-      'VERSION_UNFIT',
+    throw errors.versionUnfit(
       `Cannot restore the graphs: they need the module in version ${graphs}, and the live server has ${has ?? 'none'}`,
-      {
-        object: GRAPH_MODULE,
-        next: 'load that version of the module, or a later one, into the live server',
-      },
+      { object: GRAPH_MODULE, next: 'load that version of the module, or a later one, into the live server' },
     )
 }
 
 function unsuitableServerError(message: string, next: string): HoldfastError {
-  return new HoldfastError('SOURCE_UNFIT', message, { next })
+  return errors.sourceUnfit(message, { next })
 }

@@ -1,7 +1,7 @@
 /** Controls the temporary replication from a scratch server to the live server, and detects Sentinels that would interfere. */
 import { randomBytes } from 'node:crypto'
 import { createServer } from 'node:net'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { becomesTrue, until } from '../../process/wait.ts'
 import type { DriverContext } from '../driver.ts'
@@ -53,7 +53,7 @@ export async function establishReplicationId(dir: string): Promise<string> {
     await client.call('REPLCONF', 'capa', 'eof')
     const [word, replid = ''] = String(await client.call('PSYNC', '?', '-1')).split(' ')
     if (word === 'FULLRESYNC') return replid
-    throw new HoldfastError('PROCESS_FAILED', `Cannot read the restored server in ${dir}: ${word}`, { object: dir })
+    throw errors.processFailed(`Cannot read the restored server in ${dir}: ${word}`, { object: dir })
   })
 }
 
@@ -86,17 +86,13 @@ export async function awaitSynced(live: RedisClient, dir: string, { signal, onPr
       const info = await readInfo(live, 'replication')
       const link = await readReplicationLink(dir)
       if (!isReplicaOf(info, link))
-        throw new HoldfastError('STORE_CONFLICT', 'somebody else changed the replication of the live server during the restore', {
+        throw errors.storeConflict('somebody else changed the replication of the live server during the restore', {
           next: 'start the restore again',
         })
       if ((await fullSyncs()) - syncsBefore > MAX_FULL_SYNCS)
-        throw new HoldfastError(
-          'SOURCE_UNFIT',
-          `Cannot restore in place: the live server failed ${MAX_FULL_SYNCS} times to load the restored data`,
-          {
-            next: 'read the log of the server: it needs a writable data folder with space for the RDB file. Check its keys, because a failed load may have discarded them, and start the restore again',
-          },
-        )
+        throw errors.sourceUnfit(`Cannot restore in place: the live server failed ${MAX_FULL_SYNCS} times to load the restored data`, {
+          next: 'read the log of the server: it needs a writable data folder with space for the RDB file. Check its keys, because a failed load may have discarded them, and start the restore again',
+        })
       return (
         info['master_link_status'] === 'up' && info['master_replid'] === link.replid && Number(info['slave_repl_offset']) >= link.offset
       )
@@ -110,7 +106,7 @@ function freePort(address: string): Promise<number> {
     const server = createServer()
     server.once('error', (error) =>
       reject(
-        new HoldfastError('CONFIG_INVALID', `Cannot listen on ${address}: ${error.message}`, {
+        errors.configInvalid(`Cannot listen on ${address}: ${error.message}`, {
           object: 'address',
           cause: error,
           next: 'set address of the source to an address of this worker that the server can reach',
@@ -145,7 +141,7 @@ export async function discoverSentinels(server: RedisEndpoint, client: RedisClie
   if (Number(subscribers) === 0) return []
   const found = await collectHelloMessages(server, Number(subscribers))
   if (found.length === 0)
-    throw new HoldfastError('SOURCE_UNFIT', 'Cannot restore in place: a Sentinel watches the live server, and does not say who it is', {
+    throw errors.sourceUnfit('Cannot restore in place: a Sentinel watches the live server, and does not say who it is', {
       next: 'stop the Sentinel, start the restore again, and start the Sentinel afterwards',
     })
   return Promise.all(found.map(async (one) => ({ ...one, downAfterMs: await readDownAfterMs(server, one) })))
@@ -163,8 +159,7 @@ export async function requireNoFailover(server: RedisEndpoint, client: RedisClie
   const others = awake.filter(({ downAfterMs }) => downAfterMs !== undefined)
   const commands = others.map((one) => buildDownAfterCommand(one, 24 * HOUR_MS)).join(' && ')
   const now = [...new Set(others.map(({ downAfterMs }) => downAfterMs))].join(', ')
-  throw new HoldfastError(
-    'SOURCE_UNFIT',
+  throw errors.sourceUnfit(
     `Cannot restore in place: Sentinel watches the live server as ${awake[0]?.master}, and would promote a replica during the restore`,
     {
       object: awake[0]?.master ?? '',

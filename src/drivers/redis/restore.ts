@@ -1,7 +1,7 @@
 /** Restores an RDB file or selected graphs to a scratch server, and manages the lifecycle of scratch servers. */
 import { readFile, statfs, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { processesIn, stopProcessesIn } from '../../process/find-processes.ts'
@@ -66,11 +66,9 @@ export async function downloadRdb(manifest: Manifest, source: ArtifactSource, di
   const rdb = rdbArtifact(manifest)
   const need = rdb.plainBytes ?? manifest.sizeBytes
   if (bavail * bsize < need)
-    throw new HoldfastError(
-      'SPACE_SHORT',
-      `Cannot restore into ${dir}: it has ${bavail * bsize} bytes free, and the RDB file has ${need}`,
-      { object: dir },
-    )
+    throw errors.spaceShort(`Cannot restore into ${dir}: it has ${bavail * bsize} bytes free, and the RDB file has ${need}`, {
+      object: dir,
+    })
   context.onProgress({ phase: 'download' })
   await source.toFile(rdb, rdbPath(dir))
   context.onProgress({ phase: 'load' })
@@ -96,7 +94,7 @@ async function startWithGraphs(
 export function rdbArtifact(manifest: Manifest): Artifact {
   const found = manifest.artifacts.find(({ role }) => role === 'rdb')
   if (found) return found
-  throw new HoldfastError('INTEGRITY', `${manifest.source}/${manifest.id} has no RDB file`, { object: manifest.id })
+  throw errors.integrity(`${manifest.source}/${manifest.id} has no RDB file`, { object: manifest.id })
 }
 
 export const getDatabaseCount = ({ consistency }: Manifest): number => Number(consistency['databases'] ?? 16)
@@ -183,10 +181,7 @@ async function awaitLoaded(dir: string, signal: AbortSignal | undefined): Promis
 async function startFailedError(dir: string): Promise<HoldfastError> {
   const log = await readFile(logPath(dir), 'utf8').catch((error: unknown) => messageOf(error))
   const lines = log.trimEnd().split('\n').slice(-6).join(' | ')
-  return new HoldfastError('PROCESS_FAILED', `Cannot start a Redis server in ${dir}: ${lines}`, {
-    object: dir,
-    next: `read ${logPath(dir)}`,
-  })
+  return errors.processFailed(`Cannot start a Redis server in ${dir}: ${lines}`, { object: dir, next: `read ${logPath(dir)}` })
 }
 
 /** Builds the server configuration. The source's settings are not reused, because they name production files, modules and addresses. */

@@ -1,7 +1,7 @@
 /** Stores each file of a RocksDB checkpoint as an artifact. An incremental backup uploads only the files whose content its base lacks. */
 import { createReadStream } from 'node:fs'
 import { join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
 import { digestOfFile } from '../common/digest.ts'
 import { sumFacts } from '../common/manifest.ts'
@@ -86,12 +86,12 @@ async function uploadFile(folder: string, { name, bytes }: RocksdbFile, sink: Ar
   try {
     const artifact = await sink.storeStream({ part: name, role: getFileRole(name), required: true, stream })
     if (artifact.plainBytes === bytes) return artifact
-    throw new HoldfastError('INTEGRITY', `${path} changed during the backup: it had ${bytes} bytes, and ${artifact.plainBytes} were read`, {
+    throw errors.integrity(`${path} changed during the backup: it had ${bytes} bytes, and ${artifact.plainBytes} were read`, {
       object: path,
       next: 'start the backup again',
     })
   } catch (error) {
-    throw signal.aborted ? new HoldfastError('CANCELLED', 'the upload was cancelled', { object: path, cause: error }) : error
+    throw signal.aborted ? errors.cancelled('the upload was cancelled', { object: path, cause: error }) : error
   } finally {
     stream.destroy()
   }

@@ -4,7 +4,7 @@
  */
 import { mkdir, readFile, rename, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { PointKind } from '../../core/ids.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
@@ -148,7 +148,7 @@ async function checkpointWithLdb(
     }
     const isUnchanged = before !== undefined && before === (await readManifestState(path))
     if (isUnchanged && result.exitCode !== 0)
-      throw new HoldfastError('SOURCE_UNFIT', `Cannot back up ${path}: ldb made no checkpoint: ${summarizeOutput(result)}`, {
+      throw errors.sourceUnfit(`Cannot back up ${path}: ldb made no checkpoint: ${summarizeOutput(result)}`, {
         object: path,
         next: 'run holdfast doctor, which checks the version of ldb. For a custom comparator or merge operator, set checkpoint.command',
       })
@@ -168,15 +168,11 @@ async function checkpointWithLdb(
     return { compared }
   } catch (error) {
     if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_TIMEOUT') throw error
-    throw new HoldfastError(
-      'SOURCE_LOCKED',
-      `Cannot back up ${path}: it was flushed or compacted during every checkpoint: ${messageOf(error)}`,
-      {
-        object: path,
-        next: "set checkpoint.command to the store's own command, or back up at a quieter time",
-        cause: error,
-      },
-    )
+    throw errors.sourceLocked(`Cannot back up ${path}: it was flushed or compacted during every checkpoint: ${messageOf(error)}`, {
+      object: path,
+      next: "set checkpoint.command to the store's own command, or back up at a quieter time",
+      cause: error,
+    })
   } finally {
     await rm(secondary, { recursive: true, force: true })
   }
@@ -186,7 +182,7 @@ async function checkpointWithLdb(
 async function readManifestState(path: string): Promise<string | undefined> {
   const name = (await readFile(join(path, 'CURRENT'), 'utf8').catch(() => '')).trim()
   // RocksDB replaces CURRENT atomically, so it always exists in a valid store.
-  if (name === '') throw new HoldfastError('SOURCE_UNFIT', `${path} is not a RocksDB database: it has no file CURRENT`, { object: path })
+  if (name === '') throw errors.sourceUnfit(`${path} is not a RocksDB database: it has no file CURRENT`, { object: path })
   const size = (await statIfExists(join(path, name)))?.size
   return size === undefined ? undefined : `${name} ${size}`
 }
@@ -228,7 +224,7 @@ async function requireUnflushed(checkpoint: LdbTarget, path: string, expected: U
         `column family ${family} has ${writes} writes since its last flush, and the checkpoint has ${found.get(family) ?? 0}`,
     )
   if (missing.length === 0) return
-  throw new HoldfastError('INTEGRITY', `Cannot back up ${path}: the checkpoint is incomplete: ${missing.join('; ')}`, {
+  throw errors.integrity(`Cannot back up ${path}: the checkpoint is incomplete: ${missing.join('; ')}`, {
     object: path,
     retryable: true,
     next: 'set checkpoint.command to a command that flushes the store or includes its WAL files, like Checkpoint::CreateCheckpoint',

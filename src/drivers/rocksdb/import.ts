@@ -3,7 +3,7 @@ import { readdir, readFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { z } from 'zod'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { POINT_KINDS } from '../../core/ids.ts'
 import { readChunks } from '../../process/watchdog.ts'
 import { isSystemCallError, requireAbsolutePaths, statImportPath } from '../common/import-files.ts'
@@ -78,7 +78,7 @@ async function inspectBackup(config: RocksdbSourceConfig, context: DriverContext
   context.onProgress({ phase: `check ${basename(folder)}` })
   const metadata = await readMetadata(folder)
   if (Date.parse(metadata.created_at) > Date.now())
-    throw new HoldfastError('SOURCE_UNFIT', `its created_at, ${metadata.created_at}, is in the future`, { object: folder })
+    throw errors.sourceUnfit(`its created_at, ${metadata.created_at}, is in the future`, { object: folder })
   const data = join(folder, 'data')
   const { files, concatenated } = await hashBackupFiles(data, context)
   if (config.openCheck === 'ldb') await listColumnFamilies({ program: config.programs.ldb, db: data, signal: context.signal })
@@ -117,7 +117,7 @@ async function readMetadata(folder: string): Promise<Metadata> {
     return metadataSchema.parse(JSON.parse(text))
   } catch (error) {
     const why = error instanceof z.ZodError ? z.prettifyError(error).replaceAll('\n', ' ') : messageOf(error)
-    throw new HoldfastError('SOURCE_UNFIT', `its ${METADATA_FILE} does not describe a backup: ${why}`, { object: path, cause: error })
+    throw errors.sourceUnfit(`its ${METADATA_FILE} does not describe a backup: ${why}`, { object: path, cause: error })
   }
 }
 
@@ -174,7 +174,7 @@ async function importBackup(
   const snapshot = { checkpoint: join(from, 'data'), at: createdAt }
   const captured = await backUpCheckpoint(config, context, { id, kind, attempt: 1, snapshot }, sink)
   if (getImportKey(metadata.id, String(captured.inventory?.['folder']?.['checksum'])) !== origin)
-    throw new HoldfastError('INTEGRITY', `Cannot import ${from}: it changed while it was read`, {
+    throw errors.integrity(`Cannot import ${from}: it changed while it was read`, {
       object: from,
       next: 'wait until nobody writes to it, then start the import again',
     })

@@ -1,7 +1,7 @@
 /** Restores a RocksDB store in place: stages and verifies a copy next to the store, then swaps the directories and keeps the old one. */
 import { chown, mkdir, readdir, rm, stat } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/ids.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
@@ -59,7 +59,7 @@ async function requireConfirmedStore(path: string, manifest: Manifest, confirm: 
 
 function rejectIntoOption(choice: DriverRestoreOptions | undefined): void {
   if (choice?.into === undefined) return
-  throw new HoldfastError('INPUT_INVALID', '--into cannot be combined with --in-place: it restores to a new folder', {
+  throw errors.inputInvalid('--into cannot be combined with --in-place: it restores to a new folder', {
     object: 'into',
     next: 'leave --in-place and --confirm out',
   })
@@ -70,7 +70,7 @@ async function refuseSeparateWal(path: string, { source, id, consistency }: Mani
   // If the store is lost, only the recovery point knows the setting.
   const walDir = (await statIfExists(join(path, 'CURRENT'))) ? await separateWalDir(path) : consistency['walDir']
   if (walDir === undefined) return
-  throw new HoldfastError('SOURCE_UNFIT', `Cannot restore ${path} in place: the store keeps its WAL in the separate folder ${walDir}`, {
+  throw errors.sourceUnfit(`Cannot restore ${path} in place: the store keeps its WAL in the separate folder ${walDir}`, {
     object: path,
     next: `run holdfast restore ${source} ${id} --into ${path}.restored and stop the application. Then move ${path} and the contents of ${walDir} away, rename the restored folder to ${path}, and move its *.log files to ${walDir}`,
   })
@@ -107,7 +107,7 @@ async function requireVerified(config: RocksdbSourceConfig, context: DriverConte
       ? `Checksum mismatch for backup ${manifest.id}: expected ${expected}, got ${actual}`
       : `${name}: expected ${expected}, found ${actual}`,
   )
-  throw new HoldfastError('VERIFY_FAILED', descriptions.join('; '), {
+  throw errors.verifyFailed(descriptions.join('; '), {
     object: `${manifest.source}/${manifest.id}`,
     next: `holdfast verify ${manifest.source} ${manifest.id}; if that fails, use another recovery point, and check the disk for errors`,
   })
@@ -166,14 +166,10 @@ export async function swapStore(location: StoreLocation, request: StoreSwapReque
   if (!journal) await request.confirmed()
   else if (await exists(path)) await requireOriginalStore(path, journal, request)
   if (String((await statIfExists(stagingDir))?.ino) !== inode)
-    throw new HoldfastError(
-      'NOT_FOUND',
-      `Cannot put the restored store in place: ${stagingDir} is missing, or belongs to another attempt`,
-      {
-        object: stagingDir,
-        next: 'start the restore again',
-      },
-    )
+    throw errors.notFound(`Cannot put the restored store in place: ${stagingDir} is missing, or belongs to another attempt`, {
+      object: stagingDir,
+      next: 'start the restore again',
+    })
   const kept = journal?.kept ?? `${path}_pre_restore_${formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_')}`
   await writeDurably(getJournalPath(path), JSON.stringify({ kept } satisfies SwapJournal))
   try {
@@ -183,7 +179,7 @@ export async function swapStore(location: StoreLocation, request: StoreSwapReque
     await renameDurably(stagingDir, path)
   } catch (error) {
     await rollBackSwap(location).catch((second: unknown) => {
-      throw new HoldfastError('PROCESS_FAILED', `${messageOf(error)}; putting the old store back failed, too: ${messageOf(second)}`, {
+      throw errors.processFailed(`${messageOf(error)}; putting the old store back failed, too: ${messageOf(second)}`, {
         object: path,
         cause: error,
         retryable: false,
@@ -200,14 +196,10 @@ export async function swapStore(location: StoreLocation, request: StoreSwapReque
  */
 async function requireOriginalStore(path: string, { kept }: SwapJournal, { confirmed }: StoreSwapRequest): Promise<void> {
   if (!(await exists(kept))) return confirmed()
-  throw new HoldfastError(
-    'STORE_CONFLICT',
-    `Cannot replace ${path}: another program created it again meanwhile; the old store is at ${kept}`,
-    {
-      object: path,
-      next: `stop the program that created it, move the folder away, and start the restore again`,
-    },
-  )
+  throw errors.storeConflict(`Cannot replace ${path}: another program created it again meanwhile; the old store is at ${kept}`, {
+    object: path,
+    next: `stop the program that created it, move the folder away, and start the restore again`,
+  })
 }
 
 /**
@@ -273,10 +265,7 @@ async function rollBackSwap(location: StoreLocation): Promise<void> {
   const problem = location.service && (await tryStartService(location.service.start))
   await removeDurably(getJournalPath(path))
   if (problem !== undefined)
-    throw new HoldfastError('PROCESS_FAILED', `Cannot start the program that uses ${path} again: ${problem}`, {
-      object: path,
-      retryable: false,
-    })
+    throw errors.processFailed(`Cannot start the program that uses ${path} again: ${problem}`, { object: path, retryable: false })
 }
 
 const getJournalPath = (path: string): string => `${path}.restore-under-way`

@@ -1,7 +1,7 @@
 /**
  * Runs `ldb`, the RocksDB command-line tool, and parses its output. The output is checked too, because the exit code alone is unreliable.
  */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import { startChain } from '../../process/chain.ts'
 import { type RunResult, run } from '../../process/run.ts'
 
@@ -22,7 +22,7 @@ export async function getLdbVersion({ program, signal }: Omit<LdbTarget, 'db'>):
   const { stdout, stderr } = await run({ program, args: ['--version'] }, { ...(signal && { signal }) })
   const found = /(\d+\.\d+(?:\.\d+)*)/.exec(stdout + stderr)?.[1]
   if (found) return found
-  throw new HoldfastError('VERSION_UNFIT', `Cannot read the version of ${program}: it printed ${stdout.trim()}`, { object: program })
+  throw errors.versionUnfit(`Cannot read the version of ${program}: it printed ${stdout.trim()}`, { object: program })
 }
 
 export async function listColumnFamilies(target: LdbTarget): Promise<string[]> {
@@ -78,7 +78,7 @@ export const CUSTOM_COMPARATOR_HINT =
 
 export function openFailedError({ db }: Pick<LdbTarget, 'db'>, result: Pick<RunResult, 'stdout' | 'stderr'>): HoldfastError {
   const said = summarizeOutput(result)
-  return new HoldfastError('INTEGRITY', `Failed to open backup database at ${db}: ${said}`, {
+  return errors.integrity(`Failed to open backup database at ${db}: ${said}`, {
     object: db,
     next: CUSTOM_COMPARATOR_HINT,
     details: { said },

@@ -1,7 +1,7 @@
 /** Checks before a RocksDB backup: tool and store versions, column families and the checkpoint directory. Does not modify the store. */
 import { mkdtemp, rmdir, statfs } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import type { DriverContext, PreflightResult } from '../driver.ts'
 import type { RocksdbSourceConfig } from './config.ts'
@@ -16,7 +16,7 @@ export async function preflight(config: RocksdbSourceConfig, { signal, onProgres
   const { path, programs } = config
   const version = await getLdbVersion({ program: programs.ldb, signal })
   if (!(await exists(path)))
-    throw new HoldfastError('SOURCE_UNREACHABLE', `Cannot find the folder ${path} on this worker`, {
+    throw errors.sourceUnreachable(`Cannot find the folder ${path} on this worker`, {
       object: path,
       next: 'correct path or host of the source; if the store is lost: holdfast restore <source> --in-place --no-safety-backup',
     })
@@ -132,7 +132,7 @@ async function readStoreVersion({ storeVersion: setting, path }: RocksdbSourceCo
     const { stdout } = await run({ program, args }, { signal, timeoutMs: VERSION_TIMEOUT_MS })
     const version = parseVersion(stdout)
     if (version === undefined)
-      throw new HoldfastError('VERSION_UNFIT', `Cannot read the version of the store: ${program} printed nothing`, { object: program })
+      throw errors.versionUnfit(`Cannot read the version of the store: ${program} printed nothing`, { object: program })
     return { versions: { [setting.name]: version }, checks: [] }
   } catch (error) {
     if (signal.aborted) throw error

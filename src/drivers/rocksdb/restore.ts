@@ -2,7 +2,7 @@
 import { mkdir, readdir, rm, statfs, writeFile, readFile } from 'node:fs/promises'
 import { basename, dirname, join, normalize } from 'node:path'
 import { Readable } from 'node:stream'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { renameDurably } from '../../repository/stores/durable-files.ts'
@@ -53,7 +53,7 @@ export async function downloadStore(folder: string, context: DriverContext, mani
   let parts = 0
   const fetched = mapOrdered(Readable.from(manifest.artifacts), DOWNLOAD_LIMITS, async (artifact: Artifact) => {
     context.onProgress({ phase: 'restore', parts: parts++, bytes, totalBytes: manifest.sizeBytes })
-    if (context.signal.aborted) throw new HoldfastError('CANCELLED', `the restore into ${folder} was cancelled`, { object: folder })
+    if (context.signal.aborted) throw errors.cancelled(`the restore into ${folder} was cancelled`, { object: folder })
     const path = join(folder, toSafeRelativePath(artifact.part))
     await mkdir(dirname(path), { recursive: true, mode: 0o700 })
     await source.toFile(artifact, path)
@@ -66,7 +66,7 @@ export async function downloadStore(folder: string, context: DriverContext, mani
 function toSafeRelativePath(part: string): string {
   const name = normalize(part)
   if (!name.startsWith('/') && !name.startsWith('..')) return name
-  throw new HoldfastError('INTEGRITY', `the part ${part} is outside the folder`, { object: part })
+  throw errors.integrity(`the part ${part} is outside the folder`, { object: part })
 }
 
 /** Throws SPACE_SHORT unless `need` bytes are free. If `folder` does not exist yet, checks its nearest existing ancestor. */
@@ -74,20 +74,15 @@ export async function requireSpace(folder: string, need: number): Promise<void> 
   if (!(await exists(folder))) return requireSpace(dirname(folder), need)
   const { bavail, bsize } = await statfs(folder)
   if (bavail * bsize >= need) return
-  throw new HoldfastError(
-    'SPACE_SHORT',
-    `Cannot restore into ${folder}: it has ${bavail * bsize} bytes free, and the restore needs ${need}`,
-    { object: folder },
-  )
+  throw errors.spaceShort(`Cannot restore into ${folder}: it has ${bavail * bsize} bytes free, and the restore needs ${need}`, {
+    object: folder,
+  })
 }
 
 async function requireEmptyDestination(into: string): Promise<void> {
   const found = await statIfExists(into)
   if (found === undefined || (found.isDirectory() && (await readdir(into)).length === 0)) return
-  throw new HoldfastError('INPUT_INVALID', `Cannot restore into ${into}: it is not empty`, {
-    object: into,
-    next: 'choose a new or an empty folder',
-  })
+  throw errors.inputInvalid(`Cannot restore into ${into}: it is not empty`, { object: into, next: 'choose a new or an empty folder' })
 }
 
 /** A file in the scratch directory that records the staging path, so that cleanup removes the staging directory too. */

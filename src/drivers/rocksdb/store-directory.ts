@@ -3,7 +3,7 @@ import type { Stats } from 'node:fs'
 import { link, lstat, mkdir, readdir, readFile, readlink, realpath, rm, rmdir, stat, writeFile } from 'node:fs/promises'
 import { dirname, join, relative } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import { DENIED, listPids, readProc } from '../../process/proc.ts'
 import { copyLargeFile } from '../../process/watchdog.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
@@ -31,7 +31,7 @@ export async function listStoreFiles(folder: string): Promise<RocksdbFile[]> {
     const path = join(entry.parentPath, entry.name)
     if (entry.isDirectory()) continue
     if (!entry.isFile())
-      throw new HoldfastError('SOURCE_UNFIT', `Cannot back up ${path}: it is neither a file nor a folder`, {
+      throw errors.sourceUnfit(`Cannot back up ${path}: it is neither a file nor a folder`, {
         object: path,
         next: 'keep links and sockets out of the folder of the database',
       })
@@ -41,7 +41,7 @@ export async function listStoreFiles(folder: string): Promise<RocksdbFile[]> {
 }
 
 export function missingDirectoryError(folder: string): HoldfastError {
-  return new HoldfastError('NOT_FOUND', `Backup directory not found: ${folder}`, { object: folder, next: 'start it again' })
+  return errors.notFound(`Backup directory not found: ${folder}`, { object: folder, next: 'start it again' })
 }
 
 const compareByName = (a: RocksdbFile, b: RocksdbFile) => Buffer.compare(Buffer.from(a.name), Buffer.from(b.name))
@@ -83,7 +83,7 @@ export async function requireClosed(path: string, next: string): Promise<void> {
   const holders = await findLockHolders(path)
   if (holders.length === 0) return
   const who = holders.map(({ pid, name }) => `${name} (pid ${pid})`).join(', ')
-  throw new HoldfastError('SOURCE_LOCKED', `Cannot use ${path}: ${who} has it open`, { object: path, next, retryable: false })
+  throw errors.sourceLocked(`Cannot use ${path}: ${who} has it open`, { object: path, next, retryable: false })
 }
 
 /** Parses `/proc/locks`, whose lines have the form `1: POSIX  ADVISORY  WRITE 818 fe:00:10495465 0 EOF`. */
@@ -152,7 +152,7 @@ export async function removeScratch(dir: string): Promise<void> {
   if (!found) return
   const entries = found.isDirectory() ? await readdir(dir) : [dir]
   if (entries.length > 0 && !entries.includes(SCRATCH_MARKER_FILE))
-    throw new HoldfastError('SOURCE_UNFIT', `Cannot use ${dir}: it has files that Holdfast did not write`, {
+    throw errors.sourceUnfit(`Cannot use ${dir}: it has files that Holdfast did not write`, {
       object: dir,
       next: 'choose another scratchDir, or delete the folder if nobody needs it',
     })

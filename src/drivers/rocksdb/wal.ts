@@ -1,7 +1,7 @@
 /** The write-ahead log (WAL) and the OPTIONS file of a database, which `ldb checkpoint` does not reliably copy. */
 import { readdir, readFile, realpath, rm, writeFile } from 'node:fs/promises'
 import { isAbsolute, join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { copyLargeFile } from '../../process/watchdog.ts'
 import { exists } from './store-directory.ts'
 
@@ -52,14 +52,10 @@ export async function separateWalDir(path: string): Promise<string | undefined> 
 export async function requireWalDir(path: string): Promise<void> {
   const walDir = await separateWalDir(path)
   if (walDir === undefined || (isAbsolute(walDir) && (await exists(walDir)))) return
-  throw new HoldfastError(
-    'SOURCE_UNFIT',
-    `Cannot back up ${path}: this worker cannot find its wal_dir ${walDir}, which has the newest writes`,
-    {
-      object: path,
-      next: "make wal_dir available to the worker under the same absolute path, or set checkpoint.command to the store's own command",
-    },
-  )
+  throw errors.sourceUnfit(`Cannot back up ${path}: this worker cannot find its wal_dir ${walDir}, which has the newest writes`, {
+    object: path,
+    next: "make wal_dir available to the worker under the same absolute path, or set checkpoint.command to the store's own command",
+  })
 }
 
 /** Copies the WAL files of the database at `path` into `checkpoint`. A writer may be running. */

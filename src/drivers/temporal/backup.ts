@@ -5,7 +5,7 @@ import { Readable } from 'node:stream'
 import { createOmissions, excludedBy } from '../../core/omissions.ts'
 import { canonicalBytes, blake3Hex } from '../../repository/catalog/signing.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
 import { requireManifestPart, sumFacts } from '../common/manifest.ts'
 import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
@@ -83,9 +83,7 @@ export async function backUpNamespace(
       }
     })
   } catch (error) {
-    throw context.signal.aborted
-      ? new HoldfastError('CANCELLED', 'the export was cancelled', { object: place.namespace, cause: error })
-      : error
+    throw context.signal.aborted ? errors.cancelled('the export was cancelled', { object: place.namespace, cause: error }) : error
   }
 }
 

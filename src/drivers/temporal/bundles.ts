@@ -8,7 +8,7 @@ import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import { Writer } from 'protobufjs'
 import { blake3Hex } from '../../repository/catalog/signing.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
 import { readChunks } from '../../process/watchdog.ts'
 import { formatProtoTimestamp } from '../../temporal/namespace-session.ts'
@@ -117,7 +117,7 @@ export async function* readBundle(file: string): AsyncGenerator<Buffer> {
       buffered = next.rest
     }
   }
-  if (buffered.length + pendingBytes > 0) throw new HoldfastError('INTEGRITY', `${file} is cut off within a history`, { object: file })
+  if (buffered.length + pendingBytes > 0) throw errors.integrity(`${file} is cut off within a history`, { object: file })
 }
 
 /** Returns the number of bytes still needed to complete the first message. */
@@ -140,7 +140,7 @@ function decodeLengthPrefix(held: Buffer): { length: number; bytes: number } | u
     const byte = held[at] ?? 0
     length += (byte & 0x7f) * 2 ** (7 * at)
     if (length > MAX_HISTORY_BYTES)
-      throw new HoldfastError('INTEGRITY', `Cannot read the bundle: it claims to have a history of ${length} bytes`, { object: 'bundle' })
+      throw errors.integrity(`Cannot read the bundle: it claims to have a history of ${length} bytes`, { object: 'bundle' })
     if (byte < 0x80) return { length, bytes: at + 1 }
   }
   return undefined
@@ -216,7 +216,7 @@ export const indexPart = (bundle: string): string => bundle.replace(/\.histories
 export function getHistoryCoverage(manifest: Manifest): HistoryCoverage {
   const { bundles, through } = manifest.consistency as Partial<HistoryCoverage>
   const object = `${manifest.source}/${manifest.id}`
-  if (!bundles) throw new HoldfastError('INTEGRITY', `the manifest of ${object} lists no bundles`, { object })
+  if (!bundles) throw errors.integrity(`the manifest of ${object} lists no bundles`, { object })
   return { bundles, ...(through !== undefined && { through }) }
 }
 

@@ -1,5 +1,5 @@
 /** The driver for a Temporal namespace. It recreates settings and schedules, and restores workflow histories as files to read or replay. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { rejectPointInTimeTarget } from '../common/manifest.ts'
 import type { DriverDependencies, SourceDriver } from '../driver.ts'
 import type { BundleLimits } from './bundles.ts'
@@ -34,7 +34,7 @@ export function createTemporalDriver(config: TemporalSourceConfig, wiring: Tempo
     async restore(context, manifest, source, { dir, to, choice }) {
       rejectPointInTimeTarget('an export', manifest, to)
       if (choice?.mode)
-        throw new HoldfastError('INPUT_INVALID', '--mode needs --in-place: without it, the workflows are restored to a new namespace', {
+        throw errors.inputInvalid('--mode needs --in-place: without it, the workflows are restored to a new namespace', {
           object: `${manifest.source}/${manifest.id}`,
           next: 'leave --mode out, or add --in-place',
         })

@@ -1,6 +1,6 @@
 /** Fetches the history of a workflow run as raw protobuf bytes and checks that it is complete. */
 import { Reader } from 'protobufjs'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import {
   EventType,
   type ExecutionInfo,
@@ -45,7 +45,7 @@ export async function fetchHistory(session: NamespaceSession, info: ExecutionInf
   const { events, problem } = inspectHistory(bytes)
   const object = `${info.execution?.workflowId}/${info.execution?.runId}`
   if (problem !== undefined)
-    throw new HoldfastError('INTEGRITY', `${session.address} returned a damaged history of ${object}: ${problem}`, {
+    throw errors.integrity(`${session.address} returned a damaged history of ${object}: ${problem}`, {
       object,
       next: 'start the backup again; if it happens again, look at the run: temporal workflow show',
     })

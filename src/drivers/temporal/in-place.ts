@@ -1,7 +1,7 @@
 /** Restores the settings, search attributes and schedules of a live namespace in place, after checking for conflicts. */
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { until } from '../../process/wait.ts'
 import { connectionSettings } from '../../temporal/connection.ts'
@@ -55,7 +55,7 @@ export function createInPlaceRestore(config: TemporalSourceConfig, place: Namesp
         )
         if (failedChecks.length === 0) return { database: place.namespace, bytes }
         const found = failedChecks.slice(0, 5).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
-        throw new HoldfastError('VERIFY_FAILED', `the restored namespace differs from the manifest: ${found.join('; ')}`, {
+        throw errors.verifyFailed(`the restored namespace differs from the manifest: ${found.join('; ')}`, {
           object: `${manifest.source}/${manifest.id}`,
         })
       } finally {
@@ -64,7 +64,7 @@ export function createInPlaceRestore(config: TemporalSourceConfig, place: Namesp
       }
     },
     async commit(manifest, confirm, _oid, filling): Promise<InPlaceCommitResult> {
-      if (!filling) throw new HoldfastError('UNEXPECTED', 'a restore of a namespace needs the repository', { object: manifest.id })
+      if (!filling) throw errors.unexpected('a restore of a namespace needs the repository', { object: manifest.id })
       return withNamespaceSession(place, filling.context.signal, (session) =>
         commitRestore({ config, session, wiring, manifest, confirm, filling }),
       )
@@ -186,7 +186,7 @@ async function rejectOwnNamespace(session: NamespaceSession, { orchestrator }: P
   const place: NamespaceEndpoint = { address, namespace, options: async () => connectionSettings(address) }
   const [own, live] = [await withNamespaceSession(place, undefined, findNamespace), await findNamespace(session)]
   if (!live || own?.namespaceInfo.id !== live.namespaceInfo.id) return
-  throw new HoldfastError('SOURCE_UNFIT', `Cannot restore ${session.namespace} at ${session.address} in place: it runs this restore`, {
+  throw errors.sourceUnfit(`Cannot restore ${session.namespace} at ${session.address} in place: it runs this restore`, {
     object: session.namespace,
     next: 'restore to a new namespace, and copy what you need by hand; or run Holdfast in another namespace. For the database of Temporal itself see src/drivers/temporal/README.md',
   })
@@ -220,19 +220,15 @@ async function requireNoConflicts(
   if (!(await findNamespace(session))) return
   const [clash] = findConflictingAttributes(settings.attributes, await readSearchAttributes(session))
   if (clash !== undefined)
-    throw new HoldfastError(
-      'SOURCE_UNFIT',
+    throw errors.sourceUnfit(
       `Cannot restore into ${session.namespace}: its search attribute ${clash} has a different type than in the recovery point`,
-      {
-        object: clash,
-        next: `if nobody uses it, remove it: temporal operator search-attribute remove --name ${clash}`,
-      },
+      { object: clash, next: `if nobody uses it, remove it: temporal operator search-attribute remove --name ${clash}` },
     )
   if (mode !== 'empty') return
   const conflicts = await findConflictingSchedules(session, manifest, settings)
   if (conflicts.length === 0) return
   const shown = `${conflicts.slice(0, 5).join(', ')}${conflicts.length > 5 ? `, and ${conflicts.length - 5} more` : ''}`
-  throw new HoldfastError('SOURCE_UNFIT', `Cannot restore into ${session.namespace}: it already has these schedules: ${shown}`, {
+  throw errors.sourceUnfit(`Cannot restore into ${session.namespace}: it already has these schedules: ${shown}`, {
     object: conflicts[0] ?? '',
     next: 'use --mode upsert to add only missing schedules, or --mode replace to replace the existing ones',
   })

@@ -1,6 +1,6 @@
 /** Reads, creates and updates the settings and search attributes of a namespace. */
 import { canonicalBytes } from '../../repository/catalog/signing.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import { getGrpcStatusCode, GRPC, IndexedValueType, type NamespaceSession, toProtoDuration } from '../../temporal/namespace-session.ts'
 
@@ -33,7 +33,7 @@ export async function findNamespace(session: NamespaceSession): Promise<Namespac
 export async function readNamespace(session: NamespaceSession): Promise<NamespaceRecord> {
   const found = await findNamespace(session)
   if (found) return found
-  throw new HoldfastError('SOURCE_UNFIT', `Temporal at ${session.address} has no namespace ${session.namespace}`, {
+  throw errors.sourceUnfit(`Temporal at ${session.address} has no namespace ${session.namespace}`, {
     object: session.namespace,
     next: 'correct namespace of the source',
   })
@@ -117,8 +117,7 @@ export async function addMissingSearchAttributes(session: NamespaceSession, want
     const existing = await readSearchAttributes(session)
     const [clash] = findConflictingAttributes(wanted, existing)
     if (clash !== undefined)
-      throw new HoldfastError(
-        'SOURCE_UNFIT',
+      throw errors.sourceUnfit(
         `Cannot restore into ${session.namespace}: its search attribute ${clash} has the type ${existing[clash]}, not ${wanted[clash]}`,
         {
           object: clash,

@@ -1,7 +1,7 @@
 /** Reads the selected parts of a recovery point and restores them to a scratch namespace, with schedules paused and histories as files. */
 import { mkdir, statfs, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { GRPC, getGrpcStatusCode, type NamespaceSession } from '../../temporal/namespace-session.ts'
@@ -76,11 +76,9 @@ async function downloadBundles(context: DriverContext, manifest: Manifest, sourc
 async function requireSpace(dir: string, need: number): Promise<void> {
   const { bavail, bsize } = await statfs(dir)
   if (bavail * bsize >= need * 1.1) return
-  throw new HoldfastError(
-    'SPACE_SHORT',
-    `Cannot restore into ${dir}: it has ${bavail * bsize} bytes free, and the histories need ${need}`,
-    { object: dir },
-  )
+  throw errors.spaceShort(`Cannot restore into ${dir}: it has ${bavail * bsize} bytes free, and the histories need ${need}`, {
+    object: dir,
+  })
 }
 
 /** The parts that a restore can select. Histories are written as files and never imported into a namespace. */
@@ -101,7 +99,7 @@ export interface NamespaceRestoreSelection {
 export function resolveSelection(manifest: Manifest, { parts }: DriverRestoreOptions = {}): NamespaceRestoreSelection {
   const unknown = parts?.find((part) => !SELECTABLE_PARTS.includes(part as SelectablePart))
   if (unknown !== undefined)
-    throw new HoldfastError('INPUT_INVALID', `${manifest.source}/${manifest.id} has no part ${unknown}`, {
+    throw errors.inputInvalid(`${manifest.source}/${manifest.id} has no part ${unknown}`, {
       object: unknown,
       next: `choose from ${SELECTABLE_PARTS.join(', ')}`,
     })

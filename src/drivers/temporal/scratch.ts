@@ -4,7 +4,7 @@
 import { readFile, writeFile } from 'node:fs/promises'
 import { createServer, type AddressInfo } from 'node:net'
 import { join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { processesIn, stopProcessesIn } from '../../process/find-processes.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
@@ -30,7 +30,7 @@ export async function withScratch<T>(
 ): Promise<T> {
   const namespace = await readFile(namespaceFile(dir), 'utf8').catch((error: NodeJS.ErrnoException) => {
     if (error.code !== 'ENOENT' && error.code !== 'ENOTDIR') throw error
-    throw new HoldfastError('NOT_FOUND', `Cannot find the restored namespace in ${dir}`, { object: dir, next: 'start the restore again' })
+    throw errors.notFound(`Cannot find the restored namespace in ${dir}`, { object: dir, next: 'start the restore again' })
   })
   const address = await ensureDevServer(config.programs.temporal, dir, signal)
   return withNamespaceSession({ address, namespace, options: async () => ({ address }) }, signal, work)
@@ -100,8 +100,5 @@ async function findFreePorts(count: number): Promise<number[]> {
 async function createStartupError(dir: string): Promise<HoldfastError> {
   const log = await readFile(serverLogPath(dir), 'utf8').catch((error: unknown) => messageOf(error))
   const lines = log.trimEnd().split('\n').slice(-6).join(' | ')
-  return new HoldfastError('PROCESS_FAILED', `Cannot start a Temporal server in ${dir}: ${lines}`, {
-    object: dir,
-    next: `read ${serverLogPath(dir)}`,
-  })
+  return errors.processFailed(`Cannot start a Temporal server in ${dir}: ${lines}`, { object: dir, next: `read ${serverLogPath(dir)}` })
 }

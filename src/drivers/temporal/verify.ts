@@ -1,7 +1,7 @@
 /** Verifies a restored scratch namespace and its history files against the manifest, and runs the user's checks. */
 import { readFile, stat } from 'node:fs/promises'
 import { blake3Hex, canonicalBytes } from '../../repository/catalog/signing.ts'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import type { Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
 import type { NamespaceSession } from '../../temporal/namespace-session.ts'
 import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
@@ -243,7 +243,7 @@ const checkNotEmpty = async (file: string): Promise<string | undefined> => ((awa
 async function checkAllHistories(context: DriverContext, file: string, lines: readonly BundleIndexLine[]): Promise<string | undefined> {
   let at = 0
   for await (const bytes of readBundle(file)) {
-    if (context.signal.aborted) throw new HoldfastError('CANCELLED', 'the comparison was cancelled', { object: file })
+    if (context.signal.aborted) throw errors.cancelled('the comparison was cancelled', { object: file })
     if (at % 200 === 0) context.onProgress({ phase: 'compare histories', parts: at })
     const line = lines[at++]
     const problem = line ? checkHistory(bytes, line) : 'more histories than its index has'

@@ -1,6 +1,6 @@
 /** Streams and validates a Raft snapshot, and records the server's inventory before and after it. */
 import { Readable } from 'node:stream'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Inventory } from '../../core/records.ts'
 import { sumFacts } from '../common/manifest.ts'
 import type { ArtifactSink, BackupOutput, DriverContext } from '../driver.ts'
@@ -59,14 +59,14 @@ async function storeSnapshot(vault: VaultClient, context: DriverContext, sink: A
   }
   const stream = Readable.from(passing(), { objectMode: false })
   const artifact = await sink.storeStream({ part: 'raft', role: 'snapshot', required: true, stream })
-  if (!facts) throw new HoldfastError('INTEGRITY', `the snapshot of ${url} is cut off`, { object: url, retryable: true })
+  if (!facts) throw errors.integrity(`the snapshot of ${url} is cut off`, { object: url, retryable: true })
   return { artifact, facts }
 }
 
 /** Marks an INTEGRITY error as retryable, because the snapshot may have been damaged in transit. */
 function makeIntegrityErrorRetryable(error: unknown, url: string): unknown {
   if (!(error instanceof HoldfastError) || error.code !== 'INTEGRITY') return error
-  return new HoldfastError('INTEGRITY', `${url}: ${error.message}`, {
+  return errors.integrity(`${url}: ${error.message}`, {
     object: url,
     retryable: true,
     cause: error,

@@ -4,7 +4,7 @@ import { readFile, stat } from 'node:fs/promises'
 import type { Readable } from 'node:stream'
 import { Agent, request } from 'undici'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { VaultSourceConfig } from './config.ts'
 
 export interface VaultSourceContext {
@@ -131,10 +131,7 @@ export async function withVault<T>(
 
 async function readCaFile(file: string): Promise<Buffer> {
   return readFile(file).catch((error: NodeJS.ErrnoException) => {
-    throw new HoldfastError('SECRET_MISSING', `Cannot read tls.caFile ${file}: ${error.code}`, {
-      object: file,
-      next: "let the worker's user read it",
-    })
+    throw errors.secretMissing(`Cannot read tls.caFile ${file}: ${error.code}`, { object: file, next: "let the worker's user read it" })
   })
 }
 
@@ -152,32 +149,25 @@ export const hasHttpStatus = (error: unknown, ...status: number[]): boolean =>
   error instanceof HoldfastError && status.includes(Number(error.details['status']))
 
 function responseError(url: string, path: string, status: number, text: string): HoldfastError {
-  const { errors } = parseBody(text) as { errors?: string[] }
-  const reason = (errors ?? [text]).join('; ').trim().slice(0, 500) || `status ${status}`
+  const { errors: messages } = parseBody(text) as { errors?: string[] }
+  const reason = (messages ?? [text]).join('; ').trim().slice(0, 500) || `status ${status}`
   const about = { object: url, details: { status } }
   const message = `${url}: ${path}: ${reason}`
   if (status === 403)
-    return new HoldfastError('SOURCE_UNFIT', message, {
-      ...about,
-      next: 'give the token a policy that allows it: src/drivers/vault/README.md has one',
-    })
-  if (status === 503 && /sealed/i.test(reason)) return new HoldfastError('SOURCE_UNFIT', message, { ...about, next: 'unseal it' })
+    return errors.sourceUnfit(message, { ...about, next: 'give the token a policy that allows it: src/drivers/vault/README.md has one' })
+  if (status === 503 && /sealed/i.test(reason)) return errors.sourceUnfit(message, { ...about, next: 'unseal it' })
   if (status >= 300 && status < 400)
-    return new HoldfastError('SOURCE_UNFIT', `${url} is a standby: ${path}`, {
-      ...about,
-      next: 'set url to the address of the active node',
-    })
-  if (DAMAGED_SNAPSHOT_MESSAGE.test(reason))
-    return new HoldfastError('INTEGRITY', `${url} reports that the snapshot is damaged: ${reason}`, about)
-  if (status === 404) return new HoldfastError('NOT_FOUND', message, about)
-  if (status === 429 || status >= 500) return new HoldfastError('SOURCE_UNREACHABLE', message, about)
-  return new HoldfastError('SOURCE_UNFIT', message, { ...about, next: 'read the answer of the server in the message; its log has more' })
+    return errors.sourceUnfit(`${url} is a standby: ${path}`, { ...about, next: 'set url to the address of the active node' })
+  if (DAMAGED_SNAPSHOT_MESSAGE.test(reason)) return errors.integrity(`${url} reports that the snapshot is damaged: ${reason}`, about)
+  if (status === 404) return errors.notFound(message, about)
+  if (status === 429 || status >= 500) return errors.sourceUnreachable(message, about)
+  return errors.sourceUnfit(message, { ...about, next: 'read the answer of the server in the message; its log has more' })
 }
 
 export function toConnectionError(error: unknown, url: string, path: string, signal: AbortSignal | undefined): unknown {
-  if (signal?.aborted) return new HoldfastError('CANCELLED', `${path} on ${url} was cancelled`, { object: url, cause: error })
+  if (signal?.aborted) return errors.cancelled(`${path} on ${url} was cancelled`, { object: url, cause: error })
   if (error instanceof HoldfastError) return error
-  return new HoldfastError('SOURCE_UNREACHABLE', `Cannot connect to ${url}: ${path}: ${messageOf(error)}`, {
+  return errors.sourceUnreachable(`Cannot connect to ${url}: ${path}: ${messageOf(error)}`, {
     object: url,
     cause: error,
     next: 'check that the server runs, and that this worker can reach it',

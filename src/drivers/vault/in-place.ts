@@ -1,6 +1,6 @@
 /** Restores a snapshot to the live Vault, with checks that prevent leaving it sealed with keys that the operator does not have. */
 import { access, rm } from 'node:fs/promises'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { removeMarkedDir } from '../common/scratch-dir.ts'
 import { type ConfirmationPrompt, requireConfirmed } from '../common/confirm.ts'
@@ -23,18 +23,17 @@ export function createVaultInPlaceRestore(vaultContext: VaultSourceContext): InP
         requireValidMode(manifest, await readClusterId(vault), choice)
       }),
     async stage(context, manifest, source, place) {
-      if (!place)
-        throw new HoldfastError('INPUT_INVALID', 'a restore in place needs a folder to check the snapshot in', { object: manifest.id })
+      if (!place) throw errors.inputInvalid('a restore in place needs a folder to check the snapshot in', { object: manifest.id })
       const { sums } = await downloadSnapshot(context, manifest, source, place.dir)
       if (sums === manifest.inventory?.['snapshot']?.['sums'])
         return { database: recordedClusterId(manifest), stagedId: sums, bytes: manifest.sizeBytes }
-      throw new HoldfastError('VERIFY_FAILED', `the snapshot of ${manifest.id} differs from its manifest`, {
+      throw errors.verifyFailed(`the snapshot of ${manifest.id} differs from its manifest`, {
         object: `${manifest.source}/${manifest.id}`,
         next: `nothing was replaced; check the recovery point: holdfast verify ${manifest.source} ${manifest.id}`,
       })
     },
     async commit(manifest, confirm, stagedId, filling) {
-      if (!filling) throw new HoldfastError('INPUT_INVALID', 'a restore of a Vault needs the repository', { object: manifest.id })
+      if (!filling) throw errors.inputInvalid('a restore of a Vault needs the repository', { object: manifest.id })
       if (await isSealedByEarlierAttempt(vaultContext, filling)) return forcedRestoreResult(manifest)
       return withActiveNode(vaultContext, filling.context.signal, (vault) =>
         commitSnapshot(vaultContext, vault, manifest, { confirm, stagedId, filling }),
@@ -59,13 +58,12 @@ const describeConfirmation = (fingerprint: string): ConfirmationPrompt => ({
 /** Requires `--mode replace` for a snapshot of another cluster, because afterwards only the source's keys can unseal the server. */
 function requireValidMode(manifest: Manifest, cluster: string, { mode }: DriverRestoreOptions): void {
   if (mode === 'empty' || mode === 'upsert')
-    throw new HoldfastError('INPUT_INVALID', `Cannot use --mode ${mode}: a Vault is always restored as a whole`, {
+    throw errors.inputInvalid(`Cannot use --mode ${mode}: a Vault is always restored as a whole`, {
       object: 'mode',
       next: 'leave --mode out',
     })
   if (cluster === recordedClusterId(manifest) || mode === 'replace') return
-  throw new HoldfastError(
-    'SOURCE_UNFIT',
+  throw errors.sourceUnfit(
     `${manifest.id} is from another Vault cluster, ${recordedClusterId(manifest)}; this is ${cluster}. It would be sealed after the restore, and only ${describeUnsealKeys(manifest)} would unseal it`,
     { object: cluster, next: 'make sure that you have these keys, then repeat the command with --mode replace' },
   )
@@ -118,10 +116,7 @@ async function commitSnapshot(
   )
   const { sums } = isDownloaded ? await validateSnapshotFile(file) : await downloadSnapshot(context, manifest, filling.source, dir)
   if (stagedId !== undefined && sums !== stagedId)
-    throw new HoldfastError('INTEGRITY', `Cannot restore ${file}: it changed after it was checked`, {
-      object: file,
-      next: 'start the restore again',
-    })
+    throw errors.integrity(`Cannot restore ${file}: it changed after it was checked`, { object: file, next: 'start the restore again' })
   context.onProgress({ phase: 'swap' })
   if (ownCluster) return restoreSameCluster(vaultContext, vault, manifest, filling)
   await writeJournal(dir, { url: vault.url })
@@ -154,8 +149,7 @@ async function restoreSameCluster(
   )
   if (hasNewKeys) {
     if (choice.mode !== 'replace')
-      throw new HoldfastError(
-        'SOURCE_UNFIT',
+      throw errors.sourceUnfit(
         `Cannot restore ${manifest.id}: the unseal keys of the server were changed after this backup. After the restore, only ${describeUnsealKeys(manifest)} would unseal it`,
         { object: vault.url, next: 'make sure that you have these keys, then repeat the command with --mode replace' },
       )

@@ -1,5 +1,5 @@
 /** Reads a Vault's seal status, cluster identity, mounts, auth methods and key counts, and compares them with a manifest. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
 import { noteProgress } from '../../process/watchdog.ts'
 import { createUnorderedDigest } from '../common/digest.ts'
@@ -28,14 +28,10 @@ export const readSealStatus = async (vault: VaultClient): Promise<SealStatus> =>
 export async function readClusterId(vault: VaultClient): Promise<string> {
   const { sealed, initialized, cluster_id } = await readSealStatus(vault)
   if (cluster_id !== undefined) return cluster_id
-  throw new HoldfastError(
-    'SOURCE_UNFIT',
-    `Cannot identify the cluster of ${vault.url}: it is ${sealed && initialized ? 'sealed' : 'not initialised'}`,
-    {
-      object: vault.url,
-      next: initialized ? 'unseal it' : 'initialise and unseal it',
-    },
-  )
+  throw errors.sourceUnfit(`Cannot identify the cluster of ${vault.url}: it is ${sealed && initialized ? 'sealed' : 'not initialised'}`, {
+    object: vault.url,
+    next: initialized ? 'unseal it' : 'initialise and unseal it',
+  })
 }
 
 export const recordedClusterId = ({ inventory = {} }: Pick<Manifest, 'inventory'>): string => String(inventory['cluster']?.['id'] ?? '')

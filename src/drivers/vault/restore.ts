@@ -1,6 +1,6 @@
 /** Downloads and validates a snapshot, and restores it to the scratch server if one is configured. */
 import type { Manifest } from '../../core/records.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { orCancelled } from '../common/cancelled.ts'
 import { createMarkedDir } from '../common/scratch-dir.ts'
@@ -63,7 +63,7 @@ export async function downloadSnapshot(
 ): Promise<RaftSnapshotInfo> {
   await createMarkedDir(dir)
   const artifact = manifest.artifacts.find(({ role }) => role === 'snapshot')
-  if (!artifact) throw new HoldfastError('INTEGRITY', `${manifest.id} has no snapshot`, { object: manifest.id })
+  if (!artifact) throw errors.integrity(`${manifest.id} has no snapshot`, { object: manifest.id })
   beginPhase(context, 'fetch')
   await source.toFile(artifact, snapshotFilePath(dir))
   beginPhase(context, 'check')
@@ -115,7 +115,7 @@ async function restoreToScratchServer(
     )
     if (done) return
   }
-  throw new HoldfastError('SOURCE_UNFIT', `Cannot restore to the scratch server ${first.url}: no token has the permission`, {
+  throw errors.sourceUnfit(`Cannot restore to the scratch server ${first.url}: no token has the permission`, {
     object: first.url,
     next: `give it a policy with path "${FORCE_SNAPSHOT_PATH}" { capabilities = ["create", "update"] }: scratch.token on the scratch, scratch.restoredToken on the source`,
   })

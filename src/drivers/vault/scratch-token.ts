@@ -1,6 +1,6 @@
 /** Checks that a token will be able to seal the scratch server again after a restore. */
 import { createHash } from 'node:crypto'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import type { Inventory, Manifest } from '../../core/records.ts'
 import { type VaultResponse, sourceEndpoint, type VaultClient, type VaultSourceContext, withVault } from './client.ts'
 
@@ -25,8 +25,7 @@ export async function requireSealingToken(
     // If the source is unavailable, use the expiry recorded at backup time, so that its backups can still be verified.
     const { digest, ends } = inventory?.[TOKEN_INVENTORY_KEY] ?? {}
     if (digest === (await tokenDigest(vaultContext))) return { status: 200, body: { data: { expire_time: ends } } }
-    throw new HoldfastError(
-      'SOURCE_UNFIT',
+    throw errors.sourceUnfit(
       `Cannot restore to the scratch server ${scratch.url}: its token might not seal it again. The backup has no record of this token, and the lookup on the source failed: ${messageOf(error)}`,
       {
         object: scratch.url,
@@ -44,8 +43,7 @@ export async function requireSealingToken(
     (end && Date.parse(end) < Date.now() + HOUR_MS && `it ends at ${end}`) ||
     (end && Date.parse(renewed) > backup && 'it was renewed after the backup, and ends earlier there')
   if (!why) return
-  throw new HoldfastError(
-    'SOURCE_UNFIT',
+  throw errors.sourceUnfit(
     `Cannot restore to the scratch server ${scratch.url}: no token could seal it again. The token for it was looked up on the source: ${why}`,
     {
       object: scratch.url,

@@ -7,7 +7,7 @@
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { becomesTrue, until } from '../../process/wait.ts'
 import { writeDurably } from '../../repository/stores/durable-files.ts'
@@ -68,7 +68,7 @@ export async function requireNotSourceNode(
   }))
   const hosts = [...known, now.leader_cluster_address ?? ''].map(stripScheme).filter(Boolean)
   if (new URL(vault.url).host !== new URL(vaultContext.config.url).host && !hosts.includes(stripScheme(here))) return
-  throw new HoldfastError('SOURCE_UNFIT', `Cannot use the scratch server ${vault.url}: it is a node of the source itself`, {
+  throw errors.sourceUnfit(`Cannot use the scratch server ${vault.url}: it is a node of the source itself`, {
     object: vault.url,
     next: 'set scratch.url to another Vault, whose data nobody needs',
   })
@@ -96,8 +96,7 @@ export async function sealScratch(vaultContext: VaultSourceContext, signal?: Abo
     })
     if (done) return
   }
-  throw new HoldfastError(
-    'SOURCE_UNFIT',
+  throw errors.sourceUnfit(
     `Cannot seal the scratch server ${vaultContext.config.scratch?.url}: no token has the permission, so the restored secrets stay readable`,
     {
       object: vaultContext.config.scratch?.url ?? '',
@@ -128,7 +127,7 @@ export async function cleanUpScratch(vaultContext: VaultSourceContext, dir: stri
 export async function ensureUnsealed(vaultContext: VaultSourceContext, vault: VaultClient): Promise<void> {
   const { initialized, sealed } = await readSealStatus(vault)
   if (!initialized)
-    throw new HoldfastError('SOURCE_UNFIT', `Cannot use the scratch server ${vault.url}: it is not initialised`, {
+    throw errors.sourceUnfit(`Cannot use the scratch server ${vault.url}: it is not initialised`, {
       object: vault.url,
       next: 'initialise and unseal it once',
     })
@@ -157,7 +156,7 @@ async function unseal(vaultContext: VaultSourceContext, vault: VaultClient): Pro
     }
     if (!(await readSealStatus(vault)).sealed) return
   }
-  throw new HoldfastError('SOURCE_UNFIT', `Cannot unseal the scratch server ${vault.url} with scratch.unsealKeys: ${refused}`, {
+  throw errors.sourceUnfit(`Cannot unseal the scratch server ${vault.url} with scratch.unsealKeys: ${refused}`, {
     object: vault.url,
     next: `add the ${threshold} keys that the source had at the time of the backup to scratch.unsealKeys; if the scratch server has its own keys, unseal it once by hand`,
   })

@@ -3,7 +3,7 @@
  * unavailable for several seconds.
  */
 import { parseDurationSeconds } from '../../core/format.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import { becomesTrue, until } from '../../process/wait.ts'
 import { readClusterId, readLeaderStatus, readSealStatus, type VaultLeaderStatus } from './inventory.ts'
 import { sourceEndpoint, type VaultClient, type VaultSourceContext, withVault } from './client.ts'
@@ -54,7 +54,7 @@ async function requireActive(vault: VaultClient): Promise<VaultLeaderStatus> {
   const leader = await readLeaderStatus(vault)
   if (isActive(leader)) return leader
   const active = leader.leader_address ? `the active node is ${leader.leader_address}` : 'the cluster has no active node'
-  throw new HoldfastError('SOURCE_UNREACHABLE', `Cannot restore to ${vault.url}: it is a standby, and ${active}`, {
+  throw errors.sourceUnreachable(`Cannot restore to ${vault.url}: it is a standby, and ${active}`, {
     object: vault.url,
     next: 'wait until the cluster has an active node, set url to its address, and start the restore again',
   })
@@ -77,13 +77,9 @@ export function withActiveNode<T>(
     return withVault(vaultContext, { ...sourceEndpoint(vaultContext), url: usable ? url : configured.url }, signal, async (active) => {
       await requireActive(active)
       if ((await readClusterId(active)) === cluster) return use(active)
-      throw new HoldfastError(
-        'SOURCE_UNFIT',
+      throw errors.sourceUnfit(
         `Cannot restore to ${url}: ${configured.url} names it as its active node, but it belongs to another cluster`,
-        {
-          object: url,
-          next: 'set url to the address of the active node, as this worker reaches it',
-        },
+        { object: url, next: 'set url to the address of the active node, as this worker reaches it' },
       )
     })
   })
@@ -129,7 +125,7 @@ export async function restoreWithMarker(
 
 /** Not retryable: if the restore did happen, another attempt would discard the writes since then. */
 export function unconfirmedRestoreError(url: string, reason: string): HoldfastError {
-  return new HoldfastError('VERIFY_FAILED', `Cannot confirm that ${url} restored the snapshot: ${reason}`, {
+  return errors.verifyFailed(`Cannot confirm that ${url} restored the snapshot: ${reason}`, {
     object: url,
     retryable: false,
     next: 'read the log of the server, unseal it if it is sealed, and check its contents before you start the restore again',

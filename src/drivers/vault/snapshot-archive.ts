@@ -2,7 +2,7 @@
 import { createHash, type Hash } from 'node:crypto'
 import { once } from 'node:events'
 import { createGunzip, type Gunzip } from 'node:zlib'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { readChunks } from '../../process/watchdog.ts'
 import { filterTar } from '../files/tar-reader.ts'
 
@@ -138,4 +138,4 @@ function parseMeta(text: string): Pick<RaftSnapshotInfo, 'index' | 'term' | 'ser
   return { index: meta.Index, term: meta.Term, servers: servers.sort().join(' ') }
 }
 
-const damagedSnapshotError = (why: string) => new HoldfastError('INTEGRITY', `the Raft snapshot is damaged: ${why}`, { object: 'snapshot' })
+const damagedSnapshotError = (why: string) => errors.integrity(`the Raft snapshot is damaged: ${why}`, { object: 'snapshot' })

@@ -1,5 +1,5 @@
 /** Writes and reads test rows in `holdfast.canary`, which record the time and fencing epoch of successful writes. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import type { Client } from '../../postgres/client.ts'
 import { type Site, withSite } from '../site.ts'
 
@@ -83,14 +83,10 @@ const INSPECT_TABLE_SQL = `select o.rolname as owner, o.rolsuper or o.rolname = 
 async function hasSafeCanaryTable(client: Client): Promise<boolean> {
   const { rows } = await client.query<{ owner: string; plain: boolean }>(INSPECT_TABLE_SQL)
   if (!rows[0] || rows[0].plain) return rows[0] !== undefined
-  throw new HoldfastError(
-    'SOURCE_UNFIT',
-    `Cannot write to the table holdfast.canary: the role ${rows[0].owner} owns it and has added code to it`,
-    {
-      object: 'holdfast.canary',
-      next: `as a superuser run: drop table holdfast.canary; Holdfast creates it again`,
-    },
-  )
+  throw errors.sourceUnfit(`Cannot write to the table holdfast.canary: the role ${rows[0].owner} owns it and has added code to it`, {
+    object: 'holdfast.canary',
+    next: `as a superuser run: drop table holdfast.canary; Holdfast creates it again`,
+  })
 }
 
 async function insert(client: Client, { epoch, note }: CanaryValues): Promise<CanaryRow> {
@@ -113,7 +109,7 @@ async function terminateBlockedWrite(site: Site, pid: number, timeoutMs: number)
     return rows[0]?.names ?? ''
   })
   const waits = names === '' ? '' : `: commits wait for a standby of synchronous_standby_names = '${names}'`
-  return new HoldfastError('CHECK_FAILED', `a test write on ${site.name} did not finish within ${timeoutMs / 1000} s${waits}`, {
+  return errors.checkFailed(`a test write on ${site.name} did not finish within ${timeoutMs / 1000} s${waits}`, {
     object: site.name,
     ...(names !== '' && {
       next: `on ${site.name}: alter system set synchronous_standby_names = ''; select pg_reload_conf(); then run: holdfast retry-step <run> checks --reason <text>`,

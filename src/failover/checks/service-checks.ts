@@ -3,7 +3,7 @@ import { get as getPlain } from 'node:http'
 import { get as getSecure } from 'node:https'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { CheckConfig } from '../../config/schema.ts'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import { runUserSql } from '../../postgres/checks.ts'
 
 export interface ProbeOutcome {
@@ -45,7 +45,7 @@ async function runCheck(check: CheckConfig, options: ServiceCheckOptions, signal
   const seconds = () => Math.round(performance.now() - startedAt) / 1000
   for (let attempts = 1; ; attempts++) {
     const { ok, detail } = await probeOnce(check, options, signal)
-    if (signal.aborted) throw new HoldfastError('CANCELLED', `the check ${name} was cancelled`, { object: name, cause: signal.reason })
+    if (signal.aborted) throw errors.cancelled(`the check ${name} was cancelled`, { object: name, cause: signal.reason })
     if (ok || seconds() * 1000 >= (options.settleMs ?? 0))
       return { name, ok, detail: attempts > 1 ? `${detail} (look ${attempts})` : detail, seconds: seconds() }
     await delay(250, undefined, { signal }).catch(() => {})
@@ -66,7 +66,7 @@ async function probeOnce(
 
 function requireConnection(connection: string | undefined, sql: string): string {
   if (connection) return connection
-  throw new HoldfastError('CONFIG_INVALID', `Cannot run the check ${sql}: it has no database`, { object: 'checks' })
+  throw errors.configInvalid(`Cannot run the check ${sql}: it has no database`, { object: 'checks' })
 }
 
 /** Strips credentials and the query string, because check names appear in workflow histories and reports. */

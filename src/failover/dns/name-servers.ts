@@ -1,7 +1,7 @@
 /** Queries name servers directly, and confirms that the authoritative servers of a zone return a changed record. */
 import { lookup, Resolver } from 'node:dns/promises'
 import { isIP } from 'node:net'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import {
@@ -102,13 +102,9 @@ function unconfirmedError(statuses: NameServerStatus[], wanted: DnsRecordState, 
         ? `${one.server} gives ${describeRecordState(one.state)}`
         : (one.problem ?? `${one.server} does not answer`),
     )
-  return new HoldfastError(
-    'TRAFFIC_UNCONFIRMED',
+  return errors.trafficUnconfirmed(
     `${wanted.record} is not ${describeRecordState(wanted)} everywhere after ${timeoutMs / 1000} s: ${rest.join('; ')}`,
-    {
-      object: wanted.record,
-      details: { confirmedBy: statuses.filter((one) => one.confirmed).map(({ server }) => server) },
-    },
+    { object: wanted.record, details: { confirmedBy: statuses.filter((one) => one.confirmed).map(({ server }) => server) } },
   )
 }
 
@@ -139,10 +135,7 @@ export async function resolveCurrentAddress(record: string, server: string, opti
   }
   const outside = name === normalizeDnsName(record) ? undefined : await lookup(name, 4).catch(() => undefined)
   if (outside) return outside.address
-  throw new HoldfastError('NOT_FOUND', `${server} has no address for ${record}`, {
-    object: record,
-    next: `check the DNS record on ${server}`,
-  })
+  throw errors.notFound(`${server} has no address for ${record}`, { object: record, next: `check the DNS record on ${server}` })
 }
 
 async function createResolver(server: string, { timeoutMs = 2_000 }: ResolveAddressOptions): Promise<Resolver> {
@@ -161,7 +154,7 @@ async function awaitAnswer(question: Promise<string[]>, name: string, server: st
   } catch (error) {
     const code = (error as NodeJS.ErrnoException).code ?? ''
     if (['ENODATA', 'ENOTFOUND', 'EREFUSED'].includes(code)) return []
-    throw new HoldfastError('TRAFFIC_UNCONFIRMED', `the name server ${server} does not answer for ${name}: ${messageOf(error)}`, {
+    throw errors.trafficUnconfirmed(`the name server ${server} does not answer for ${name}: ${messageOf(error)}`, {
       object: server,
       cause: error,
     })
@@ -220,14 +213,10 @@ async function runDig(server: string, name: string, types: readonly string[], si
   const verdicts = [...stdout.matchAll(/status: ([A-Z]+)/g)].map(([, status]) => status)
   const refused = verdicts.find((verdict) => verdict !== 'NOERROR' && verdict !== 'NXDOMAIN')
   if (refused || exitCode !== 0 || verdicts.length < types.length) {
-    throw new HoldfastError(
-      'TRAFFIC_UNCONFIRMED',
-      `the name server ${server} ${refused ? `answers ${refused}` : 'does not answer'} for ${name}`,
-      {
-        object: server,
-        next: `dig @${host} -p ${port} ${name}`,
-      },
-    )
+    throw errors.trafficUnconfirmed(`the name server ${server} ${refused ? `answers ${refused}` : 'does not answer'} for ${name}`, {
+      object: server,
+      next: `dig @${host} -p ${port} ${name}`,
+    })
   }
   return stdout.split('\n').flatMap(parseDigLine)
 }

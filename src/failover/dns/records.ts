@@ -4,7 +4,7 @@
  * Record states and reports are plain data without secrets, because they pass between activities and are stored in workflow histories.
  */
 import { isIP } from 'node:net'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { HealthCheckResult } from '../../drivers/driver.ts'
 
 /** The records of one type for a name. */
@@ -108,8 +108,7 @@ export function oldAnswersUntil(previous: DnsRecordState, changed: boolean): str
 
 /** Builds the error for a record that has neither the expected nor the requested value. */
 export function recordConflictError(name: string, expected: DnsRecordState, found: DnsRecordState): HoldfastError {
-  return new HoldfastError(
-    'TRAFFIC_CONFLICT',
+  return errors.trafficConflict(
     `Cannot change ${name}: it should be ${describeRecordState(expected)}, but is ${describeRecordState(found)}; nothing was changed`,
     { object: expected.record, details: { expected, found } },
   )
@@ -152,13 +151,9 @@ export function parseNameServer(server: string): { host: string; port: number } 
   const found = /^(?:\[([0-9a-fA-F:.]+)\]|([^:[\]\s]+))(?::(\d{1,5}))?$/.exec(server)
   const host = found?.[1] ?? found?.[2]
   if (!host)
-    throw new HoldfastError(
-      'CONFIG_INVALID',
-      `"${server}" is not the address of a name server: write address:port, like 10.0.0.53:53 or [fd00::53]:53`,
-      {
-        object: server,
-      },
-    )
+    throw errors.configInvalid(`"${server}" is not the address of a name server: write address:port, like 10.0.0.53:53 or [fd00::53]:53`, {
+      object: server,
+    })
   return { host, port: Number(found?.[3] ?? 53) }
 }
 

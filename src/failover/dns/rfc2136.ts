@@ -5,7 +5,7 @@
  */
 import type { Rfc2136Config } from '../../config/schema.ts'
 import { resolveSecret } from '../../config/secrets.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { confirmOnNameServers, listAuthoritativeServers, queryAddressSets, queryCnameConflicts } from './name-servers.ts'
 import {
@@ -93,13 +93,9 @@ async function applyChange(
   if (outcome === 'lost' || now.sets.length > 0) throw recordConflictError(name, outcome === 'lost' ? found : wanted, now)
   // A server silently drops a CNAME if the name has other records. Restore the old records, so that the name keeps an address.
   await compareAndSetRecords(server, now, found.sets, signal)
-  throw new HoldfastError(
-    'SOURCE_UNFIT',
+  throw errors.sourceUnfit(
     `Cannot change ${name}: the server accepted ${describeRecordState(wanted)}, but then had ${describeRecordState(now)}; the old record was put back`,
-    {
-      object: wanted.record,
-      next: 'remove other records of this name: a CNAME must be the only one',
-    },
+    { object: wanted.record, next: 'remove other records of this name: a CNAME must be the only one' },
   )
 }
 
@@ -107,7 +103,7 @@ async function requireNoCnameConflict(server: string, { record, sets }: DnsRecor
   if (!sets.some(({ type }) => type === 'CNAME')) return
   const others = await queryCnameConflicts(server, record, signal)
   if (others.length === 0) return
-  throw new HoldfastError('SOURCE_UNFIT', `Cannot make ${record} a CNAME: it also has ${others.join(', ')} records; nothing was changed`, {
+  throw errors.sourceUnfit(`Cannot make ${record} a CNAME: it also has ${others.join(', ')} records; nothing was changed`, {
     object: record,
     next: 'use an address for the site, or another record name',
   })
@@ -158,7 +154,7 @@ async function runNsupdate(target: UpdateServer, record: string, signal: AbortSi
   const key = `key ${algorithm}:${toAbsoluteName(name)} ${secret}`
   const change = [`server ${host} ${port}`, `zone ${toAbsoluteName(target.zone)}`, ...lines]
   for (const line of change)
-    if (/[\n\r;"]/.test(line)) throw new HoldfastError('CONFIG_INVALID', `Cannot use "${line}" in a DNS update`, { object: record })
+    if (/[\n\r;"]/.test(line)) throw errors.configInvalid(`Cannot use "${line}" in a DNS update`, { object: record })
   // `-v` uses TCP, so that a lost packet does not cause a second update.
   const { exitCode, stderr } = await run(
     { program: 'nsupdate', args: ['-v', '-t', '10'], stdin: [key, ...change, 'send', 'quit', ''].join('\n') },
@@ -172,7 +168,7 @@ async function runNsupdate(target: UpdateServer, record: string, signal: AbortSi
 
 /** Rejects a malformed key before nsupdate sees it, because nsupdate would print the secret in its error message. */
 function validateKey(key: UpdateServer['key']): UpdateServer['key'] {
-  const problem = (what: string) => new HoldfastError('CONFIG_INVALID', `the DNS update key ${what}`, { object: 'traffic.key' })
+  const problem = (what: string) => errors.configInvalid(`the DNS update key ${what}`, { object: 'traffic.key' })
   if (!/^[\w.-]+$/.test(key.name)) throw problem(`"${key.name}" has an invalid name`)
   if (!/^hmac-[a-z0-9-]+$/.test(key.algorithm)) throw problem(`${key.name} has the unknown algorithm "${key.algorithm}"; use hmac-sha256`)
   const secret = key.secret.trim()
@@ -184,33 +180,28 @@ function validateKey(key: UpdateServer['key']): UpdateServer['key'] {
 function translateNsupdateError(message: string, { server, zone, key }: UpdateServer, record: string): HoldfastError {
   const at = `the name server ${server}`
   if (/BADTIME/.test(message))
-    return new HoldfastError(
-      'TRAFFIC_DENIED',
-      `${at} rejects the update, because its clock differs from that of this machine (${message})`,
-      {
-        object: record,
-        next: 'correct both clocks',
-      },
-    )
+    return errors.trafficDenied(`${at} rejects the update, because its clock differs from that of this machine (${message})`, {
+      object: record,
+      next: 'correct both clocks',
+    })
   if (/BADKEY|BADSIG|BADTRUNC|TSIG error/.test(message)) {
-    return new HoldfastError('TRAFFIC_DENIED', `${at} does not know the key ${key.name}, or has a different secret for it (${message})`, {
+    return errors.trafficDenied(`${at} does not know the key ${key.name}, or has a different secret for it (${message})`, {
       object: record,
       next: `compare name, algorithm and secret of the key ${key.name} with those on ${server}`,
     })
   }
   if (/REFUSED/.test(message))
-    return new HoldfastError('TRAFFIC_DENIED', `${at} does not let the key ${key.name} change ${record} (${message})`, {
+    return errors.trafficDenied(`${at} does not let the key ${key.name} change ${record} (${message})`, {
       object: record,
       next: `allow it on the name server, with allow-update or update-policy of the zone ${zone}`,
     })
   if (/NOTAUTH/.test(message))
-    return new HoldfastError('CONFIG_INVALID', `${at} is not the primary of the zone ${zone} (${message})`, {
+    return errors.configInvalid(`${at} is not the primary of the zone ${zone} (${message})`, {
       object: record,
       next: `set server to the primary name server of ${zone}`,
     })
-  if (/NOTZONE/.test(message))
-    return new HoldfastError('CONFIG_INVALID', `${record} is not in the zone ${zone} (${message})`, { object: record })
-  return new HoldfastError('TRAFFIC_UNCONFIRMED', `${at} did not answer the update of ${record}: ${message}`, {
+  if (/NOTZONE/.test(message)) return errors.configInvalid(`${record} is not in the zone ${zone} (${message})`, { object: record })
+  return errors.trafficUnconfirmed(`${at} did not answer the update of ${record}: ${message}`, {
     object: record,
     next: `check that ${server} runs, and can be reached by TCP`,
   })

@@ -15,7 +15,7 @@ import {
 } from '@aws-sdk/client-route-53'
 import type { Route53Config } from '../../config/schema.ts'
 import { resolveSecret } from '../../config/secrets.ts'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import { confirmOnNameServers } from './name-servers.ts'
 import {
@@ -197,11 +197,9 @@ function buildTargetSets(config: Route53Config, to: DnsDestination, previous: Ad
   if (config.recordType === 'ALIAS') {
     const zone = typeof config.aliasZone === 'string' ? config.aliasZone : config.aliasZone?.[to.site]
     if (!zone)
-      throw new HoldfastError(
-        'CONFIG_INVALID',
-        `the alias ${config.record} needs aliasZone, the hosted zone id of its target at site ${to.site}`,
-        { object: config.record },
-      )
+      throw errors.configInvalid(`the alias ${config.record} needs aliasZone, the hosted zone id of its target at site ${to.site}`, {
+        object: config.record,
+      })
     const AliasTarget = {
       HostedZoneId: zone,
       DNSName: toAbsoluteName(value),
@@ -214,9 +212,7 @@ function buildTargetSets(config: Route53Config, to: DnsDestination, previous: Ad
   if (config.recordType === 'A' ? !isIP(value) : isIP(value)) {
     const right =
       config.recordType === 'A' ? 'an IP address; for a host name set recordType: CNAME' : 'a host name; for an address set recordType: A'
-    throw new HoldfastError('CONFIG_INVALID', `Cannot point ${config.record} to site ${to.site}: "${value}" is not ${right}`, {
-      object: config.record,
-    })
+    throw errors.configInvalid(`Cannot point ${config.record} to site ${to.site}: "${value}" is not ${right}`, { object: config.record })
   }
   return [{ Name, Type: found.type, ...routing, TTL: config.ttl, ResourceRecords: [{ Value: found.value }] }]
 }
@@ -233,9 +229,7 @@ function getRoutingAttributes({ record, setIdentifier, weight }: Route53Config, 
     ...kept
   } = previous ?? ({} as Partial<AddressSet>)
   if (setIdentifier && !previous && weight === undefined) {
-    throw new HoldfastError('CONFIG_INVALID', `Cannot create the record set "${setIdentifier}" of ${record}: it needs a weight`, {
-      object: record,
-    })
+    throw errors.configInvalid(`Cannot create the record set "${setIdentifier}" of ${record}: it needs a weight`, { object: record })
   }
   return { ...kept, ...(setIdentifier ? { SetIdentifier: setIdentifier } : {}), ...(weight === undefined ? {} : { Weight: weight }) }
 }
@@ -338,7 +332,7 @@ async function listAddressSets(
     const what = setIdentifier
       ? `is a single record set, without an identifier "${setIdentifier}"`
       : `has several record sets (${found.map((set) => set.SetIdentifier).join(', ')})`
-    throw new HoldfastError('CONFIG_INVALID', `${record} ${what}`, {
+    throw errors.configInvalid(`${record} ${what}`, {
       object: record,
       next: setIdentifier ? 'remove setIdentifier' : 'set setIdentifier to the one to change',
     })
@@ -357,7 +351,7 @@ async function awaitInsync(
     await until(isInsync, { timeoutMs, everyMs: POLL_MS, what: `change ${Id} of ${record} to be INSYNC`, signal })
   } catch (error) {
     if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_TIMEOUT') throw error
-    throw new HoldfastError('TRAFFIC_UNCONFIRMED', `the change of ${record} is still PENDING after ${timeoutMs / 1000} s`, {
+    throw errors.trafficUnconfirmed(`the change of ${record} is still PENDING after ${timeoutMs / 1000} s`, {
       object: record,
       next: `aws route53 get-change --id ${Id}`,
     })
@@ -372,22 +366,19 @@ function translateRoute53Error(error: unknown, { record, zone }: Route53Config):
   const name = error instanceof Error ? error.name : ''
   const message = `${name}: ${messageOf(error)}`
   const options = { object: record, cause: error }
-  if (name === 'AbortError') return new HoldfastError('CANCELLED', `the change of ${record} was cancelled`, options)
+  if (name === 'AbortError') return errors.cancelled(`the change of ${record} was cancelled`, options)
   if (ACCESS_DENIED_ERRORS.test(name))
-    return new HoldfastError('TRAFFIC_DENIED', `Route 53 denies access to ${record} in zone ${zone} (${message})`, {
+    return errors.trafficDenied(`Route 53 denies access to ${record} in zone ${zone} (${message})`, {
       ...options,
       next: 'allow route53:ListResourceRecordSets, ChangeResourceRecordSets, GetChange and GetHostedZone',
     })
   if (name === 'NoSuchHostedZone')
-    return new HoldfastError('CONFIG_INVALID', `there is no hosted zone ${zone} (${message})`, {
-      ...options,
-      next: 'aws route53 list-hosted-zones',
-    })
+    return errors.configInvalid(`there is no hosted zone ${zone} (${message})`, { ...options, next: 'aws route53 list-hosted-zones' })
   if (name === 'InvalidChangeBatch')
-    return new HoldfastError('TRAFFIC_CONFLICT', `Route 53 refuses the change of ${record}; nothing was changed (${message})`, options)
+    return errors.trafficConflict(`Route 53 refuses the change of ${record}; nothing was changed (${message})`, options)
   if (name === 'InvalidInput' || name === 'InvalidDomainName')
-    return new HoldfastError('CONFIG_INVALID', `Route 53 rejects the change of ${record} (${message})`, options)
-  return new HoldfastError('TRAFFIC_UNCONFIRMED', `a call to Route 53 for ${record} failed (${message})`, {
+    return errors.configInvalid(`Route 53 rejects the change of ${record} (${message})`, options)
+  return errors.trafficUnconfirmed(`a call to Route 53 for ${record} failed (${message})`, {
     ...options,
     next: 'check that the worker can reach the Route 53 API',
   })

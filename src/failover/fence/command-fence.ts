@@ -1,5 +1,5 @@
 /** Fences a host from outside with configured commands, for example by powering it off or cutting its network. */
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import { run, type RunResult } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 
@@ -51,14 +51,9 @@ export async function fenceByCommand(options: CommandFence): Promise<CommandFenc
     { timeoutMs, everyMs: 200, what: `${options.readBack[0]} to say that the host is isolated`, signal: options.signal },
   ).catch((cause: unknown) => {
     if (options.signal?.aborted) throw cause
-    throw new HoldfastError(
-      'FENCE_UNPROVEN',
+    throw errors.fenceUnproven(
       `Cannot prove that the host is isolated: ${options.readBack[0]} ended with exit code ${last.exitCode}${why ? `; ${why}` : ''}`,
-      {
-        object: options.readBack[0],
-        cause,
-        details: { exitCode: last.exitCode, output: `${last.stdout}${last.stderr}`.slice(-2000) },
-      },
+      { object: options.readBack[0], cause, details: { exitCode: last.exitCode, output: `${last.stdout}${last.stderr}`.slice(-2000) } },
     )
   })
   return report('now', proved)

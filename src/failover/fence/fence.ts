@@ -6,7 +6,7 @@
  */
 import { rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import type { Command } from '../../process/command.ts'
 import { blockedControlFile, controlFile, isStartBlocked, readSiteControlData, type SiteControlData } from '../control-data.ts'
 import { raiseEpoch, runUnderEpoch } from '../epoch.ts'
@@ -226,22 +226,18 @@ async function verifyStartFails(site: Site, epoch: number): Promise<{ exitCode: 
 }
 
 function fenceUnprovenError(site: Site, why: string): HoldfastError {
-  return new HoldfastError('FENCE_UNPROVEN', `Cannot prove that site ${site.name} is fenced: ${why}`, {
+  return errors.fenceUnproven(`Cannot prove that site ${site.name} is fenced: ${why}`, {
     object: site.dataDir,
     next: 'repair what the message names, then run: holdfast retry-step <run> <step> --reason <text>; or stop the host by hand, and confirm that with a second person: holdfast attest-fenced <run> --second <name> --reason <text>',
   })
 }
 
 function uncleanShutdownError(site: Site, control: SiteControlData): HoldfastError {
-  return new HoldfastError(
-    'FENCE_UNPROVEN',
-    `site ${site.name} is fenced, but was not stopped cleanly (its control file says "${control.state}")`,
-    {
-      object: site.dataDir,
-      details: { fenced: true, controlState: control.state, lsn: control.checkpointLsn },
-      next: 'abort the run, then fail over without --planned, which may lose writes',
-    },
-  )
+  return errors.fenceUnproven(`site ${site.name} is fenced, but was not stopped cleanly (its control file says "${control.state}")`, {
+    object: site.dataDir,
+    details: { fenced: true, controlState: control.state, lsn: control.checkpointLsn },
+    next: 'abort the run, then fail over without --planned, which may lose writes',
+  })
 }
 
 // The rename and the directory sync are one command, so that both happen under the epoch lock.
@@ -257,7 +253,7 @@ const durableRenameCommand = (from: string, to: string): Command => ({
 async function blockStart(site: Site, epoch: number): Promise<void> {
   if (!(await isStartBlocked(site))) await runUnderEpoch(site, epoch, durableRenameCommand(controlFile(site), blockedControlFile(site)))
   if (!(await isStartBlocked(site)))
-    throw new HoldfastError('FENCE_UNPROVEN', `Cannot block the start of site ${site.name}: ${controlFile(site)} is still there`, {
+    throw errors.fenceUnproven(`Cannot block the start of site ${site.name}: ${controlFile(site)} is still there`, {
       object: controlFile(site),
     })
 }

@@ -5,7 +5,7 @@
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import type { Command } from '../../process/command.ts'
 import { processesIn, signalAll } from '../../process/find-processes.ts'
 import { run } from '../../process/run.ts'
@@ -102,15 +102,11 @@ function awaitNoProcesses(site: Site, timeoutMs: number): Promise<true> {
 async function stopTimeoutError(site: Site, timeoutMs: number): Promise<HoldfastError> {
   const left = await processesIn(site.dataDir)
   const names = left.map(({ pid, name }) => `${pid} (${name})`).join(', ')
-  return new HoldfastError(
-    'FENCE_UNPROVEN',
-    `site ${site.name} did not stop within ${timeoutMs / 1000} s: these processes still run: ${names}`,
-    {
-      object: site.dataDir,
-      details: { pids: left.map(({ pid }) => pid) },
-      next: 'find out what it waits for (often a standby that hangs), then run: holdfast retry-step <run> <step> --reason <text>; or abort, and fail over without --planned, which stops it by force and may lose writes',
-    },
-  )
+  return errors.fenceUnproven(`site ${site.name} did not stop within ${timeoutMs / 1000} s: these processes still run: ${names}`, {
+    object: site.dataDir,
+    details: { pids: left.map(({ pid }) => pid) },
+    next: 'find out what it waits for (often a standby that hangs), then run: holdfast retry-step <run> <step> --reason <text>; or abort, and fail over without --planned, which stops it by force and may lose writes',
+  })
 }
 
 interface ServerProcess {

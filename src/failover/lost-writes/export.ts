@@ -6,7 +6,7 @@
 import { chmod, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import { type Client, withClient } from '../../postgres/client.ts'
 import { changeOwner, startInstance, stopInstance } from '../../postgres/instance.ts'
 import { readSiteControlData } from '../control-data.ts'
@@ -113,10 +113,7 @@ async function requireRecovered(instance: IsolatedOldCluster, lsn: string): Prom
   const sql = 'select checkpoint_lsn::text as lsn from pg_control_checkpoint()'
   const recovered = await instance.query('postgres', async (client) => (await client.query<{ lsn: string }>(sql)).rows[0]?.lsn ?? '0/0')
   if (parseLsn(recovered) < parseLsn(lsn))
-    throw new HoldfastError(
-      'SOURCE_UNFIT',
-      `Cannot export all writes: the old data recovers only up to ${recovered}, and the last write is at ${lsn}`,
-    )
+    throw errors.sourceUnfit(`Cannot export all writes: the old data recovers only up to ${recovered}, and the last write is at ${lsn}`)
 }
 
 async function scanOldWal({ old, fork, archiveGet }: LostWritesExportRequest, dataDir: string): Promise<WalScanResult> {
@@ -262,7 +259,7 @@ async function readOnlySettings(site: Site): Promise<Record<string, string>> {
 function throwStartFailure(cause: unknown): never {
   if (!(cause instanceof HoldfastError) || cause.code !== 'PROCESS_FAILED') throw cause
   const { details, object } = cause
-  throw new HoldfastError('SOURCE_UNFIT', `Cannot start a copy of the old data: ${cause.message}`, { object, cause, details })
+  throw errors.sourceUnfit(`Cannot start a copy of the old data: ${cause.message}`, { object, cause, details })
 }
 
 /** Returns a superuser, which can read every row. Prefers the role `preferred`, and falls back to it if no superuser can log in. */

@@ -2,7 +2,7 @@
 import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Readable } from 'node:stream'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { parseMajorVersion, readProgramVersion } from '../../postgres/programs.ts'
 import { startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
@@ -167,7 +167,7 @@ async function runWaldump(
   await chain.done
   const message = (await readFile(messages, 'utf8')).trim()
   if (ended !== 'exit 0' && ended !== 'exit 1')
-    throw new HoldfastError('PROCESS_FAILED', `pg_waldump could not read ${folder} (${ended}): ${message}`, { object: folder })
+    throw errors.processFailed(`pg_waldump could not read ${folder} (${ended}): ${message}`, { object: folder })
   const at = /error in WAL record at ([0-9A-F]+\/[0-9A-F]+)/.exec(message)?.[1]
   return {
     nothingFound: tally.records === 0 && /could not find a valid record/.test(message),

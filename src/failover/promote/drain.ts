@@ -2,7 +2,7 @@
 import { mkdtemp, readdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
@@ -48,7 +48,7 @@ const SEGMENT = /^[0-9A-F]{24}$/
 export async function drainArchive(site: Site, push: ArchivePush, { arrived = false }: DrainOptions = {}): Promise<DrainResult> {
   const pids = await listSitePids(site)
   if (pids.length > 0)
-    throw new HoldfastError('FENCE_UNPROVEN', `site ${site.name} still runs (process ${pids.join(', ')}), so its log may still grow`, {
+    throw errors.fenceUnproven(`site ${site.name} still runs (process ${pids.join(', ')}), so its log may still grow`, {
       object: site.dataDir,
     })
   const walDir = join(site.dataDir, 'pg_wal')
@@ -187,8 +187,7 @@ async function readReplayPosition(standby: Site): Promise<ReplayEnd> {
         )
       ).rows[0],
   )
-  const unhealthy = (why: string, next: string) =>
-    new HoldfastError('STANDBY_UNHEALTHY', `site ${standby.name}: ${why}`, { object: standby.name, next })
+  const unhealthy = (why: string, next: string) => errors.standbyUnhealthy(`site ${standby.name}: ${why}`, { object: standby.name, next })
   if (!row?.standby || !row.replayed)
     throw unhealthy('it is not a standby', 'read its log; if it was promoted by hand, rebuild it: holdfast rebuild-standby <group>')
   if (row.paused !== 'not paused')

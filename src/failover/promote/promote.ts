@@ -6,7 +6,7 @@
  */
 import { lstat, readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
 import { writeCanary } from '../checks/canary.ts'
@@ -120,7 +120,7 @@ export async function isPromoted(site: Site): Promise<boolean> {
   const position = await withSite(site, readPosition).catch(() => undefined)
   if (position) return !position.standby
   if ((await listSitePids(site)).length > 0) {
-    throw new HoldfastError('STANDBY_UNHEALTHY', `Cannot tell whether site ${site.name} was promoted: it runs, but does not answer`, {
+    throw errors.standbyUnhealthy(`Cannot tell whether site ${site.name} was promoted: it runs, but does not answer`, {
       object: site.name,
       retryable: true,
     })
@@ -173,16 +173,12 @@ export async function awaitReplayPast(
     { timeoutMs, what: `site ${site.name} to replay past ${lsn}`, signal: site.signal },
   ).catch((error: unknown) => {
     if (site.signal?.aborted) throw error
-    throw new HoldfastError(
-      'LAG_TOO_LARGE',
-      `site ${site.name} has replayed the log up to ${seen.lsn}, but the old primary stopped at ${lsn}`,
-      {
-        object: site.name,
-        cause: error,
-        details: { replayed: seen.lsn, mustReach: lsn },
-        next: 'wait for the standby, then run: holdfast retry-step <run> <step> --reason <text>; or abort, and fail over again with --accept-loss',
-      },
-    )
+    throw errors.lagTooLarge(`site ${site.name} has replayed the log up to ${seen.lsn}, but the old primary stopped at ${lsn}`, {
+      object: site.name,
+      cause: error,
+      details: { replayed: seen.lsn, mustReach: lsn },
+      next: 'wait for the standby, then run: holdfast retry-step <run> <step> --reason <text>; or abort, and fail over again with --accept-loss',
+    })
   })
   return seen.lsn as string
 }
@@ -203,5 +199,5 @@ export async function readTimelineBranchPoint(site: Site, timeline: number): Pro
 }
 
 function standbyUnhealthyError(site: Site, why: string, next: string): HoldfastError {
-  return new HoldfastError('STANDBY_UNHEALTHY', `site ${site.name} ${why}`, { object: site.name, next })
+  return errors.standbyUnhealthy(`site ${site.name} ${why}`, { object: site.name, next })
 }

@@ -1,7 +1,7 @@
 /** Finds the WAL position at which the two sites of a failover group diverged. */
 import { readdir, readFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import { readSiteControlData } from '../control-data.ts'
 import { exists, isDataDirReplaced, readOldDataRecord, standbySignalPath, type DivergencePoint } from './old-data-dir.ts'
 import { getRebuildPaths } from './state.ts'
@@ -23,10 +23,10 @@ export async function findDivergence(old: Site, primary: Site): Promise<Divergen
   const timeline = noted?.timeline ?? (await readLatestTimeline(old))
   return withSite(primary, async (client) => {
     const { timeline: current, standby, lsn: end } = await readPosition(client)
-    if (standby) throw new HoldfastError('NOT_READY', `site ${primary.name} is a standby, not the primary`, { object: primary.name })
+    if (standby) throw errors.notReady(`site ${primary.name} is a standby, not the primary`, { object: primary.name })
     await requireSameSystem(client, old, primary)
     if (current === timeline)
-      throw new HoldfastError('NOT_READY', `sites ${old.name} and ${primary.name} are both on timeline ${current}: neither was promoted`, {
+      throw errors.notReady(`sites ${old.name} and ${primary.name} are both on timeline ${current}: neither was promoted`, {
         object: primary.name,
       })
     const history = await readTimelineHistory(client, current)
@@ -34,8 +34,7 @@ export async function findDivergence(old: Site, primary: Site): Promise<Divergen
     const lsn =
       findBranchLsn(history, timeline) ?? (await findManualPromotionLsn(noted ? folders.kept : old.dataDir, timeline, endOfTimeline))
     if (!lsn)
-      throw new HoldfastError(
-        'TARGET_AMBIGUOUS',
+      throw errors.targetAmbiguous(
         `Cannot compare the sites: timeline ${timeline} of ${old.name} is not an ancestor of timeline ${current} of ${primary.name}`,
         { object: old.name, next: `copy ${old.name} anew from the primary: its data belongs to another branch` },
       )
@@ -78,7 +77,7 @@ async function requireSameSystem(client: Client, old: Site, primary: Site): Prom
   })
   const { rows } = await client.query<{ id: string }>('select system_identifier::text as id from pg_control_system()')
   if (systemId === undefined || systemId === rows[0]?.id) return
-  throw new HoldfastError('TARGET_AMBIGUOUS', `site ${old.name} has a different database cluster than site ${primary.name}`, {
+  throw errors.targetAmbiguous(`site ${old.name} has a different database cluster than site ${primary.name}`, {
     object: old.dataDir,
     next: `find out who needs that cluster; if nobody does, move it away`,
   })

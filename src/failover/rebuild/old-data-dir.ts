@@ -1,7 +1,7 @@
 /** Keeps a copy of a fenced site's data directory during a rebuild, with a record of its divergence point and export status. */
 import { access, lstat, mkdir, readdir, realpath, rm, statfs } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { processesIn, stopProcessesIn } from '../../process/find-processes.ts'
 import { run } from '../../process/run.ts'
 import { readJson, renameDurably, writeDurably } from '../../repository/stores/durable-files.ts'
@@ -45,13 +45,9 @@ export async function hasOldDataCopy(folders: RebuildPaths, fork: DivergencePoin
   if (fork && note?.timeline === fork.timeline && note.lsn === fork.lsn) return true
   const of = note ? `the fork of timeline ${note.timeline} at ${note.lsn}` : 'an unknown fork'
   const rows = note?.exported ? 'all of its rows were exported' : 'not all of its rows were exported'
-  throw new HoldfastError(
-    'SOURCE_UNFIT',
+  throw errors.sourceUnfit(
     `Cannot keep a copy of the old data: ${folders.kept} still has the one of an earlier failback, from ${of}; ${rows}`,
-    {
-      object: folders.kept,
-      next: `if nobody needs it, delete it: rm -r ${folders.kept} ${folders.keptNote}`,
-    },
+    { object: folders.kept, next: `if nobody needs it, delete it: rm -r ${folders.kept} ${folders.keptNote}` },
   )
 }
 
@@ -146,7 +142,7 @@ export async function exists(path: string): Promise<boolean> {
 
 async function requireUntouchedOldData(site: Site, folders: RebuildPaths, fork: DivergencePoint): Promise<void> {
   const refuse = (why: string, next: string) =>
-    new HoldfastError('SOURCE_UNFIT', `Cannot keep a copy of ${folders.data}: it ${why}`, { object: folders.data, next })
+    errors.sourceUnfit(`Cannot keep a copy of ${folders.data}: it ${why}`, { object: folders.data, next })
   const running = await processesIn(folders.data)
   if (running.length > 0) throw refuse(`is used by process ${running.map((one) => one.pid).join(', ')}`, 'stop that process first')
   if (await exists(folders.mark))
@@ -168,7 +164,7 @@ export async function requireFreeSpace(dataDir: string, needed: number, what: st
   const free = disk.bavail * disk.bsize
   if (free >= needed) return
   const mb = (bytes: number) => `${Math.ceil(bytes / 1024 / 1024)} MB`
-  throw new HoldfastError('SPACE_SHORT', `${what} needs ${mb(needed)}, but ${folder} has only ${mb(free)} free`, {
+  throw errors.spaceShort(`${what} needs ${mb(needed)}, but ${folder} has only ${mb(free)} free`, {
     object: folder,
     details: { needed, free },
     next: `free ${mb(needed - free)} in ${folder}`,

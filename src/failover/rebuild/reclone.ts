@@ -1,7 +1,7 @@
 /** Rebuilds a site as a standby with pg_basebackup, for data that cannot be rewound. */
 import { mkdir, readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { formatConnection } from '../../postgres/client.ts'
 import { changeOwner } from '../../postgres/instance.ts'
 import { renameDurably } from '../../repository/stores/durable-files.ts'
@@ -67,7 +67,7 @@ type OldDataLocation = 'none' | 'kept' | 'only here'
 async function locateOldData({ site, fork }: RecloneRequest, folders: RebuildPaths): Promise<OldDataLocation> {
   const pids = await listSitePids(site)
   if (pids.length > 0)
-    throw new HoldfastError('SOURCE_UNFIT', `Cannot replace ${folders.data}: process ${pids.join(', ')} uses it`, {
+    throw errors.sourceUnfit(`Cannot replace ${folders.data}: process ${pids.join(', ')} uses it`, {
       object: folders.data,
       next: 'stop that process first',
     })
@@ -122,7 +122,7 @@ async function readPrimaryBytes(primary: Site): Promise<number> {
     ),
   )
   if (Number(rows[0]?.spaces) > 0)
-    throw new HoldfastError('SOURCE_UNFIT', `Cannot copy site ${primary.name}: it has tablespaces outside its data directory`, {
+    throw errors.sourceUnfit(`Cannot copy site ${primary.name}: it has tablespaces outside its data directory`, {
       object: primary.name,
       next: 'copy it by hand with pg_basebackup --tablespace-mapping',
     })

@@ -6,7 +6,7 @@
  */
 import { appendFile, readdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { type Client, formatConnection, withClient } from '../../postgres/client.ts'
 import { run } from '../../process/run.ts'
 import { renameDurably } from '../../repository/stores/durable-files.ts'
@@ -43,8 +43,7 @@ export interface RewindRequest {
 export async function rewind(request: RewindRequest): Promise<RebuildResult> {
   const { site, primary, fork } = request
   if (!fork)
-    throw new HoldfastError(
-      'REWIND_FAILED',
+    throw errors.rewindFailed(
       `Cannot rewind site ${site.name}: its data is missing, or belongs to another branch than that of ${primary.name}`,
       { object: site.dataDir },
     )
@@ -75,8 +74,7 @@ export async function checkpointPrimary(primary: Site): Promise<number> {
     const { timeline, standby } = await readPosition(client)
     const { rows } = await client.query<{ timeline: number }>('select timeline_id as timeline from pg_control_checkpoint()')
     if (!standby && rows[0]?.timeline === timeline) return timeline
-    throw new HoldfastError(
-      'NOT_READY',
+    throw errors.notReady(
       `site ${primary.name} is ${standby ? 'a standby' : `on timeline ${timeline}, and its control file on ${rows[0]?.timeline}`}`,
       { object: primary.name },
     )
@@ -92,8 +90,7 @@ async function prepareTarget(site: Site, folders: RebuildPaths, kept: string): P
   } else {
     const spaces = await readdir(join(kept, 'pg_tblspc')).catch(ifMissing<string[]>([]))
     if (spaces.length > 0)
-      throw new HoldfastError(
-        'REWIND_FAILED',
+      throw errors.rewindFailed(
         `Cannot rewind site ${site.name}: an earlier attempt stopped half-way, and the tablespaces are outside ${kept}`,
         { object: site.dataDir },
       )
@@ -109,9 +106,7 @@ async function runRewind(request: DivergedRewindRequest, target: string): Promis
   const { site, primary, epoch } = request
   const control = await readSiteControlData({ ...site, dataDir: target })
   if (control.raw['wal_log_hints setting'] !== 'on' && control.raw['Data page checksum version'] === '0') {
-    throw new HoldfastError('REWIND_FAILED', `Cannot rewind site ${site.name}: it has neither data checksums nor wal_log_hints`, {
-      object: site.dataDir,
-    })
+    throw errors.rewindFailed(`Cannot rewind site ${site.name}: it has neither data checksums nor wal_log_hints`, { object: site.dataDir })
   }
   const config = await writeTargetConfig(site, target)
   const restores = await setRestoreCommand(request, target, config)
@@ -133,8 +128,7 @@ async function runRewind(request: DivergedRewindRequest, target: string): Promis
 async function requireAncestor({ site, fork }: DivergedRewindRequest, target: string): Promise<void> {
   const control = await readSiteControlData({ ...site, dataDir: target })
   if (control.state === 'shut down' && parseLsn(control.checkpointLsn) < parseLsn(fork.lsn)) return
-  throw new HoldfastError(
-    'REWIND_FAILED',
+  throw errors.rewindFailed(
     `pg_rewind says "no rewind required", but site ${site.name} (${control.state}, checkpoint at ${control.checkpointLsn}) left timeline ${fork.timeline} after ${fork.lsn}`,
     { object: site.dataDir },
   )
@@ -184,14 +178,10 @@ async function selectSourceConnection(primary: Site): Promise<{ connection: stri
       return { connection, env: role.password ? { PGPASSWORD: role.password } : {} }
     }
   }
-  throw new HoldfastError(
-    'SOURCE_UNFIT',
-    `Cannot rewind from site ${primary.name}: the role ${replicationUser} lacks permissions that pg_rewind needs`,
-    {
-      object: replicationUser,
-      next: missing.slice(0, 4).join(' '),
-    },
-  )
+  throw errors.sourceUnfit(`Cannot rewind from site ${primary.name}: the role ${replicationUser} lacks permissions that pg_rewind needs`, {
+    object: replicationUser,
+    next: missing.slice(0, 4).join(' '),
+  })
 }
 
 /**
@@ -201,11 +191,7 @@ async function selectSourceConnection(primary: Site): Promise<{ connection: stri
 function throwAsRewindFailure(cause: unknown): never {
   const code = cause instanceof HoldfastError ? cause.code : undefined
   if (code !== 'PROCESS_FAILED' && code !== 'SOURCE_UNFIT') throw cause
-  throw new HoldfastError('REWIND_FAILED', messageOf(cause), {
-    object: (cause as HoldfastError).object,
-    cause,
-    details: (cause as HoldfastError).details,
-  })
+  throw errors.rewindFailed(messageOf(cause), { object: (cause as HoldfastError).object, cause, details: (cause as HoldfastError).details })
 }
 
 /** The functions that pg_rewind calls on the source server. */

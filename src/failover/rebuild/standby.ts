@@ -1,7 +1,7 @@
 /** Configures a data directory as a standby, starts it, and verifies that it streams from the primary. */
 import { appendFile, mkdir, readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { formatConnection } from '../../postgres/client.ts'
 import { changeOwner } from '../../postgres/instance.ts'
 import { run } from '../../process/run.ts'
@@ -28,7 +28,7 @@ export async function startStandby(site: Site, epoch: number): Promise<void> {
   for (const verb of ['unmask', 'start'] as const) {
     await runSupervisorCommand(site, epoch, verb).catch((cause: unknown) => {
       if (!(cause instanceof HoldfastError) || cause.code !== 'PROCESS_FAILED') throw cause
-      throw new HoldfastError('STANDBY_UNHEALTHY', `site ${site.name}: ${verb} failed: ${messageOf(cause)}`, {
+      throw errors.standbyUnhealthy(`site ${site.name}: ${verb} failed: ${messageOf(cause)}`, {
         object: site.name,
         cause,
         retryable: true,
@@ -93,7 +93,7 @@ export async function rejoinAsStandby({ site, primary, epoch }: RejoinRequest): 
     await configureStandby({ site, primary, dir: site.dataDir, configFrom: site.dataDir })
     await unblockStart(site, epoch)
   } else if (!(await exists(join(site.dataDir, 'standby.signal')))) {
-    throw new HoldfastError('STANDBY_UNHEALTHY', `Cannot start site ${site.name} as a standby: it runs as a primary`, {
+    throw errors.standbyUnhealthy(`Cannot start site ${site.name} as a standby: it runs as a primary`, {
       object: site.name,
       next: 'fence it first',
     })
@@ -104,8 +104,7 @@ export async function rejoinAsStandby({ site, primary, epoch }: RejoinRequest): 
 async function requireCleanStopBeforeDivergence(site: Site, primary: Site): Promise<void> {
   const [control, fork] = [await readSiteControlData(site), await findDivergence(site, primary)]
   if (control.state === 'shut down' && parseLsn(control.checkpointLsn) < parseLsn(fork.lsn)) return
-  throw new HoldfastError(
-    'STANDBY_UNHEALTHY',
+  throw errors.standbyUnhealthy(
     `site ${site.name} (${control.state}, checkpoint at ${control.checkpointLsn}) has writes after ${fork.lsn}, where ${primary.name} left timeline ${fork.timeline}`,
     {
       object: site.name,
@@ -284,7 +283,7 @@ async function awaitStandbyCondition(
   }
   await until(poll, { timeoutMs, everyMs: 100, what: 'the standby', signal: primary.signal }).catch((cause: unknown) => {
     if (cause instanceof HoldfastError && cause.code === 'CANCELLED') throw cause
-    throw new HoldfastError('STANDBY_UNHEALTHY', describe(why), { object: standby.name, cause })
+    throw errors.standbyUnhealthy(describe(why), { object: standby.name, cause })
   })
 }
 

@@ -2,7 +2,7 @@
 import { randomUUID } from 'node:crypto'
 import { rm } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { readJson, removeDurably, renameDurably, writeDurably } from '../../repository/stores/durable-files.ts'
 import { controlFile, isStartBlocked, blockedControlFile } from '../control-data.ts'
 
@@ -63,10 +63,7 @@ export async function markRebuildBegun(folders: RebuildPaths, method: RebuildPro
 export async function markRebuildCopied(folders: RebuildPaths, mine: RebuildProgress): Promise<RebuildProgress> {
   const now = await readRebuildProgress(folders)
   if (now?.token !== mine.token) {
-    throw new HoldfastError('EPOCH_STALE', `this attempt is stale: a newer one rebuilds ${folders.data}`, {
-      object: folders.mark,
-      details: { now, mine },
-    })
+    throw errors.epochStale(`this attempt is stale: a newer one rebuilds ${folders.data}`, { object: folders.mark, details: { now, mine } })
   }
   const mark: RebuildProgress = { ...mine, stage: 'copied' }
   await writeDurably(folders.mark, JSON.stringify(mark))

@@ -1,6 +1,6 @@
 /** Reads and writes annotations: the immutable verification, hold and key rotation records that are added to a published recovery point. */
 import type { z } from 'zod'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import {
   type Hold,
   holdSchema,
@@ -103,10 +103,7 @@ async function appendAnnotation<T extends object & Annotation>(
 ): Promise<string> {
   const { store } = context
   if (!(await store.head(manifestKey(note.source, note.id)))) {
-    throw new HoldfastError('NOT_FOUND', `${note.source} has no recovery point ${note.id}`, {
-      object: note.id,
-      next: `holdfast list ${note.source}`,
-    })
+    throw errors.notFound(`${note.source} has no recovery point ${note.id}`, { object: note.id, next: `holdfast list ${note.source}` })
   }
   const { bytes } = signRecord(context, schema, note)
   for (let attempt = 1; ; attempt++) {

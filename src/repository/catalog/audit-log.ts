@@ -5,7 +5,7 @@
  * head published in another store.
  */
 import { z } from 'zod'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { type AuditRecord, auditRecordSchema, signatureSchema } from '../../core/records.ts'
 import { readObject, type StoreReader, type Store } from '../stores/store.ts'
 import { canonicalBytes, blake3Hex } from './signing.ts'
@@ -63,22 +63,18 @@ export async function appendAuditRecord(context: CatalogContext, writer: string,
     })
     if ((await context.store.put(numberedKey(prefix, number), bytes, { ifAbsent: true })) === 'created') return number
   }
-  throw new HoldfastError(
-    'STORE_CONFLICT',
-    `Cannot write the record of this run: other runs of ${writer} were faster ${MAX_CONFLICTS} times`,
-    {
-      object: prefix,
-      retryable: true,
-      next: 'start it again',
-    },
-  )
+  throw errors.storeConflict(`Cannot write the record of this run: other runs of ${writer} were faster ${MAX_CONFLICTS} times`, {
+    object: prefix,
+    retryable: true,
+    next: 'start it again',
+  })
 }
 
 /** Signs the number and digest of the last record and writes them to another store, so that a later truncation is detectable. */
 export async function publishAuditHead(context: CatalogContext, writer: string, headStore: Store): Promise<AuditLogHead> {
   const prefix = auditLogPrefix(writer)
   const number = (await listSequenceNumbers(context.store, prefix)).at(-1)
-  if (number === undefined) throw new HoldfastError('NOT_FOUND', `the repository has no records written by ${writer}`, { object: prefix })
+  if (number === undefined) throw errors.notFound(`the repository has no records written by ${writer}`, { object: prefix })
   const { record, digest } = await readRecord(context, auditRecordSchema, numberedKey(prefix, number))
   const head: AuditLogHead = { format: 'holdfast/v1', type: 'audit-head', writer, number, digest, at: record.at }
   await headStore.put(numberedKey(auditHeadsPrefix(writer), number), signRecord(context, auditHeadSchema, head).bytes, { ifAbsent: true })

@@ -1,5 +1,5 @@
 /** The catalog API, which reads and writes the metadata stored with the recovery points of a repository (specified in FORMAT.md). */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import type { PointKind } from '../../core/ids.ts'
 import type { SetRecord } from '../../core/sets.ts'
 import type { Hold, KeyRotationRecord, Manifest, PointSummary, VerificationRecord } from '../../core/records.ts'
@@ -143,9 +143,5 @@ export function createCatalog(context: CatalogContext): Catalog {
 
 function explainMissingPoint(error: unknown, source: string, id: string): unknown {
   if (!(error instanceof HoldfastError) || error.code !== 'NOT_FOUND') return error
-  return new HoldfastError('NOT_FOUND', `${source} has no recovery point ${id}`, {
-    object: id,
-    next: `holdfast list ${source}`,
-    cause: error,
-  })
+  return errors.notFound(`${source} has no recovery point ${id}`, { object: id, next: `holdfast list ${source}`, cause: error })
 }

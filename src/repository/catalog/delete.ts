@@ -3,7 +3,7 @@
  *
  * The manifest is deleted first, so an interruption never leaves a listed recovery point that cannot be restored.
  */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { type ObjectInfo, readObject } from '../stores/store.ts'
 import type { CatalogProblem } from './index-cache.ts'
 import { manifestKey, parsePointKey, type PointKey, pointPrefix } from './layout.ts'
@@ -29,13 +29,13 @@ export async function deletePoint(context: CatalogContext, source: string, id: s
   const objects = await listPointObjects(context, source, id)
   const published = objects.some(({ kind }) => kind === 'manifest')
   if (!published && objects.some(({ kind }) => kind === 'reservation')) {
-    throw new HoldfastError('NOT_FOUND', `Cannot delete ${source} ${id}: it was never published, and a run may still be writing it`, {
+    throw errors.notFound(`Cannot delete ${source} ${id}: it was never published, and a run may still be writing it`, {
       object: id,
       next: `holdfast list ${source}`,
     })
   }
   if (published && hasManualHold(await listHolds(context, source, id))) {
-    throw new HoldfastError('POINT_PROTECTED', `Cannot delete ${source} ${id}: it is on hold`, {
+    throw errors.pointProtected(`Cannot delete ${source} ${id}: it is on hold`, {
       object: id,
       next: `holdfast hold ${source} ${id} --release --reason "…"`,
     })
@@ -137,7 +137,7 @@ function parseParents(manifest: Buffer): unknown[] {
 async function requireNoDependents(context: CatalogContext, source: string, id: string): Promise<void> {
   const children = await findDependentPoints(context, source, id)
   if (children.length === 0) return
-  throw new HoldfastError('POINT_PROTECTED', `Cannot delete ${id}: ${children.join(', ')} need${children.length === 1 ? 's' : ''} it`, {
+  throw errors.pointProtected(`Cannot delete ${id}: ${children.join(', ')} need${children.length === 1 ? 's' : ''} it`, {
     object: id,
     next: `delete ${children.join(', ')} first`,
   })

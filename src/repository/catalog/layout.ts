@@ -1,5 +1,5 @@
 /** Builds and parses the object keys of a repository, as specified in FORMAT.md. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { parsePointId, formatKeyTimestamp } from '../../core/ids.ts'
 
 export const CATALOG_ROOT = 'holdfast/v1/'
@@ -11,8 +11,7 @@ const NUMBER_WIDTH = 12
 
 export function sourcePrefix(source: string): string {
   if (!NAME_PATTERN.test(source) || RESERVED_NAMES.includes(source as 'sets')) {
-    throw new HoldfastError(
-      'INPUT_INVALID',
+    throw errors.inputInvalid(
       `"${source}" cannot be the name of a source: use lower case letters, digits, "-" and "_", and none of ${RESERVED_NAMES.join(', ')}`,
       { object: source },
     )
@@ -23,8 +22,7 @@ export function sourcePrefix(source: string): string {
 /** Returns the key prefix of all objects of a recovery point. */
 export function pointPrefix(source: string, id: string): string {
   const prefix = sourcePrefix(source)
-  if (!parsePointId(id))
-    throw new HoldfastError('INPUT_INVALID', `"${id}" is not the id of a recovery point, like 20251018_214530_manual`, { object: id })
+  if (!parsePointId(id)) throw errors.inputInvalid(`"${id}" is not the id of a recovery point, like 20251018_214530_manual`, { object: id })
   return `${prefix}${id}/`
 }
 
@@ -86,11 +84,7 @@ function classifyEntry(folder: string, isFolder: boolean): PointKey['kind'] {
 
 function requireWriterName(writer: string): string {
   if (NAME_PATTERN.test(writer)) return writer
-  throw new HoldfastError(
-    'INPUT_INVALID',
-    `"${writer}" cannot be the name of a writer of records: use lower case letters, digits, "-" and "_"`,
-    {
-      object: writer,
-    },
-  )
+  throw errors.inputInvalid(`"${writer}" cannot be the name of a writer of records: use lower case letters, digits, "-" and "_"`, {
+    object: writer,
+  })
 }

@@ -1,5 +1,5 @@
 /** Publishes and reads manifests. A manifest is written once, after all of its artifacts are confirmed to be in the store. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { type Manifest, manifestSchema, type VerificationCheck } from '../../core/records.ts'
 import { readObject, type StoreReader } from '../stores/store.ts'
 import { mapConcurrently } from './map-concurrently.ts'
@@ -47,9 +47,7 @@ export async function publishManifest(
   }
   const found = await findOwnManifest(context, manifest, key)
   if (found) return releaseReservation(context, found)
-  throw new HoldfastError('STORE_CONFLICT', `Cannot write ${key}: another manifest was written there at the same time; it was kept`, {
-    object: key,
-  })
+  throw errors.storeConflict(`Cannot write ${key}: another manifest was written there at the same time; it was kept`, { object: key })
 }
 
 /**
@@ -66,9 +64,7 @@ export async function publishReplica(
   if ((await store.put(key, bytes, { ifAbsent: true })) === 'created')
     await withdrawIfIncomplete({ store }, manifest, key, RETRY_HINTS.copy)
   else if (!(await readObject(store, key)).equals(bytes))
-    throw new HoldfastError('STORE_CONFLICT', `Cannot write ${key} to ${store.name}: a different manifest is there; it was kept`, {
-      object: key,
-    })
+    throw errors.storeConflict(`Cannot write ${key} to ${store.name}: a different manifest is there; it was kept`, { object: key })
 }
 
 const RETRY_HINTS = { backup: 'start the backup again', copy: 'start the copy again' }
@@ -110,8 +106,7 @@ async function findOwnManifest(context: CatalogContext, manifest: Manifest, key:
     record.runId === manifest.runId &&
     fingerprintArtifacts(record) === fingerprintArtifacts(manifest)
   if (!same) {
-    throw new HoldfastError(
-      'STORE_CONFLICT',
+    throw errors.storeConflict(
       `Cannot write ${key}: it holds the manifest of another run (${record.workflowId}, ${record.runId}); it was kept`,
       { object: key },
     )
@@ -128,10 +123,7 @@ type StoreContext = Pick<CatalogContext, 'store'>
 async function requireArtifacts(context: StoreContext, manifest: Manifest, key: string, next: string): Promise<void> {
   const list = await describeMismatches(context, manifest)
   if (list === '') return
-  throw new HoldfastError('INTEGRITY', `Cannot publish ${key}: the objects in the repository are not those that it names: ${list}`, {
-    object: key,
-    next,
-  })
+  throw errors.integrity(`Cannot publish ${key}: the objects in the repository are not those that it names: ${list}`, { object: key, next })
 }
 
 /**
@@ -152,7 +144,7 @@ async function withdrawIfIncomplete(
   if (list === '') return
   const outcome = await context.store.delete(key)
   const now = outcome === 'locked' ? 'it is locked and could not be withdrawn' : 'it was withdrawn'
-  throw new HoldfastError('INTEGRITY', `the objects of ${key} were removed while it was published, and ${now}: ${list}`, {
+  throw errors.integrity(`the objects of ${key} were removed while it was published, and ${now}: ${list}`, {
     object: key,
     next: outcome === 'locked' ? `do not restore ${manifest.id}; delete it when its lock has ended` : retryHint,
   })

@@ -1,6 +1,6 @@
 /** Stores the temporary state of a running backup: the reservation of its ID, and the staged result that awaits publication. */
 import { blake3 } from '@napi-rs/blake-hash'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { type PointKind, formatPointId } from '../../core/ids.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { BackupOutput } from '../../drivers/driver.ts'
@@ -41,7 +41,7 @@ export async function reserveId(
     if (!(await isIdInUse(store, pointPrefix(source, id), key))) return id
     await store.delete(key)
   }
-  throw new HoldfastError('BUSY', `Cannot name the recovery point: ${MAX_IDS_PER_SECOND} others of ${source} began in the same second`, {
+  throw errors.busy(`Cannot name the recovery point: ${MAX_IDS_PER_SECOND} others of ${source} began in the same second`, {
     object: source,
     next: 'start it again',
   })
@@ -96,13 +96,13 @@ export async function readStagedBackup(
 ): Promise<StagedBackup> {
   const key = stagedKey(ref.source, ref.id, ref.attempt)
   if (!(await store.head(key)))
-    throw new HoldfastError('NOT_FOUND', `Cannot publish ${ref.id}: what was captured is no longer in the repository`, {
+    throw errors.notFound(`Cannot publish ${ref.id}: what was captured is no longer in the repository`, {
       object: key,
       next: 'start the backup again',
     })
   const bytes = await readObject(store, key)
   if (blake3(bytes).toString('hex') !== ref.digest)
-    throw new HoldfastError('INTEGRITY', `${key} was changed after it was captured`, {
+    throw errors.integrity(`${key} was changed after it was captured`, {
       object: key,
       next: 'find out who else writes to the repository, then start the backup again',
     })

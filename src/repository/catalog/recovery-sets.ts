@@ -1,5 +1,5 @@
 /** Reads and writes recovery set records, which are stored in every repository that has a member of the set. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { type SetRecord, setRecordSchema } from '../../core/sets.ts'
 import { CATALOG_ROOT } from './layout.ts'
 import { type CatalogContext, misplacedRecordError, readRecord, signRecord } from './signed-records.ts'
@@ -13,7 +13,7 @@ export const formatSetId = (set: string, at: Date): string =>
 
 function setRecordKey(id: string): string {
   if (SET_ID_PATTERN.test(id)) return `${SETS_PREFIX}${id}.json`
-  throw new HoldfastError('INPUT_INVALID', `"${id}" is not the id of a recovery set, like 20251018_214530_everything`, { object: id })
+  throw errors.inputInvalid(`"${id}" is not the id of a recovery set, like 20251018_214530_everything`, { object: id })
 }
 
 /** Stores a recovery set record. Idempotent within a run. Throws STORE_CONFLICT if another run has used the ID. */
@@ -22,10 +22,7 @@ export async function publishSet(context: CatalogContext, record: SetRecord): Pr
   const { bytes } = signRecord(context, setRecordSchema, record)
   if ((await context.store.put(key, bytes, { ifAbsent: true })) === 'created') return
   if ((await readSet(context, record.id)).runId === record.runId) return
-  throw new HoldfastError('STORE_CONFLICT', `Cannot write ${key}: another recovery set began in the same second`, {
-    object: key,
-    next: 'start it again',
-  })
+  throw errors.storeConflict(`Cannot write ${key}: another recovery set began in the same second`, { object: key, next: 'start it again' })
 }
 
 /** Reads a recovery set record. Throws NOT_FOUND, SIGNATURE_INVALID or INTEGRITY. */

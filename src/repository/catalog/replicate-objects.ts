@@ -1,5 +1,5 @@
 /** Copies stored objects unchanged between repositories and checks them against the manifest in transit. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
 import type { Progress } from '../../drivers/driver.ts'
 import { type BandwidthLimiter, uploadStream } from '../stream/upload.ts'
@@ -81,12 +81,9 @@ async function replicateObject(
     const { storeCrc32 } = await uploadStream(to, artifact.key, stream, { ...(signal && { signal }), bandwidth, onStored })
     const { storeChecksum } = artifact
     if (storeChecksum && storeCrc32 && storeChecksum.value !== storeCrc32)
-      throw new HoldfastError(
-        'INTEGRITY',
+      throw errors.integrity(
         `${to.name} has ${artifact.key} with the checksum ${storeCrc32}, but its manifest says ${storeChecksum.value}`,
-        {
-          object: artifact.key,
-        },
+        { object: artifact.key },
       )
     return true
   } catch (error) {
@@ -106,7 +103,7 @@ async function keepIfIntact(to: Store, artifact: Artifact, options: ReplicateObj
   if (!found) return false
   if (await matchesArtifact(to, artifact, found, options)) return true
   if ((await to.delete(artifact.key)) !== 'locked') return false
-  throw new HoldfastError('OBJECT_LOCKED', `Cannot copy ${artifact.key} to ${to.name}: a different object is there, and it is locked`, {
+  throw errors.objectLocked(`Cannot copy ${artifact.key} to ${to.name}: a different object is there, and it is locked`, {
     object: artifact.key,
     next: 'wait until its lock ends; until then, restore from another repository',
   })

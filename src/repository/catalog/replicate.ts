@@ -5,7 +5,7 @@
  * interruption never publishes an incomplete replica.
  */
 import { z } from 'zod'
-import { HoldfastError, isIntegrityError } from '../../core/errors.ts'
+import { errors, isIntegrityError } from '../../core/errors.ts'
 import { VERIFICATION_DEPTHS } from '../../core/records.ts'
 import { setRecordSchema } from '../../core/sets.ts'
 import { readObject, type Store } from '../stores/store.ts'
@@ -45,17 +45,13 @@ export async function replicatePoint(
   const bytes = await readObject(from.store, key)
   if (blake3Hex(bytes) !== digest) throw misplacedRecordError(key, 'it was changed while it was read')
   if (manifest.reference)
-    throw new HoldfastError(
-      'INPUT_INVALID',
+    throw errors.inputInvalid(
       `Cannot copy ${id}: its data is in a repository of ${manifest.reference.engine}, which Holdfast does not copy`,
-      {
-        object: id,
-        next: `configure a second repository in ${manifest.reference.engine} itself`,
-      },
+      { object: id, next: `configure a second repository in ${manifest.reference.engine} itself` },
     )
   for (const parent of manifest.parents)
     if (!(await to.head(manifestKey(source, parent))))
-      throw new HoldfastError('NOT_FOUND', `Cannot copy ${id}: it needs ${parent}, and ${to.name} has no copy of that`, {
+      throw errors.notFound(`Cannot copy ${id}: it needs ${parent}, and ${to.name} has no copy of that`, {
         object: parent,
         next: `holdfast copy ${source}`,
       })
@@ -75,9 +71,7 @@ export async function replicatePoint(
 async function hasSameManifest(to: Store, key: string, bytes: Buffer): Promise<boolean> {
   if (!(await to.head(key))) return false
   if ((await readObject(to, key)).equals(bytes)) return true
-  throw new HoldfastError('STORE_CONFLICT', `Cannot write ${key} to ${to.name}: a different manifest is there; it was kept`, {
-    object: key,
-  })
+  throw errors.storeConflict(`Cannot write ${key} to ${to.name}: a different manifest is there; it was kept`, { object: key })
 }
 
 type CatalogReadContext = Pick<CatalogContext, 'store' | 'verifier'>

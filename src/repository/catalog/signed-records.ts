@@ -1,6 +1,6 @@
 /** Serializes signed JSON records, and validates their signature and schema when they are read. */
 import type { z } from 'zod'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { readObject, type StoreReader, type Store } from '../stores/store.ts'
 import { blake3Hex, canonicalBytes, type Signer, type Verifier } from './signing.ts'
 
@@ -22,7 +22,7 @@ export interface VerifiedRecord<T> {
 export function requireSigner({ signer, signerError }: CatalogContext): Signer {
   if (signer) return signer
   const next = 'set signing.privateKeyFile in holdfast.yaml'
-  throw signerError ?? new HoldfastError('KEY_MISSING', 'Cannot sign a record: this worker has no signing key', { next })
+  throw signerError ?? errors.keyMissing('Cannot sign a record: this worker has no signing key', { next })
 }
 
 /**
@@ -77,7 +77,7 @@ export function parseSignedRecord<T>(verifier: Verifier, schema: z.ZodType<T>, k
   const parsed = schema.safeParse(json)
   if (!parsed.success) {
     const where = parsed.error.issues.map(({ path, message }) => `${path.join('.')}: ${message}`).join('; ')
-    throw new HoldfastError('INTEGRITY', `Cannot read ${key}: its signature is valid, but it is not a record of this kind: ${where}`, {
+    throw errors.integrity(`Cannot read ${key}: its signature is valid, but it is not a record of this kind: ${where}`, {
       object: key,
       next: 'use the version of Holdfast that wrote it',
     })
@@ -90,7 +90,7 @@ export const isNotFoundError = (error: unknown): error is HoldfastError => error
 
 /** Creates the INTEGRITY error for a record whose content does not match its key. */
 export function misplacedRecordError(key: string, why: string): HoldfastError {
-  return new HoldfastError('INTEGRITY', `${key} is in the wrong place: ${why}`, { object: key })
+  return errors.integrity(`${key} is in the wrong place: ${why}`, { object: key })
 }
 
 function parseJsonObject(key: string, bytes: Buffer): object {
@@ -98,7 +98,7 @@ function parseJsonObject(key: string, bytes: Buffer): object {
     const json: unknown = JSON.parse(bytes.toString('utf8'))
     if (json !== null && typeof json === 'object' && !Array.isArray(json)) return json
   } catch (error) {
-    throw new HoldfastError('INTEGRITY', `${key} is not JSON: ${messageOf(error)}`, { object: key, cause: error })
+    throw errors.integrity(`${key} is not JSON: ${messageOf(error)}`, { object: key, cause: error })
   }
-  throw new HoldfastError('INTEGRITY', `${key} is not a JSON object`, { object: key })
+  throw errors.integrity(`${key} is not a JSON object`, { object: key })
 }

@@ -9,7 +9,7 @@ import {
 } from 'node:crypto'
 import { blake3 } from '@napi-rs/blake-hash'
 import canonicalize from 'canonicalize'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { type Signature, signatureSchema } from '../../core/records.ts'
 
 /** Signs records with one private key. */
@@ -121,11 +121,11 @@ function parsePublicKey(keyId: string, raw: string): KeyObject {
 }
 
 function unusableKeyError(keyId: string, message: string, next: string): HoldfastError {
-  return new HoldfastError('CONFIG_INVALID', message, { object: keyId, next })
+  return errors.configInvalid(message, { object: keyId, next })
 }
 
 function invalidSignatureError(object: string, why: string): HoldfastError {
-  return new HoldfastError('SIGNATURE_INVALID', `Cannot trust ${object}: ${why}`, { object })
+  return errors.signatureInvalid(`Cannot trust ${object}: ${why}`, { object })
 }
 
 function withoutSignature(record: object): object {

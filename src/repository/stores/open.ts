@@ -4,7 +4,7 @@ import { chmod, mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { RepositoryConfig } from '../../config/schema.ts'
 import { resolveSecret } from '../../config/secrets.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import { syncFolder, writeSynced } from './durable-files.ts'
 import { createFolderStore, hasErrnoCode, toFolderStoreError } from './folder.ts'
 import { encodeRepositoryId, guardWrites, readRepositoryId, REPOSITORY_ID_KEY } from './repository-id.ts'
@@ -41,7 +41,7 @@ async function resolveS3Credentials({
 }: Extract<RepositoryConfig, { type: 's3' }>): Promise<{ accessKeyId: string; secretAccessKey: string } | undefined> {
   if (!accessKeyId && !secretAccessKey) return undefined
   if (!accessKeyId || !secretAccessKey) {
-    throw new HoldfastError('CONFIG_INVALID', `the repository with the bucket ${bucket} has only one of accessKeyId and secretAccessKey`, {
+    throw errors.configInvalid(`the repository with the bucket ${bucket} has only one of accessKeyId and secretAccessKey`, {
       object: bucket,
       next: 'set both; or set neither, to use the environment variables of AWS',
     })
@@ -62,10 +62,7 @@ export async function initRepository(config: RepositoryConfig, id: string = rand
     if ((await readRepositoryId(store)) === undefined) await store.put(REPOSITORY_ID_KEY, encodeRepositoryId(id), { ifAbsent: true })
     const stored = await readRepositoryId(store)
     if (stored !== undefined) return stored
-    throw new HoldfastError(
-      'STORE_UNSUPPORTED',
-      `Cannot initialize ${store.name}: it accepted ${REPOSITORY_ID_KEY}, but does not return it`,
-    )
+    throw errors.storeUnsupported(`Cannot initialize ${store.name}: it accepted ${REPOSITORY_ID_KEY}, but does not return it`)
   } finally {
     store.close()
   }

@@ -4,7 +4,7 @@
  * Writers compare the two, so that an empty mount point, another disk or a mistyped bucket is never mistaken for the repository. Readers
  * ignore the ID.
  */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import { type StoreReader, readObject, type Store, type MultipartUpload } from './store.ts'
 
 /** The key is at the top level, so that writing it creates no directory that another user could not write to. */
@@ -37,7 +37,7 @@ export async function readRepositoryId(store: StoreReader & Pick<Store, 'name'>)
   if (bytes === undefined) return undefined
   const id = /"id":\s*"([\w-]+)"/.exec(bytes.toString())?.[1]
   if (id) return id
-  throw new HoldfastError('REPOSITORY_MISMATCH', `Cannot read the repository ID of ${store.name}: ${REPOSITORY_ID_KEY} is damaged`, {
+  throw errors.repositoryMismatch(`Cannot read the repository ID of ${store.name}: ${REPOSITORY_ID_KEY} is damaged`, {
     object: REPOSITORY_ID_KEY,
     next: `delete ${REPOSITORY_ID_KEY}, then store the configured ID again: holdfast repository init <name> --id <id>`,
   })
@@ -87,7 +87,7 @@ export function guardWrites(store: Store, expected: ExpectedRepository): Store {
 
 function repositoryMismatchError(location: string, { name, id }: ExpectedRepository, found: string | undefined): HoldfastError {
   const refuse = (why: string, next: string) =>
-    new HoldfastError('REPOSITORY_MISMATCH', `Cannot write to the repository ${name}: ${why}`, { object: name, next })
+    errors.repositoryMismatch(`Cannot write to the repository ${name}: ${why}`, { object: name, next })
   const checkLocation = `mount its disk, or correct repositories.${name}`
   const attach = `holdfast repository attach ${name}`
   if (id === undefined && found === undefined)

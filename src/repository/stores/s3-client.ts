@@ -1,7 +1,7 @@
 /** Configures the AWS S3 client, adapts its requests to the features of S3-compatible stores, and translates its errors. */
 import { readFileSync } from 'node:fs'
 import { S3Client } from '@aws-sdk/client-s3'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { objectNotFoundError } from './store.ts'
 
 export interface S3Options {
@@ -77,7 +77,7 @@ function readCa(file: string): Buffer {
   try {
     return readFileSync(file)
   } catch (error) {
-    throw new HoldfastError('CONFIG_INVALID', `Cannot read caFile ${file}: ${messageOf(error)}`, { object: file, cause: error })
+    throw errors.configInvalid(`Cannot read caFile ${file}: ${messageOf(error)}`, { object: file, cause: error })
   }
 }
 
@@ -111,29 +111,25 @@ export function toS3StoreError(error: unknown, store: string, action: string, ke
   const what = `Cannot ${action} ${key} in ${store}: ${status ? `${status} ` : ''}${name}${message && message !== name ? `: ${message}` : ''}`
   const options = { object: key, cause: error }
   if (CLOCK_SKEW_ERRORS.has(name))
-    return new HoldfastError('STORE_DENIED', what, {
-      ...options,
-      next: 'correct the clock of the worker: the store rejects requests with a wrong time',
-    })
-  if (name === 'NoSuchBucket')
-    return new HoldfastError('NOT_FOUND', what, { ...options, next: 'create the bucket, or correct repositories.*.bucket' })
-  if (name === 'InvalidObjectState') return new HoldfastError('POINT_ARCHIVED', what, options)
-  if (status === 401 || status === 403) return new HoldfastError('STORE_DENIED', what, options)
+    return errors.storeDenied(what, { ...options, next: 'correct the clock of the worker: the store rejects requests with a wrong time' })
+  if (name === 'NoSuchBucket') return errors.notFound(what, { ...options, next: 'create the bucket, or correct repositories.*.bucket' })
+  if (name === 'InvalidObjectState') return errors.pointArchived(what, options)
+  if (status === 401 || status === 403) return errors.storeDenied(what, options)
   if (status === 404) return objectNotFoundError(store, key, error)
-  if (status === 409 && name !== 'BucketNotEmpty') return new HoldfastError('STORE_UNREACHABLE', what, options)
-  if (status === 501) return new HoldfastError('STORE_UNSUPPORTED', what, options)
+  if (status === 409 && name !== 'BucketNotEmpty') return errors.storeUnreachable(what, options)
+  if (status === 501) return errors.storeUnsupported(what, options)
   if (name === 'CredentialsProviderError')
-    return new HoldfastError('STORE_DENIED', what, {
+    return errors.storeDenied(what, {
       ...options,
       next: 'set accessKeyId and secretAccessKey in holdfast.yaml, or the environment variables of AWS',
     })
   if (network && TLS_ERROR_CODE.test(network))
-    return new HoldfastError('STORE_UNREACHABLE', what, {
+    return errors.storeUnreachable(what, {
       ...options,
       retryable: false,
       next: 'set caFile to the certificate of the authority that signed the one of the endpoint',
     })
-  return new HoldfastError('STORE_UNREACHABLE', what, { ...options, retryable: isTransient(status) })
+  return errors.storeUnreachable(what, { ...options, retryable: isTransient(status) })
 }
 
 /** Returns true if no response arrived, a 200 response failed midway, or the status asks for a retry. */
@@ -191,8 +187,7 @@ export function applyFeatureSettings(client: S3Client, options: S3Options, store
           const rejected = findRejectedFeatures(error, commandName, input)
           if (rejected.length === 0) throw error
           const features = rejected.map(({ description }) => description).join(' or ')
-          throw new HoldfastError(
-            'STORE_UNSUPPORTED',
+          throw errors.storeUnsupported(
             `${storeName} does not seem to support ${features}: ${commandName.replace(/Command$/, '')} failed with ${status} ${name}: ${message}`,
             {
               object: String(input['Key']),

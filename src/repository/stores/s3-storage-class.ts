@@ -12,7 +12,7 @@ import {
   ListObjectVersionsCommand,
   RestoreObjectCommand,
 } from '@aws-sdk/client-s3'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { copyInParts, formatCopySource } from './s3-copy.ts'
 import { parseS3Error } from './s3-client.ts'
 import { headS3Object, toObjectInfo, isLocked } from './s3-head.ts'
@@ -118,12 +118,9 @@ function requireUnchangedContent(
   const canCompareCrc = was.crc32 !== undefined && is?.crc32 !== undefined
   if (is && is.size === was.size && (!canCompareCrc || is.crc32 === was.crc32)) return
   const describe = (one: typeof is) => (one ? `${one.size} bytes${canCompareCrc ? `, crc32 ${one.crc32}` : ''}` : 'no object')
-  throw new HoldfastError(
-    'INTEGRITY',
+  throw errors.integrity(
     `${key} in ${name} changed when its storage class was changed: it had ${describe(was)}, and now has ${describe(is)}`,
-    {
-      object: key,
-    },
+    { object: key },
   )
 }
 

@@ -10,7 +10,7 @@ import {
 } from '@aws-sdk/client-s3'
 import { Readable } from 'node:stream'
 import { setTimeout as delay } from 'node:timers/promises'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import {
   computeCrc32,
   type MultipartUpload,
@@ -58,8 +58,7 @@ export async function startS3Upload(context: S3Context, key: string): Promise<Mu
         ...(storageClass ? { StorageClass: storageClass as 'STANDARD' } : {}),
       }),
     )
-    if (!UploadId)
-      throw new HoldfastError('STORE_UNSUPPORTED', `${context.name} started an upload of ${key} without an id`, { object: key })
+    if (!UploadId) throw errors.storeUnsupported(`${context.name} started an upload of ${key} without an id`, { object: key })
     return createS3Upload(context, key, UploadId)
   } catch (error) {
     throw problem(error, 'start an upload of', key)
@@ -148,20 +147,16 @@ function toCompletionError(context: S3Context, key: string, error: unknown): unk
   const { name, status } = parseS3Error(error)
   if (status === 412) return objectExistsError(key, error)
   if (status === 409) {
-    return new HoldfastError(
-      'STORE_CONFLICT',
-      `Cannot finish the upload of ${key}: ${context.name} reports another write to it at the same time`,
-      {
-        object: key,
-        cause: error,
-        retryable: true,
-        next: 'start the run again',
-      },
-    )
+    return errors.storeConflict(`Cannot finish the upload of ${key}: ${context.name} reports another write to it at the same time`, {
+      object: key,
+      cause: error,
+      retryable: true,
+      next: 'start the run again',
+    })
   }
   if (isUploadMissing(error) && name !== 'NoSuchBucket') return uploadNotFoundError(context.name, key, error)
   if (status === 400) {
-    return new HoldfastError('INTEGRITY', `${context.name} rejected ${key} after the upload: ${name}: ${messageOf(error)}`, {
+    return errors.integrity(`${context.name} rejected ${key} after the upload: ${name}: ${messageOf(error)}`, {
       object: key,
       cause: error,
       retryable: true,
@@ -191,8 +186,6 @@ export async function abortS3Upload({ client, bucket, full, problem }: S3Context
       .catch(() => false)
     if (!stillExists) return
     if (attempt === MAX_ABORT_ATTEMPTS)
-      throw new HoldfastError('STORE_UNREACHABLE', `Cannot abort the upload of ${key}: it still exists after ${attempt} attempts`, {
-        object: key,
-      })
+      throw errors.storeUnreachable(`Cannot abort the upload of ${key}: it still exists after ${attempt} attempts`, { object: key })
   }
 }

@@ -4,7 +4,7 @@ import { mkdtemp, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { SshRepositoryConfig } from '../../config/schema.ts'
-import { type ErrorCode, HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, type ErrorCode, HoldfastError, messageOf } from '../../core/errors.ts'
 import { type Chain, startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
 import { type Daemon, run, startDaemon } from '../../process/run.ts'
@@ -134,15 +134,11 @@ function connectionError(name: string, reason: string, cause?: unknown): Holdfas
 }
 
 function missingRootError({ path, host }: SshRepositoryConfig, name: string): HoldfastError {
-  return new HoldfastError(
-    'STORE_UNREACHABLE',
-    `Cannot open ${name}: the folder ${path} does not exist on ${host}, or may not be entered`,
-    {
-      object: path,
-      retryable: false,
-      next: 'create the folder on that host, or mount its disk',
-    },
-  )
+  return errors.storeUnreachable(`Cannot open ${name}: the folder ${path} does not exist on ${host}, or may not be entered`, {
+    object: path,
+    retryable: false,
+    next: 'create the folder on that host, or mount its disk',
+  })
 }
 
 interface SshErrorContext {

@@ -7,7 +7,7 @@
 import { createHash, randomBytes } from 'node:crypto'
 import { Readable } from 'node:stream'
 import type { SshRepositoryConfig } from '../../config/schema.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 import type { Chain } from '../../process/chain.ts'
 import {
   ABORT_UPLOAD_SCRIPT,
@@ -156,9 +156,7 @@ function parseStatOutput(key: string, printed: string): ObjectInfo {
 
 /** Creates the error for a SHA-256 mismatch. It is reported as STORE_UNREACHABLE, because a broken connection truncates the input. */
 function truncatedTransferError(key: string, body: Buffer): HoldfastError {
-  return new HoldfastError('STORE_UNREACHABLE', `${key} arrived damaged: ${body.length} bytes were sent`, {
-    object: key,
-  })
+  return errors.storeUnreachable(`${key} arrived damaged: ${body.length} bytes were sent`, { object: key })
 }
 
 /** An upload ID consists of the start time in milliseconds and a random suffix. */

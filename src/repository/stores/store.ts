@@ -5,7 +5,7 @@
  */
 import type { Readable } from 'node:stream'
 import { crc32 } from 'node:zlib'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError } from '../../core/errors.ts'
 
 /** Metadata of a stored object. `size` is in bytes. */
 export interface ObjectInfo {
@@ -150,7 +150,7 @@ const MAX_SEGMENT_LENGTH = 250
 export function validateObjectKey(key: string): void {
   const problem = findKeyProblem(key)
   if (problem)
-    throw new HoldfastError('INPUT_INVALID', `the object key ${JSON.stringify(key)} ${problem}`, {
+    throw errors.inputInvalid(`the object key ${JSON.stringify(key)} ${problem}`, {
       object: key,
       next: 'use letters, digits, ".", "_", "-" and single "/"',
     })
@@ -172,28 +172,21 @@ export function compareKeys(a: string, b: string): number {
 }
 
 export function objectNotFoundError(store: string, key: string, cause?: unknown): HoldfastError {
-  return new HoldfastError('NOT_FOUND', `${store} has no object ${key}`, { object: key, cause })
+  return errors.notFound(`${store} has no object ${key}`, { object: key, cause })
 }
 
 /** Creates the error for an upload that was already completed or aborted. */
 export function uploadNotFoundError(store: string, key: string, cause?: unknown): HoldfastError {
-  return new HoldfastError(
-    'NOT_FOUND',
-    `Cannot continue the upload of ${key}: ${store} no longer has it, because it was completed or aborted`,
-    {
-      object: key,
-      cause,
-      retryable: true,
-      next: 'start the run again',
-    },
-  )
+  return errors.notFound(`Cannot continue the upload of ${key}: ${store} no longer has it, because it was completed or aborted`, {
+    object: key,
+    cause,
+    retryable: true,
+    next: 'start the run again',
+  })
 }
 
 export function objectExistsError(key: string, cause?: unknown): HoldfastError {
-  return new HoldfastError('STORE_CONFLICT', `Cannot write ${key}: the repository already has an object there; it was kept`, {
-    object: key,
-    cause,
-  })
+  return errors.storeConflict(`Cannot write ${key}: the repository already has an object there; it was kept`, { object: key, cause })
 }
 
 /** Creates the error for an upload whose stored size or CRC32 differs from the data that was sent. */
@@ -202,13 +195,8 @@ export function uploadMismatchError(
   arrived: { size: number; crc32: string | undefined },
   sent: { size: number; crc32: string },
 ): HoldfastError {
-  return new HoldfastError(
-    'INTEGRITY',
+  return errors.integrity(
     `${key} arrived damaged in the repository: ${sent.size} bytes with CRC32 ${sent.crc32} were sent, and ${arrived.size} bytes with CRC32 ${arrived.crc32 ?? '?'} arrived`,
-    {
-      object: key,
-      next: 'nothing was published; start the backup again',
-      retryable: true,
-    },
+    { object: key, next: 'nothing was published; start the backup again', retryable: true },
   )
 }

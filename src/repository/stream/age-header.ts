@@ -19,7 +19,7 @@ import {
 import { bech32 } from '@scure/base'
 import { readKeyFile } from '../../config/keys.ts'
 import { abbreviateRecipient } from '../../core/age-recipients.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { StoreReader } from '../stores/store.ts'
 
 const VERSION_LINE = 'age-encryption.org/v1\n'
@@ -69,7 +69,7 @@ export async function readAgeHeader(store: StoreReader, key: string): Promise<Bu
   } finally {
     stream.destroy()
   }
-  throw new HoldfastError('INTEGRITY', `${key} is not an age file`, { object: key })
+  throw errors.integrity(`${key} is not an age file`, { object: key })
 }
 
 /**
@@ -83,7 +83,7 @@ export function unwrapFileKey(header: Buffer, identities: readonly AgeIdentity[]
       const fileKey = decryptStanza(body, deriveWrapKey(identity.agree(share), share, identity.recipient))
       if (!fileKey) continue
       if (timingSafeEqual(computeHeaderMac(fileKey, header.subarray(0, findMacOffset(header))), parseHeaderMac(header))) return fileKey
-      throw new HoldfastError('INTEGRITY', `the header of ${object} was changed: its authentication code is wrong`, { object })
+      throw errors.integrity(`the header of ${object} was changed: its authentication code is wrong`, { object })
     }
   }
   return undefined
@@ -174,7 +174,7 @@ export function decodeRecipient(recipient: string): Buffer {
   const bytes = decodeBech32Key(recipient, 'age')
   if (bytes) return bytes
   const shown = abbreviateRecipient(recipient)
-  throw new HoldfastError('CONFIG_INVALID', `Cannot rotate keys for ${shown}: existing backups can only be made readable for X25519 keys`, {
+  throw errors.configInvalid(`Cannot rotate keys for ${shown}: existing backups can only be made readable for X25519 keys`, {
     object: shown,
     next: 'keep the old identity in encryption.identityFile, below the new one, for as long as you keep the older backups',
   })
@@ -192,7 +192,7 @@ export async function readAgeIdentities(file: string): Promise<AgeIdentity[]> {
     return secret ? [createIdentity(createPrivateKey({ key: Buffer.concat([PKCS8_PREFIX, secret]), format: 'der', type: 'pkcs8' }))] : []
   })
   if (found.length > 0) return found
-  throw new HoldfastError('KEY_MISSING', `Cannot rotate keys with ${file}: it has no unencrypted X25519 identity of age`, {
+  throw errors.keyMissing(`Cannot rotate keys with ${file}: it has no unencrypted X25519 identity of age`, {
     object: file,
     next: 'use an identityFile with AGE-SECRET-KEY-1… lines, without plugins or a passphrase',
   })

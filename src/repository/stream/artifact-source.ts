@@ -2,7 +2,7 @@
 import { constants } from 'node:fs'
 import { access, rename, rm } from 'node:fs/promises'
 import { Readable } from 'node:stream'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
 import type { ArtifactSource } from '../../drivers/driver.ts'
 import { type Chain, startChain } from '../../process/chain.ts'
@@ -106,13 +106,9 @@ async function* readPipelineOutput(
 async function buildDecodeCommands({ identityFile }: ArtifactSourceOptions, artifact: Artifact): Promise<Command[]> {
   const zstd: Command[] = artifact.compression === 'zstd' ? [{ program: 'zstd', args: ['-q', '-d', '-c'] }] : []
   if (artifact.encryption === 'none') return zstd
-  if (!identityFile)
-    throw new HoldfastError('KEY_MISSING', `Cannot decrypt ${artifact.key}: no age identity is configured`, { object: artifact.key })
+  if (!identityFile) throw errors.keyMissing(`Cannot decrypt ${artifact.key}: no age identity is configured`, { object: artifact.key })
   await access(identityFile, constants.R_OK).catch((error: unknown) => {
-    throw new HoldfastError('KEY_MISSING', `Cannot read the age identity ${identityFile}: ${messageOf(error)}`, {
-      object: identityFile,
-      cause: error,
-    })
+    throw errors.keyMissing(`Cannot read the age identity ${identityFile}: ${messageOf(error)}`, { object: identityFile, cause: error })
   })
   return [{ program: 'age', args: ['-d', '-i', identityFile] }, ...zstd]
 }
@@ -166,16 +162,14 @@ function classifyStageErrors(artifact: Artifact, error: HoldfastError): Holdfast
   const stages = (error.details['stages'] ?? []) as StageExit[]
   const allStderr = stages.map(({ stderr }) => stderr).join('\n')
   const about = { object: artifact.key, cause: error }
-  if (WRONG_KEY_PATTERN.test(allStderr))
-    return new HoldfastError('KEY_WRONG', `Cannot decrypt ${artifact.key} with this age identity`, about)
-  if (/No space left on device/.test(allStderr))
-    return new HoldfastError('SPACE_SHORT', `the disk is full: ${artifact.key} could not be written`, about)
+  if (WRONG_KEY_PATTERN.test(allStderr)) return errors.keyWrong(`Cannot decrypt ${artifact.key} with this age identity`, about)
+  if (/No space left on device/.test(allStderr)) return errors.spaceShort(`the disk is full: ${artifact.key} could not be written`, about)
   const decodeStages = stages.filter(({ command }) => /^(age|zstd) -/.test(command))
   // A process that was killed from outside does not indicate corruption.
   if (decodeStages.some(({ ended }) => /was ended by (?!SIGPIPE|SIGTERM)/.test(ended))) return error
   const broken = decodeStages.find(isPrimaryFailure)
   return broken
-    ? new HoldfastError('INTEGRITY', `Cannot decrypt or unpack ${artifact.key}: ${broken.stderr}`, {
+    ? errors.integrity(`Cannot decrypt or unpack ${artifact.key}: ${broken.stderr}`, {
         ...about,
         details: { isDamaged: DAMAGED_PAYLOAD.test(broken.stderr) },
       })
@@ -191,7 +185,7 @@ function attributeToFailedStage(stages: StageExit[], error: HoldfastError): Hold
   const culprit = stages.findLast(isPrimaryFailure)
   if (!culprit) return error
   const { command, ended, stderr } = culprit
-  return new HoldfastError('PROCESS_FAILED', `${command} ${ended}${stderr ? `: ${stderr}` : ''}`, {
+  return errors.processFailed(`${command} ${ended}${stderr ? `: ${stderr}` : ''}`, {
     object: command.split(' ')[0] ?? command,
     cause: error,
     details: { ...error.details, command, stderr, exitCode: Number(ended.replace(/\D/g, '')) },

@@ -2,7 +2,7 @@
 import { Readable } from 'node:stream'
 import { setTimeout as delay } from 'node:timers/promises'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
 import type { StoreReader } from '../stores/store.ts'
 
@@ -77,13 +77,11 @@ async function* readWithResume(store: StoreReader, artifact: Artifact, { signal,
       }
       return
     } catch (error) {
-      if (signal?.aborted)
-        throw new HoldfastError('CANCELLED', `the download of ${artifact.key} was cancelled`, { object: artifact.key, cause: error })
+      if (signal?.aborted) throw errors.cancelled(`the download of ${artifact.key} was cancelled`, { object: artifact.key, cause: error })
       if (error instanceof HoldfastError && !error.retryable) throw error
       broken += 1
       if (broken > resumes) {
-        throw new HoldfastError(
-          'STORE_UNREACHABLE',
+        throw errors.storeUnreachable(
           `the download of ${artifact.key} broke off ${broken} times, last after ${at} of ${artifact.storedBytes} bytes: ${messageOf(error)}`,
           { object: artifact.key, cause: error },
         )
@@ -94,5 +92,5 @@ async function* readWithResume(store: StoreReader, artifact: Artifact, { signal,
 }
 
 function damagedArtifactError(artifact: Artifact, message: string): HoldfastError {
-  return new HoldfastError('INTEGRITY', message, { object: artifact.key, details: { isDamaged: true } })
+  return errors.integrity(message, { object: artifact.key, details: { isDamaged: true } })
 }

@@ -3,7 +3,7 @@ import type { Readable } from 'node:stream'
 import { setTimeout as delay } from 'node:timers/promises'
 import { crc32 } from 'node:zlib'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import { allowSilence } from '../../process/watchdog.ts'
 import type { Store, MultipartUpload } from '../stores/store.ts'
 
@@ -50,7 +50,7 @@ export async function uploadStream(store: Store, key: string, stream: Readable, 
     stream.destroy()
     await sender.abort()
     throw options.signal?.aborted && !(error instanceof HoldfastError)
-      ? new HoldfastError('CANCELLED', `the upload of ${key} was cancelled`, { object: key, cause: error })
+      ? errors.cancelled(`the upload of ${key} was cancelled`, { object: key, cause: error })
       : error
   }
 }
@@ -143,7 +143,7 @@ async function putSinglePart(store: Store, key: string, body: Buffer, options: U
   await options.bandwidth?.take(body.length, options.signal)
   options.signal?.throwIfAborted()
   if ((await store.put(key, body, { ifAbsent: true })) === 'exists') {
-    throw new HoldfastError('STORE_CONFLICT', `Cannot upload ${key}: the repository already has a different object there`, { object: key })
+    throw errors.storeConflict(`Cannot upload ${key}: the repository already has a different object there`, { object: key })
   }
   options.onStored?.({ bytes: body.length, parts: 1 })
   return (await store.head(key))?.crc32

@@ -3,7 +3,7 @@ import { randomBytes } from 'node:crypto'
 import { open, readdir, rename, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { HoldfastError, isIntegrityError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, isIntegrityError, messageOf } from '../../core/errors.ts'
 import { createArtifactSource } from '../stream/artifact-source.ts'
 import { archivePrefix, findWalRecord, parseWalName, type ReadableWalArchive, type WalRecord, type FetchableWalArchive } from './layout.ts'
 
@@ -51,7 +51,7 @@ export async function hasWalObjects({ archive, store }: Pick<ReadableWalArchive,
  */
 async function requireNonEmptyArchive({ archive, store }: FetchableWalArchive): Promise<void> {
   if (await hasWalObjects({ archive, store })) return
-  throw new HoldfastError('NOT_FOUND', `the archive ${archive} is empty`, {
+  throw errors.notFound(`the archive ${archive} is empty`, {
     object: archivePrefix(archive),
     next: 'mount its disk, or correct the bucket, the prefix or the path of the repository',
   })
@@ -74,13 +74,9 @@ async function writeVerifiedFile(
     }
     const digest = hasher.digest('hex')
     if (digest !== artifact.contentBlake3) {
-      throw new HoldfastError(
-        'INTEGRITY',
-        `${artifact.key} is damaged: its BLAKE3 is ${digest}, and its record says ${artifact.contentBlake3}`,
-        {
-          object: artifact.key,
-        },
-      )
+      throw errors.integrity(`${artifact.key} is damaged: its BLAKE3 is ${digest}, and its record says ${artifact.contentBlake3}`, {
+        object: artifact.key,
+      })
     }
     await file.sync()
   } finally {
@@ -108,8 +104,7 @@ function isProcessAlive(pid: number): boolean {
 }
 
 function toWriteError(destination: string, error: unknown, signal: AbortSignal | undefined): HoldfastError {
-  if (signal?.aborted)
-    return new HoldfastError('CANCELLED', `${destination} was not written, because the command was stopped`, { cause: error })
+  if (signal?.aborted) return errors.cancelled(`${destination} was not written, because the command was stopped`, { cause: error })
   const code = (error as NodeJS.ErrnoException).code === 'ENOSPC' ? 'SPACE_SHORT' : 'INPUT_INVALID'
   return new HoldfastError(code, `Cannot write ${destination}: ${messageOf(error)}`, { object: destination, cause: error })
 }

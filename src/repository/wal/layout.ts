@@ -2,7 +2,7 @@
 import { z } from 'zod'
 import { misplacedRecordError, readRecord } from '../catalog/signed-records.ts'
 import type { Verifier } from '../catalog/signing.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import { artifactSchema } from '../../core/records.ts'
 import { type StoreReader, validateObjectKey } from '../stores/store.ts'
 
@@ -36,7 +36,7 @@ const NAME_PATTERNS: [WalKind, RegExp][] = [
  */
 export function parseWalName(name: string): WalName {
   if (name === '' || name.length > MAX_NAME_LENGTH || name.includes('/') || !isValidKey(name)) {
-    throw new HoldfastError('INPUT_INVALID', `Cannot archive a file named ${JSON.stringify(name)}`, {
+    throw errors.inputInvalid(`Cannot archive a file named ${JSON.stringify(name)}`, {
       object: name,
       next: `use 1 to ${MAX_NAME_LENGTH} printable ASCII characters without "/" and "\\", and not "." as the first one`,
     })

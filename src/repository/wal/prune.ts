@@ -1,5 +1,5 @@
 /** Selects and deletes archived WAL files that are no longer needed. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Store } from '../stores/store.ts'
 import type { ArchivedWalFile } from './list.ts'
 import { parseWalName, walRecordKey } from './layout.ts'
@@ -17,13 +17,13 @@ import { parseWalName, walRecordKey } from './layout.ts'
 export function selectWalFilesBefore(files: readonly ArchivedWalFile[], oldest: string, archive: string): ArchivedWalFile[] {
   const limit = parseWalPosition(oldest)
   if (!limit)
-    throw new HoldfastError('INPUT_INVALID', `${JSON.stringify(oldest)} is not the name of a WAL segment`, {
+    throw errors.inputInvalid(`${JSON.stringify(oldest)} is not the name of a WAL segment`, {
       object: oldest,
       next: 'give the oldest segment to keep, like 0000000100000000000000A3, or the .backup file of the oldest base backup',
     })
   const segment = oldest.slice(0, 24)
   if (!files.some(({ name }) => name === segment))
-    throw new HoldfastError('NOT_FOUND', `Cannot prune ${archive}: it does not have ${segment}, the oldest segment to keep`, {
+    throw errors.notFound(`Cannot prune ${archive}: it does not have ${segment}, the oldest segment to keep`, {
       object: segment,
       next: `see what it has: holdfast wal-list ${archive}`,
     })

@@ -6,7 +6,7 @@ import { basename } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { signRecord } from '../catalog/signed-records.ts'
 import type { Signer } from '../catalog/signing.ts'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { VERSION } from '../../core/version.ts'
 import { parseHistory } from '../../core/wal.ts'
 import { createArtifactSink } from '../stream/artifact-sink.ts'
@@ -137,7 +137,7 @@ async function storeContent(job: PushJob): Promise<{ artifact: WalRecord['artifa
     const artifact = await sink.storeStream({ part, role: 'wal', required: true, stream })
     if (!isFileUnchanged(before, await file.stat())) {
       await archive.store.delete(artifact.key)
-      throw new HoldfastError('INPUT_INVALID', `Cannot archive ${path}: it changed while it was read`, {
+      throw errors.inputInvalid(`Cannot archive ${path}: it changed while it was read`, {
         object: path,
         next: 'archive a file only after the database has finished it',
       })
@@ -153,7 +153,7 @@ async function storeContent(job: PushJob): Promise<{ artifact: WalRecord['artifa
 async function compareWithWinner({ archive, name, file }: PushJob, cause?: unknown): Promise<PushOutcome> {
   const winner = await findWalRecord(archive, name)
   if (winner) return requireSameContent(archive, winner, file, await listFileObjects(archive, name))
-  throw cause ?? new HoldfastError('STORE_CONFLICT', `the record of ${name.name} was removed again`, { object: name.name })
+  throw cause ?? errors.storeConflict(`the record of ${name.name} was removed again`, { object: name.name })
 }
 
 async function requireSameContent(
@@ -165,16 +165,14 @@ async function requireSameContent(
   const { name, archivedAt, artifact } = record
   const digest = await hashFile(file)
   if (digest !== artifact.contentBlake3) {
-    throw new HoldfastError(
-      'STORE_CONFLICT',
+    throw errors.storeConflict(
       `Cannot archive ${name}: ${archive} already has a different file of that name, archived at ${archivedAt} with BLAKE3 ${artifact.contentBlake3}; this one has ${digest}`,
       { object: name, next: 'find out which other server uses this archive, and give each server its own' },
     )
   }
   const { size } = existing.get(artifact.key) ?? {}
   if (size !== artifact.storedBytes) {
-    throw new HoldfastError(
-      'INTEGRITY',
+    throw errors.integrity(
       `${archive} has a damaged ${name}: ${size === undefined ? 'its data is missing' : `it has ${size} bytes`} instead of ${artifact.storedBytes} bytes`,
       { object: artifact.key, next: `take a new base backup; to archive this file again, delete ${name} from the archive` },
     )
@@ -196,7 +194,7 @@ async function openWalFile(path: string): Promise<FileHandle> {
   try {
     return await open(path)
   } catch (error) {
-    throw new HoldfastError('INPUT_INVALID', `Cannot read ${path}: ${messageOf(error)}`, {
+    throw errors.inputInvalid(`Cannot read ${path}: ${messageOf(error)}`, {
       object: path,
       next: 'give the path that the database passes: %p in archive_command of PostgreSQL, relative to its data directory',
       cause: error,
@@ -214,7 +212,7 @@ async function validateWalFileSize(file: FileHandle, path: string, { kind }: Wal
   const whole = !isSegment || (found.size >= MIB && found.size <= 1024 * MIB && Number.isInteger(Math.log2(found.size)))
   if (found.isFile() && whole) return found.size
   const what = found.isFile() ? `is not a whole WAL segment: it has ${found.size} bytes` : 'is not a file'
-  throw new HoldfastError('INPUT_INVALID', `${path} ${what}`, { object: path, next: 'archive whole segments only' })
+  throw errors.inputInvalid(`${path} ${what}`, { object: path, next: 'archive whole segments only' })
 }
 
 const isFileUnchanged = (before: Stats, after: Stats): boolean => before.size === after.size && before.mtimeMs === after.mtimeMs

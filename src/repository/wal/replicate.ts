@@ -2,7 +2,7 @@
 import { parseSignedRecord } from '../catalog/signed-records.ts'
 import { mapConcurrently } from '../catalog/map-concurrently.ts'
 import { type ReplicateObjectsOptions, replicateObjects } from '../catalog/replicate-objects.ts'
-import { HoldfastError, isIntegrityError } from '../../core/errors.ts'
+import { errors, isIntegrityError } from '../../core/errors.ts'
 import { readObject, type Store } from '../stores/store.ts'
 import { parseWalName, type ReadableWalArchive, walRecordKey, walRecordSchema } from './layout.ts'
 
@@ -58,8 +58,6 @@ async function replicateWalFile(
   const { onProgress: _, ...quiet } = options
   await replicateObjects(store, to, [artifact], quiet)
   if ((await to.put(key, bytes, { ifAbsent: true })) === 'exists' && !(await readObject(to, key)).equals(bytes))
-    throw new HoldfastError('STORE_CONFLICT', `Cannot copy ${name} to ${to.name}: a different record is at ${key}; it was kept`, {
-      object: key,
-    })
+    throw errors.storeConflict(`Cannot copy ${name} to ${to.name}: a different record is at ${key}; it was kept`, { object: key })
   return artifact.storedBytes
 }

@@ -2,7 +2,7 @@
 import type { WorkflowType } from '../../contract/inputs.ts'
 import type { UPDATES } from '../../contract/messages.ts'
 import { ROLES, type Role } from '../../contract/constants.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import type { Principal } from './tokens.ts'
 
 /** Workflows that delete recovery points, allow their deletion, or change who can decrypt them. */
@@ -28,12 +28,8 @@ export const hasRole = ({ role }: Principal, needed: Role): boolean => ROLES.ind
  */
 export function requireRole(person: Principal, needed: Role, action: string): void {
   if (hasRole(person, needed)) return
-  throw new HoldfastError(
-    'PERMISSION_DENIED',
-    `${person.name} may not ${action}: it needs the role ${needed}, and ${person.name} is ${person.role}`,
-    {
-      object: person.name,
-      next: `ask somebody with that role, or give it: holdfast token create --name <name> --role ${needed}`,
-    },
-  )
+  throw errors.permissionDenied(`${person.name} may not ${action}: it needs the role ${needed}, and ${person.name} is ${person.role}`, {
+    object: person.name,
+    next: `ask somebody with that role, or give it: holdfast token create --name <name> --role ${needed}`,
+  })
 }

@@ -3,7 +3,7 @@ import { createHash, randomBytes } from 'node:crypto'
 import { readFile } from 'node:fs/promises'
 import { z } from 'zod'
 import { ROLES, type Role } from '../../contract/constants.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { writeDurably } from '../../repository/stores/durable-files.ts'
 
 /** Matches a token. The fixed prefix makes leaked tokens detectable in URLs, logs and source code. */
@@ -40,7 +40,7 @@ export async function readTokens(file: string): Promise<TokenRecord[]> {
     return fileSchema.parse(JSON.parse(await readFile(file, 'utf8'))).tokens
   } catch (error) {
     if ((error as NodeJS.ErrnoException).code === 'ENOENT') return []
-    throw new HoldfastError('CONFIG_INVALID', `Cannot read the tokens in ${file}`, {
+    throw errors.configInvalid(`Cannot read the tokens in ${file}`, {
       object: file,
       next: `make ${file} readable, or delete it and create the tokens again: holdfast token create --name <name> --role <role>`,
       cause: error,
@@ -60,10 +60,7 @@ export interface NewToken extends Pick<Principal, 'name' | 'role' | 'agent'> {
 export async function createToken(file: string, { name, role, expiresAt, agent }: NewToken): Promise<string> {
   const tokens = await readTokens(file)
   if (tokens.some((one) => one.name === name))
-    throw new HoldfastError('BUSY', `${name} has a token already`, {
-      object: name,
-      next: `revoke it first: holdfast token revoke ${name}`,
-    })
+    throw errors.busy(`${name} has a token already`, { object: name, next: `revoke it first: holdfast token revoke ${name}` })
   const token = `hft_${randomBytes(32).toString('base64url')}`
   const record = {
     name,
@@ -85,8 +82,7 @@ export async function createToken(file: string, { name, role, expiresAt, agent }
 export async function revokeToken(file: string, name: string): Promise<void> {
   const tokens = await readTokens(file)
   const remaining = tokens.filter((one) => one.name !== name)
-  if (remaining.length === tokens.length)
-    throw new HoldfastError('NOT_FOUND', `${name} has no token`, { object: name, next: 'holdfast token list' })
+  if (remaining.length === tokens.length) throw errors.notFound(`${name} has no token`, { object: name, next: 'holdfast token list' })
   await writeTokens(file, remaining)
 }
 

@@ -3,7 +3,7 @@ import type { McpServer } from '@modelcontextprotocol/server'
 import { z } from 'zod'
 import { requireRole } from '../auth/roles.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { describeRun } from '../../temporal/runs/describe.ts'
 import { diffRecoveryPoints, listRecoveryPoints } from '../../status/points.ts'
 import { planRecoveryToTime } from '../../status/recovery-plan.ts'
@@ -53,7 +53,7 @@ export function addRecoveryTools(server: McpServer, parts: McpContext): void {
         const restoreSeconds = sources.find((one) => one.source === name)?.restoreSeconds
         const plan = planRecoveryToTime({ source: name, points, windows, restoreSeconds }, moment)
         if (plan) return { ...plan }
-        throw new HoldfastError('TARGET_OUT_OF_RANGE', `${name} has no recovery point from before ${moment}`, {
+        throw errors.targetOutOfRange(`${name} has no recovery point from before ${moment}`, {
           next: 'ask for a later moment: backup.list shows what there is',
         })
       }),

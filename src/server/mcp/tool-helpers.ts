@@ -4,7 +4,7 @@ import type { WorkflowHandle, Client } from '@temporalio/client'
 import type { Config } from '../../config/schema.ts'
 import type { WorkflowInput, WorkflowType } from '../../contract/inputs.ts'
 import type { WorkflowResult } from '../../contract/results.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import { type Failure, failureOf } from '../../temporal/runs/failure.ts'
 import { startRun } from '../../temporal/runs/control.ts'
 import type { Principal } from '../auth/tokens.ts'
@@ -44,7 +44,7 @@ export function resolveSourceName({ sources }: Config, source: string | undefine
   const found = source ?? (names.length === 1 ? names[0] : undefined)
   if (found !== undefined && Object.hasOwn(sources, found)) return found
   const problem = found === undefined ? 'Name the source: there are several' : `There is no source ${found}`
-  throw new HoldfastError('NOT_FOUND', problem, { next: `give "source": one of ${names.join(', ') || 'none, because none is configured'}` })
+  throw errors.notFound(problem, { next: `give "source": one of ${names.join(', ') || 'none, because none is configured'}` })
 }
 
 /** MCP clients time out after one minute, so tools respond earlier. */

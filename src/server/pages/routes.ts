@@ -4,7 +4,7 @@ import { roleToStart, roleToUpdate, type UpdateName } from '../auth/roles.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
 import { UPDATES } from '../../contract/messages.ts'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import { newestFirst } from '../../core/select-point.ts'
 import { describeRun } from '../../temporal/runs/describe.ts'
 import { startRun, updateRun } from '../../temporal/runs/control.ts'
@@ -79,7 +79,7 @@ export function addPageRoutes(server: FastifyInstance, { state, config, services
 }
 
 const notFoundError = (what: string, name: string) =>
-  new HoldfastError('NOT_FOUND', `There is no ${what} ${name}`, { object: name, next: 'choose one on the first page' })
+  errors.notFound(`There is no ${what} ${name}`, { object: name, next: 'choose one on the first page' })
 
 const sendHtml = (reply: FastifyReply, text: string) => reply.type('text/html; charset=utf-8').send(text)
 

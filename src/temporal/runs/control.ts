@@ -6,7 +6,7 @@ import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
 import type { UpdateResponse, UPDATES } from '../../contract/messages.ts'
 import { SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
 import { CONTROL_QUEUE } from '../../contract/constants.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 
 /** Workflow ID prefixes for types that allow one run per failover group. The ID is fixed, so Temporal rejects a concurrent second run. */
@@ -57,7 +57,7 @@ export async function startRun(
     // A concurrent request with the same idempotency key may have started the run.
     const same = idempotency && (await findIdempotentRun(client, workflowId, idempotency))
     if (same) return same
-    throw new HoldfastError('BUSY', `Cannot start ${workflowId}: it already runs`, {
+    throw errors.busy(`Cannot start ${workflowId}: it already runs`, {
       object: workflowId,
       next: `holdfast follow ${quoteShellArg(workflowId)}`,
       cause: error,
@@ -74,7 +74,7 @@ export function validateWorkflowInput(type: WorkflowType, input: unknown): void 
   const { schema, example } = WORKFLOWS[type]
   const { success, error } = schema.safeParse(input)
   if (success) return
-  throw new HoldfastError('INPUT_INVALID', z.prettifyError(error), {
+  throw errors.inputInvalid(z.prettifyError(error), {
     object: type,
     next: `correct the input of ${type}, for example ${JSON.stringify(example)}`,
   })
@@ -106,7 +106,7 @@ async function findIdempotentRun(client: Client, workflowId: string, { key, requ
     if (error instanceof WorkflowNotFoundError) return undefined
     throw error
   }
-  throw new HoldfastError('INPUT_INVALID', 'this Idempotency-Key was already used for a different request', {
+  throw errors.inputInvalid('this Idempotency-Key was already used for a different request', {
     object: 'Idempotency-Key',
     next: 'use a new key for each request; use the same key only to repeat a request unchanged',
   })
@@ -128,7 +128,7 @@ async function requireSearchAttributes(client: Client): Promise<void> {
   const missing = await listMissingSearchAttributes(client).catch(() => [])
   if (missing.length === 0) return
   const { namespace } = client.options
-  throw new HoldfastError('NOT_READY', `the Temporal namespace "${namespace}" lacks the search attributes ${missing.join(', ')}`, {
+  throw errors.notReady(`the Temporal namespace "${namespace}" lacks the search attributes ${missing.join(', ')}`, {
     object: namespace,
     next: 'holdfast apply',
   })
@@ -160,7 +160,7 @@ export async function cancelRun(client: Client, run: string): Promise<void> {
  */
 export function requireHoldfastRun(type: string, workflowId: string): void {
   if (Object.hasOwn(WORKFLOWS, type)) return
-  throw new HoldfastError('NOT_FOUND', `${workflowId} is not a run of Holdfast`, { object: workflowId, next: 'holdfast status' })
+  throw errors.notFound(`${workflowId} is not a run of Holdfast`, { object: workflowId, next: 'holdfast status' })
 }
 
 async function requireCancellable(handle: WorkflowHandle): Promise<void> {
@@ -168,12 +168,12 @@ async function requireCancellable(handle: WorkflowHandle): Promise<void> {
   const { status, type } = await handle.describe()
   requireHoldfastRun(type, workflowId)
   if (status.name !== 'RUNNING')
-    throw new HoldfastError('NOT_FOUND', `Cannot change ${workflowId}: it has already ended (${status.name})`, {
+    throw errors.notFound(`Cannot change ${workflowId}: it has already ended (${status.name})`, {
       object: workflowId,
       next: `holdfast status --run ${quoteShellArg(workflowId)}`,
     })
   if (type === 'failover' || type === 'failback' || type === 'rebuildStandby')
-    throw new HoldfastError('INPUT_INVALID', `Cannot cancel a ${type}: it must be aborted, with a reason`, {
+    throw errors.inputInvalid(`Cannot cancel a ${type}: it must be aborted, with a reason`, {
       object: workflowId,
       next: `holdfast abort ${quoteShellArg(workflowId)} --reason <text>`,
     })

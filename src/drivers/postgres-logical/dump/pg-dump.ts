@@ -1,7 +1,7 @@
 /** Builds and runs the pg_dump commands of a backup, storing and measuring the output of each. */
 import { readdir, rm, statfs } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError } from '../../../core/errors.ts'
+import { errors } from '../../../core/errors.ts'
 import type { Artifact } from '../../../core/records.ts'
 import type { Command } from '../../../process/command.ts'
 import { run } from '../../../process/run.ts'
@@ -145,8 +145,7 @@ async function storeFiles({ options, sink }: DumpContext, folder: string): Promi
 async function requireSpace(folder: string, { facts }: PgDumpOptions): Promise<void> {
   const { bavail, bsize } = await statfs(folder)
   if (bavail * bsize > facts.bytes) return
-  throw new HoldfastError(
-    'SPACE_SHORT',
+  throw errors.spaceShort(
     `Cannot dump ${facts.name} into ${folder}: it has ${bavail * bsize} bytes free, and the dump may need ${facts.bytes}`,
     { object: folder, next: 'choose another scratchDir, or set format: custom, which needs about 270 MB' },
   )

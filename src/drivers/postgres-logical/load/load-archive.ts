@@ -1,7 +1,7 @@
 /** Runs pg_restore on a local archive, section by section, with parallel jobs and optionally for selected tables only. */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError } from '../../../core/errors.ts'
+import { errors } from '../../../core/errors.ts'
 import type { Manifest } from '../../../core/records.ts'
 import type { Command } from '../../../process/command.ts'
 import type { ArtifactSource } from '../../driver.ts'
@@ -132,7 +132,7 @@ export async function restoreContents(load: ArchiveLoadOptions, archive: LocalAr
   const warnings = await (hasPartitions ? restoreKeysFirst : restoreRows)(load, archive, wanted, signal)
   const lost = warnings.find((warning) => MISSING_ROWS_WARNING.test(warning))
   if (lost !== undefined)
-    throw new HoldfastError('SOURCE_UNFIT', `Cannot restore ${load.tables.join(', ')}: ${lost}`, {
+    throw errors.sourceUnfit(`Cannot restore ${load.tables.join(', ')}: ${lost}`, {
       object: load.manifest.id,
       next: 'correct what the message names, or restore another recovery point',
     })
@@ -279,7 +279,7 @@ function resolveTableNames(
     const called = [...new Set(known.filter((one) => one.name === table && one.schema === (schema ?? one.schema)).map(qualifiedEntryName))]
     const [one] = called
     if (!one || called.length > 1)
-      throw new HoldfastError('INPUT_INVALID', `${source}/${id} has ${called.length > 1 ? 'several tables' : 'no table'} ${name}`, {
+      throw errors.inputInvalid(`${source}/${id} has ${called.length > 1 ? 'several tables' : 'no table'} ${name}`, {
         object: name,
         next: `write it as holdfast show ${source} ${id} lists it. If it was dropped before this backup, name an older recovery point: holdfast list ${source}`,
       })

@@ -7,7 +7,7 @@
 import { createReadStream } from 'node:fs'
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError } from '../../../core/errors.ts'
+import { errors, type HoldfastError } from '../../../core/errors.ts'
 import { startChain } from '../../../process/chain.ts'
 import { blankAttverOptions } from '../../../postgres/attribute-options.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
@@ -146,4 +146,4 @@ function parseFailure(stderr: string): ScriptFailure {
 }
 
 const scriptLoadError = (why: string, retryable: boolean): HoldfastError =>
-  new HoldfastError('PROCESS_FAILED', `psql could not restore the whole dump: ${why}`, { object: 'psql', retryable })
+  errors.processFailed(`psql could not restore the whole dump: ${why}`, { object: 'psql', retryable })

@@ -1,7 +1,7 @@
 /** Loads a recovery point into a running server: creates the roles and the database, downloads the dump and restores it. */
 import { mkdir } from 'node:fs/promises'
 import { basename, join } from 'node:path'
-import { HoldfastError } from '../../../core/errors.ts'
+import { errors } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
 import { run } from '../../../process/run.ts'
 import type { ArtifactSource, DriverContext } from '../../driver.ts'
@@ -148,7 +148,7 @@ async function fetchArchives(load: DatabaseLoadOptions, context: DriverContext):
   const [whole, schema, data] = ['database', 'schema', 'data'].map((role) => findArtifact(manifest, role))
   const definitions = whole ?? schema
   if (!definitions)
-    throw new HoldfastError('SOURCE_UNFIT', `Cannot restore ${manifest.source}/${manifest.id}: it has no table definitions`, {
+    throw errors.sourceUnfit(`Cannot restore ${manifest.source}/${manifest.id}: it has no table definitions`, {
       object: `${manifest.source}/${manifest.id}`,
       next: 'restore another recovery point',
     })
@@ -172,7 +172,7 @@ async function fetchDirectory(
   const path = join(load.dir, 'directory')
   await mkdir(path)
   const outside = files.find(({ part }) => part !== `directory/${basename(part)}`)
-  if (outside) throw new HoldfastError('INTEGRITY', `${outside.key} names a file outside of its folder`, { object: outside.key })
+  if (outside) throw errors.integrity(`${outside.key} names a file outside of its folder`, { object: outside.key })
   const { contents = [], data = [] } = Object.groupBy(files, ({ part }) => (basename(part) === 'toc.dat' ? 'contents' : 'data'))
   for (const file of contents) await fetchFile(load, file, context)
   const archive = await prepareArchive(join(path, 'toc.dat'))

@@ -4,7 +4,7 @@
  * Error messages quote rows, and a row can imitate a message. Statements from messages are therefore only looked up in the archive, and
  * never run.
  */
-import { HoldfastError } from '../../../core/errors.ts'
+import { errors } from '../../../core/errors.ts'
 import type { Command } from '../../../process/command.ts'
 import { run } from '../../../process/run.ts'
 import type { Client } from '../../../postgres/client.ts'
@@ -56,7 +56,7 @@ export async function runPgRestore(command: Command, signal: AbortSignal): Promi
   const transient = refused.find(({ error }) => TRANSIENT_ERROR.test(error))
   if (hasFinished && !transient) return { isClean: false, refused }
   const reason = (transient?.error ?? stderr.replace(/^[\s\S]*?^pg_restore: error: /m, '')).trim().slice(0, 2000)
-  throw new HoldfastError('PROCESS_FAILED', `pg_restore could not restore the whole dump: ${reason}`, {
+  throw errors.processFailed(`pg_restore could not restore the whole dump: ${reason}`, {
     object: command.program,
     retryable: transient !== undefined || !PERMANENT_ERROR.test(reason) || TRANSIENT_ERROR.test(reason),
   })

@@ -4,7 +4,7 @@
  * A retry reproduces the conditions at the source: the database's search path and the object's owner. Constraints that existing rows
  * violate are added as NOT VALID. Objects that still fail become warnings.
  */
-import { HoldfastError, messageOf } from '../../../core/errors.ts'
+import { errors, messageOf } from '../../../core/errors.ts'
 import { type Client, withClient } from '../../../postgres/client.ts'
 import { NO_EVENT_TRIGGERS, withUserSearchPath } from '../../../postgres/session.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
@@ -100,7 +100,7 @@ async function trySql(client: Client, sql: string): Promise<string | undefined> 
     return undefined
   } catch (cause) {
     if (!TRANSIENT_SQLSTATES.has((cause as { code?: string }).code ?? '')) return messageOf(cause)
-    throw new HoldfastError('PROCESS_FAILED', `Cannot finish the restore of database ${client.database}: ${messageOf(cause)}`, {
+    throw errors.processFailed(`Cannot finish the restore of database ${client.database}: ${messageOf(cause)}`, {
       cause,
       next: 'correct what the message names, then restore again',
     })
@@ -167,7 +167,7 @@ export function withLoadSession<T>(target: LoadTarget, use: (client: Client) => 
 async function requireConnected(client: Client, { database, signal }: LoadTarget): Promise<void> {
   await client.query('select').catch((cause: unknown) => {
     signal.throwIfAborted()
-    throw new HoldfastError('SOURCE_UNREACHABLE', `Lost the connection to database ${database} while restoring it`, {
+    throw errors.sourceUnreachable(`Lost the connection to database ${database} while restoring it`, {
       object: database,
       cause,
       next: 'look for the reason in the log of the server, then restore again',

@@ -1,6 +1,6 @@
 /** Reads a pgBackRest configuration file, and generates one from a manifest for a restore on another host. */
 import { readFile, writeFile } from 'node:fs/promises'
-import { HoldfastError } from '../../../core/errors.ts'
+import { errors } from '../../../core/errors.ts'
 import type { EngineBackupReference } from '../../../core/records.ts'
 import { changeOwner, makePostgresFolder, resolvePostgresUser } from '../../../postgres/instance.ts'
 import type { EngineRepository } from '../engine.ts'
@@ -13,7 +13,7 @@ export type IniSections = Record<string, Record<string, string>>
  */
 export async function readPgbackrestConfig(file: string): Promise<IniSections> {
   const text = await readFile(file, 'utf8').catch((cause: unknown) => {
-    throw new HoldfastError('CONFIG_INVALID', `Cannot read the pgBackRest configuration ${file}`, {
+    throw errors.configInvalid(`Cannot read the pgBackRest configuration ${file}`, {
       object: file,
       cause,
       next: 'correct pgbackrestConfig of the source, or let the worker read the file',
@@ -96,14 +96,10 @@ export async function writeRestoreConfig({ reference, passphrase, settings, dir,
   const repository = reference.repository as EngineRepository | undefined
   const cipher = repository?.['repo1-cipher-type'] ?? 'none'
   if (cipher !== 'none' && passphrase === undefined) {
-    throw new HoldfastError(
-      'KEY_MISSING',
-      `Cannot read ${reference.label}: its pgBackRest repository is encrypted, and there is no passphrase`,
-      {
-        object: reference.label,
-        next: 'give the age identity that decrypts the artifact "passphrase" of the recovery point',
-      },
-    )
+    throw errors.keyMissing(`Cannot read ${reference.label}: its pgBackRest repository is encrypted, and there is no passphrase`, {
+      object: reference.label,
+      next: 'give the age identity that decrypts the artifact "passphrase" of the recovery point',
+    })
   }
   const global = {
     'repo1-path': reference.repoPath,

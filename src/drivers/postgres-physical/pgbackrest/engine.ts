@@ -3,7 +3,7 @@ import { mkdtemp, rm, stat } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { HoldfastError } from '../../../core/errors.ts'
+import { errors, HoldfastError } from '../../../core/errors.ts'
 import { quoteShellArg } from '../../../core/shell.ts'
 import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, parseHistory, inferSegmentBytes } from '../../../core/wal.ts'
 import { run } from '../../../process/run.ts'
@@ -75,13 +75,9 @@ async function takeBackup(
   })
   const taken = (await info()).backups.findLast((backup) => backup.pointId === pointId)
   if (taken) return taken
-  throw new HoldfastError(
-    'INTEGRITY',
-    `pgBackRest reported success, but ${stanza} has no backup with the annotation ${POINT_ID_ANNOTATION}=${pointId}`,
-    {
-      object: stanza,
-    },
-  )
+  throw errors.integrity(`pgBackRest reported success, but ${stanza} has no backup with the annotation ${POINT_ID_ANNOTATION}=${pointId}`, {
+    object: stanza,
+  })
 }
 
 /**
@@ -145,14 +141,9 @@ function expiryMethods(
       // pgBackRest would silently remove the dependent backups as well.
       const dependents = await dependentsOf(label)
       if (dependents.length > 0) {
-        throw new HoldfastError(
-          'POINT_PROTECTED',
+        throw errors.pointProtected(
           `Cannot delete the backup ${label}: ${dependents.join(', ')} need${dependents.length === 1 ? 's' : ''} it`,
-          {
-            object: label,
-            next: 'first delete the recovery points that need it',
-            details: { dependents },
-          },
+          { object: label, next: 'first delete the recovery points that need it', details: { dependents } },
         )
       }
       await call('expire', [`--set=${label}`, ...KEEP_ALL_BACKUPS, '--repo1-retention-archive=9999999'])

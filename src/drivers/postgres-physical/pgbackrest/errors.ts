@@ -1,5 +1,5 @@
 /** Translates pgBackRest failures to Holdfast errors. The exit code of pgBackRest is the number in brackets in its message. */
-import { type ErrorCode, HoldfastError } from '../../../core/errors.ts'
+import { errors, type ErrorCode, HoldfastError } from '../../../core/errors.ts'
 
 interface ErrorRule {
   code: ErrorCode
@@ -102,6 +102,6 @@ function applyErrorRules(error: HoldfastError, object: string): HoldfastError | 
 
 /** Translates a failure that `pgbackrest info` reports in its output while it exits with 0. */
 export function translateReportedError(message: string, object: string): HoldfastError {
-  const error = new HoldfastError('PROCESS_FAILED', `pgBackRest: ${message.split('\n')[0]}`, { object, details: { stderr: message } })
+  const error = errors.processFailed(`pgBackRest: ${message.split('\n')[0]}`, { object, details: { stderr: message } })
   return applyErrorRules(error, object) ?? error
 }
