@@ -3,7 +3,7 @@ import { type Config, isPostgres, type SourceConfig } from '../../src/config/sch
 import type { RestoreReport } from '../../src/contract/results.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import { withOmissions } from '../../src/drivers/common/confirm.ts'
+import { withOmissions } from '../../src/drivers/kit/confirm.ts'
 import type { ArtifactSource, DriverRestoreOptions, SourceDriver, InPlaceCommitResult } from '../../src/drivers/driver.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { type SourceDependents, listSourceDependents } from './applications.ts'

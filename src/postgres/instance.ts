@@ -13,7 +13,7 @@ import { run } from '../process/run.ts'
 import { until } from '../process/wait.ts'
 import { currentWatchdog } from '../process/watchdog.ts'
 import { ifMissing } from '../repository/stores/missing-files.ts'
-import { createMarkedDir, linkShortPath, removeMarkedDir, requireMarkedDir, shortPath } from '../drivers/common/scratch-dir.ts'
+import { createMarkedDir, linkShortPath, removeMarkedDir, requireMarkedDir, shortPath } from '../drivers/kit/scratch-dir.ts'
 import { parseMajorVersion, readDataDirVersion } from './programs.ts'
 
 export interface InstanceOptions {

@@ -5,7 +5,7 @@ import { dirname, join } from 'node:path'
 import type { Client } from '@temporalio/client'
 import { openTemporalSample, type TemporalSample } from '../../scripts/sources/temporal.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import { requireManifestPart } from '../../src/drivers/common/manifest.ts'
+import { requireManifestPart } from '../../src/drivers/kit/manifest.ts'
 import type { ArtifactSource, SourceDriver } from '../../src/drivers/driver.ts'
 import {
   type BundleIndexLine,

@@ -9,7 +9,7 @@ import { createOmissions, type OmissionCollector, VANISHED } from '../../core/om
 import { parseSizeBytes } from '../../core/format.ts'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
-import { mapOrdered } from '../common/map-ordered.ts'
+import { mapOrdered } from '../kit/map-ordered.ts'
 import {
   type BucketObjectInfo,
   createObjectTotals,

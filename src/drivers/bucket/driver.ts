@@ -1,6 +1,6 @@
 /** The driver for S3-compatible buckets. A recovery point has an index of all keys, and stores only the objects that its base lacks. */
-import { removeMarkedDir } from '../common/scratch-dir.ts'
-import { rejectPointInTimeTarget } from '../common/manifest.ts'
+import { removeMarkedDir } from '../kit/scratch-dir.ts'
+import { rejectPointInTimeTarget } from '../kit/manifest.ts'
 import type { DriverDependencies, SourceDriver } from '../driver.ts'
 import { backUpBucket } from './backup.ts'
 import type { BucketAccess } from './client.ts'

@@ -11,8 +11,8 @@ import { DeleteObjectCommand } from '@aws-sdk/client-s3'
 import { parseSizeBytes } from '../../core/format.ts'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import { type ConfirmationPrompt, requireConfirmed } from '../common/confirm.ts'
-import { createMarkedDir, removeMarkedDir } from '../common/scratch-dir.ts'
+import { type ConfirmationPrompt, requireConfirmed } from '../kit/confirm.ts'
+import { createMarkedDir, removeMarkedDir } from '../kit/scratch-dir.ts'
 import type {
   DriverContext,
   DriverRestoreOptions,

@@ -6,7 +6,7 @@ import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import { requireProgram } from '../../process/command.ts'
-import { orCancelled } from '../common/cancelled.ts'
+import { orCancelled } from '../kit/cancelled.ts'
 import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext, PreflightResult } from '../driver.ts'
 import { type CommandRunner, parseCheckOutput, parseCounts } from './runner.ts'
 

@@ -1,5 +1,5 @@
 /** The driver for custom data stores, whose backup, restore and verification are user-supplied commands. */
-import { rejectPointInTimeTarget } from '../common/manifest.ts'
+import { rejectPointInTimeTarget } from '../kit/manifest.ts'
 import type { DriverDependencies, SourceDriver } from '../driver.ts'
 import { createCommandRunner } from './runner.ts'
 import { backUpWithCommand, preflight } from './backup.ts'

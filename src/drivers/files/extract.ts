@@ -9,7 +9,7 @@ import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
-import { digestOfFile } from '../common/digest.ts'
+import { digestOfFile } from '../kit/digest.ts'
 import type { ArtifactSource, DriverContext } from '../driver.ts'
 import { tarExtractCommand } from './archive.ts'
 import type { FilesSourceConfig } from './config.ts'
@@ -205,7 +205,7 @@ export async function* filterRequestedEntries(
   }
 }
 
-export { createMarkedDir as makeScratch, removeMarkedDir as removeScratch } from '../common/scratch-dir.ts'
+export { createMarkedDir as makeScratch, removeMarkedDir as removeScratch } from '../kit/scratch-dir.ts'
 
 /** Returns the path of the restored tree. The tree keeps its original permissions, and the private parent `dir` keeps other users out. */
 export const getTreePath = (dir: string): string => join(dir, 'tree')

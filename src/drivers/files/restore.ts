@@ -3,7 +3,7 @@ import { basename, dirname } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { orCancelled } from '../common/cancelled.ts'
+import { orCancelled } from '../kit/cancelled.ts'
 import type { ArtifactSource, DriverContext, RestoreOutput, DriverRestoreOptions } from '../driver.ts'
 import type { FilesSourceConfig } from './config.ts'
 import {

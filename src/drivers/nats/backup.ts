@@ -3,7 +3,7 @@ import { createOmissions, excludedBy, type OmissionCollector, VANISHED } from '.
 import { errors } from '../../core/errors.ts'
 import { parseSizeBytes } from '../../core/format.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
-import { sumFacts } from '../common/manifest.ts'
+import { sumFacts } from '../kit/manifest.ts'
 import type { ArtifactSink, BackupOutput as CapturedPoint, DriverContext } from '../driver.ts'
 import {
   type ConsumerInfo,

@@ -1,6 +1,6 @@
 /** Driver for NATS JetStream, which uses native snapshots to back up streams, consumers, key-value buckets and object buckets. */
 import { errors } from '../../core/errors.ts'
-import { rejectPointInTimeTarget } from '../common/manifest.ts'
+import { rejectPointInTimeTarget } from '../kit/manifest.ts'
 import type { DriverDependencies, SourceDriver } from '../driver.ts'
 import { backupStreams } from './backup.ts'
 import type { NatsSourceConfig } from './config.ts'

@@ -5,7 +5,7 @@
  */
 import { blake3 } from '@napi-rs/blake-hash'
 import canonicalize from 'canonicalize'
-import { createUnorderedDigest } from '../common/digest.ts'
+import { createUnorderedDigest } from '../kit/digest.ts'
 import {
   API_ERRORS,
   type ConsumerConfig,

@@ -10,7 +10,7 @@ import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import { createMarkedDir, removeMarkedDir } from '../common/scratch-dir.ts'
+import { createMarkedDir, removeMarkedDir } from '../kit/scratch-dir.ts'
 import type { InPlaceCommitContext, InPlaceCommitResult } from '../driver.ts'
 import { digestJson } from './inventory.ts'
 import {

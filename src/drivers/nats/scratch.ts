@@ -6,7 +6,7 @@ import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { until } from '../../process/wait.ts'
-import { createMarkedDir, removeMarkedDir, requireMarkedDir } from '../common/scratch-dir.ts'
+import { createMarkedDir, removeMarkedDir, requireMarkedDir } from '../kit/scratch-dir.ts'
 import { processesIn, stopProcessesIn } from '../../process/find-processes.ts'
 import { type JetStream, type NatsEndpoint, withJetStream } from './client.ts'
 

@@ -1,5 +1,5 @@
 /** Driver that backs up a PostgreSQL database with pg_dump from one snapshot, and verifies a restore table by table. */
-import { rejectPointInTimeTarget } from '../common/manifest.ts'
+import { rejectPointInTimeTarget } from '../kit/manifest.ts'
 import type { LogicalSourceConfig } from './config.ts'
 import type { DriverDependencies, SourceDriver } from '../driver.ts'
 import { destroyInstance } from '../../postgres/instance.ts'

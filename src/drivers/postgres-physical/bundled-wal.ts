@@ -11,7 +11,7 @@ import { errors } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import { DEFAULT_SEGMENT_BYTES, parseLsn, parseSegmentName, segmentNumberBefore, segmentName } from '../../core/wal.ts'
 import type { ArtifactSink, ArtifactSource } from '../driver.ts'
-import { removeMarkedDir } from '../common/scratch-dir.ts'
+import { removeMarkedDir } from '../kit/scratch-dir.ts'
 import { changeOwner, makePostgresFolder, makeScratchFolder, resolvePostgresUser } from '../../postgres/instance.ts'
 import type { WalArchive } from './engine.ts'
 

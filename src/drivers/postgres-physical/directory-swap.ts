@@ -9,7 +9,7 @@ import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { processesIn } from '../../process/find-processes.ts'
 import { renameDurably } from '../../repository/stores/durable-files.ts'
-import { unlinkShortPath } from '../common/scratch-dir.ts'
+import { unlinkShortPath } from '../kit/scratch-dir.ts'
 import type { DriverContext } from '../driver.ts'
 import {
   isNonEmptyDirectory,

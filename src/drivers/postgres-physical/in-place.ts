@@ -11,7 +11,7 @@ import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { parseLsn, segmentName, segmentNumberAt } from '../../core/wal.ts'
 import { writeDurably } from '../../repository/stores/durable-files.ts'
-import { requireConfirmed } from '../common/confirm.ts'
+import { requireConfirmed } from '../kit/confirm.ts'
 import type {
   ArtifactSource,
   DriverContext,

@@ -3,7 +3,7 @@ import { Readable } from 'node:stream'
 import { createOmissions, type OmissionCollector, VANISHED } from '../../core/omissions.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
-import { sumFacts } from '../common/manifest.ts'
+import { sumFacts } from '../kit/manifest.ts'
 import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
 import {
   canonicalJson,

@@ -2,7 +2,7 @@
 import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { type ConfirmationPrompt, requireConfirmed } from '../common/confirm.ts'
+import { type ConfirmationPrompt, requireConfirmed } from '../kit/confirm.ts'
 import type { DriverRestoreOptions, InPlaceCommitContext as LiveFilling, InPlaceCommitResult, InPlaceRestore } from '../driver.ts'
 import {
   type CollectionPlan,

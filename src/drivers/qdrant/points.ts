@@ -1,6 +1,6 @@
 /** Reads, samples, digests and compares the points of a Qdrant collection, with bounded memory use. */
 import { blake3 } from '@napi-rs/blake-hash'
-import { createUnorderedDigest } from '../common/digest.ts'
+import { createUnorderedDigest } from '../kit/digest.ts'
 import type { QdrantServer } from './client.ts'
 
 export interface ScrollOptions {

@@ -6,9 +6,9 @@ import { basename, dirname, join } from 'node:path'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
-import { orCancelled } from '../common/cancelled.ts'
-import { requireConfirmed } from '../common/confirm.ts'
-import { requireManifestPart } from '../common/manifest.ts'
+import { orCancelled } from '../kit/cancelled.ts'
+import { requireConfirmed } from '../kit/confirm.ts'
+import { requireManifestPart } from '../kit/manifest.ts'
 import type { ArtifactSource, DriverContext, InPlaceRestore, DriverRestoreOptions, ReplayStopTarget } from '../driver.ts'
 import {
   buildCommand,

@@ -5,7 +5,7 @@ import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import { until, type UntilOptions } from '../../process/wait.ts'
-import { requireManifestPart } from '../common/manifest.ts'
+import { requireManifestPart } from '../kit/manifest.ts'
 import type { ArtifactSource, DriverContext } from '../driver.ts'
 import {
   buildCommand,

@@ -6,9 +6,9 @@ import type { Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import { stopMarked } from '../../process/find-processes.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { requireManifestPart } from '../common/manifest.ts'
+import { requireManifestPart } from '../kit/manifest.ts'
 import type { ArtifactSource, DriverContext, RestoreOutput, ReplayStopTarget } from '../driver.ts'
-import { createMarkedDir, removeMarkedDir, requireMarkedDir } from '../common/scratch-dir.ts'
+import { createMarkedDir, removeMarkedDir, requireMarkedDir } from '../kit/scratch-dir.ts'
 import { buildCommand, listNodes, type RaftContext } from './client.ts'
 import {
   getStateLayout,
@@ -35,7 +35,7 @@ import {
 } from './wal.ts'
 import { copyForNode, startScratchNode } from './scratch.ts'
 import { describeCommand } from '../../process/command.ts'
-import { orCancelled } from '../common/cancelled.ts'
+import { orCancelled } from '../kit/cancelled.ts'
 
 export interface RaftRestoreOptions {
   dir: string

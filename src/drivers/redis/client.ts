@@ -7,7 +7,7 @@ import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import { currentWatchdog, watchRequest } from '../../process/watchdog.ts'
-import { requireConfirmed } from '../common/confirm.ts'
+import { requireConfirmed } from '../kit/confirm.ts'
 import type { RedisSourceConfig } from './config.ts'
 
 export type RedisClient = Redis

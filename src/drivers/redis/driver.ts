@@ -1,5 +1,5 @@
 /** Driver for Redis and FalkorDB, which backs up an RDB file, the ACL users and a Cypher export of each graph. */
-import { rejectPointInTimeTarget } from '../common/manifest.ts'
+import { rejectPointInTimeTarget } from '../kit/manifest.ts'
 import type { DriverDependencies, SourceDriver } from '../driver.ts'
 import { backupServer, removeSnapshot, createSnapshot } from './backup.ts'
 import type { RedisSourceConfig } from './config.ts'

@@ -10,7 +10,7 @@ import { join as under } from 'node:path'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest, VerificationCheck } from '../../core/records.ts'
 import { until } from '../../process/wait.ts'
-import { orCancelled } from '../common/cancelled.ts'
+import { orCancelled } from '../kit/cancelled.ts'
 import type { ArtifactSource, DriverContext, DriverRestoreOptions, InPlaceCommitResult } from '../driver.ts'
 import {
   compareVersions,

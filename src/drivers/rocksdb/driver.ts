@@ -1,5 +1,5 @@
 /** The RocksDB driver. It backs up checkpoints with deduplication by file content, and verifies a restored store by reading every key. */
-import { rejectPointInTimeTarget } from '../common/manifest.ts'
+import { rejectPointInTimeTarget } from '../kit/manifest.ts'
 import type { DriverDependencies, SourceDriver } from '../driver.ts'
 import { createImporter } from './import.ts'
 import { backUpCheckpoint } from './backup.ts'

@@ -5,7 +5,7 @@ import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { VerificationCheck, Manifest } from '../../core/records.ts'
 import { describeCommand } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
-import { digestOfFile } from '../common/digest.ts'
+import { digestOfFile } from '../kit/digest.ts'
 import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 import {

@@ -7,7 +7,7 @@ import { canonicalBytes, blake3Hex } from '../../repository/catalog/signing.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
 import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
-import { requireManifestPart, sumFacts } from '../common/manifest.ts'
+import { requireManifestPart, sumFacts } from '../kit/manifest.ts'
 import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
 import {
   type BundleLimits,
@@ -27,7 +27,7 @@ import {
   withNamespaceSession,
 } from '../../temporal/namespace-session.ts'
 import { CLOSED_STATUSES, fetchHistory, type FetchedHistory } from './history.ts'
-import { mapOrdered } from '../common/map-ordered.ts'
+import { mapOrdered } from '../kit/map-ordered.ts'
 import { summarizeNamespace, readSearchAttributes, readNamespace } from './namespace.ts'
 import { hashScheduleDefinition, isPaused, readSchedules } from './schedules.ts'
 

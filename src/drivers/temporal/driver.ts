@@ -1,6 +1,6 @@
 /** The driver for a Temporal namespace. It recreates settings and schedules, and restores workflow histories as files to read or replay. */
 import { errors } from '../../core/errors.ts'
-import { rejectPointInTimeTarget } from '../common/manifest.ts'
+import { rejectPointInTimeTarget } from '../kit/manifest.ts'
 import type { DriverDependencies, SourceDriver } from '../driver.ts'
 import type { BundleLimits } from './bundles.ts'
 import { backUpNamespace } from './backup.ts'

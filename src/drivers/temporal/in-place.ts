@@ -6,7 +6,7 @@ import type { Manifest } from '../../core/records.ts'
 import { until } from '../../process/wait.ts'
 import { connectionSettings } from '../../temporal/connection.ts'
 import { type NamespaceEndpoint, type NamespaceSession, withNamespaceSession } from '../../temporal/namespace-session.ts'
-import { requireConfirmed } from '../common/confirm.ts'
+import { requireConfirmed } from '../kit/confirm.ts'
 import type { DriverDependencies, DriverRestoreOptions, InPlaceCommitContext, InPlaceCommitResult, InPlaceRestore } from '../driver.ts'
 import type { TemporalSourceConfig } from './config.ts'
 import {

@@ -9,7 +9,7 @@ import { processesIn, stopProcessesIn } from '../../process/find-processes.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { type NamespaceEndpoint, type NamespaceSession, withNamespaceSession } from '../../temporal/namespace-session.ts'
-import { createMarkedDir, removeMarkedDir, requireMarkedDir } from '../common/scratch-dir.ts'
+import { createMarkedDir, removeMarkedDir, requireMarkedDir } from '../kit/scratch-dir.ts'
 import type { TemporalSourceConfig } from './config.ts'
 
 const namespaceFile = (dir: string): string => join(dir, 'namespace')

@@ -2,7 +2,7 @@
 import { Readable } from 'node:stream'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Inventory } from '../../core/records.ts'
-import { sumFacts } from '../common/manifest.ts'
+import { sumFacts } from '../kit/manifest.ts'
 import type { ArtifactSink, BackupOutput, DriverContext } from '../driver.ts'
 import { validateSnapshotStream, type RaftSnapshotInfo } from './snapshot-archive.ts'
 import { readInventory, readLeaderStatus, readSealStatus } from './inventory.ts'

@@ -1,5 +1,5 @@
 /** Driver that backs up and restores Raft snapshots of Vault and OpenBao. */
-import { rejectPointInTimeTarget } from '../common/manifest.ts'
+import { rejectPointInTimeTarget } from '../kit/manifest.ts'
 import type { DriverDependencies, SourceDriver } from '../driver.ts'
 import { backUpVault } from './backup.ts'
 import type { VaultSourceConfig } from './config.ts'

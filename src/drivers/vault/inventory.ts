@@ -2,7 +2,7 @@
 import { errors } from '../../core/errors.ts'
 import type { Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
 import { noteProgress } from '../../process/watchdog.ts'
-import { createUnorderedDigest } from '../common/digest.ts'
+import { createUnorderedDigest } from '../kit/digest.ts'
 import { hasHttpStatus, type VaultClient } from './client.ts'
 
 export interface SealStatus {

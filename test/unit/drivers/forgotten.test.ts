@@ -2,7 +2,7 @@ import { chown, mkdir, mkdtemp, readdir, rm, stat, utimes } from 'node:fs/promis
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, expect, it } from 'vitest'
-import { keepDirAlive, removeAbandonedDirs } from '../../../src/drivers/common/scratch-dir.ts'
+import { keepDirAlive, removeAbandonedDirs } from '../../../src/drivers/kit/scratch-dir.ts'
 import { until } from '../../../src/process/wait.ts'
 
 let root: string

@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { createUnorderedDigest } from '../../../src/drivers/common/digest.ts'
+import { createUnorderedDigest } from '../../../src/drivers/kit/digest.ts'
 import { canonicalJson, isNear, normalizePoint, parseJson, scrollPoints } from '../../../src/drivers/qdrant/points.ts'
 import { selectCollections } from '../../../src/drivers/qdrant/collections.ts'
 import type { QdrantServer } from '../../../src/drivers/qdrant/client.ts'
