@@ -21,7 +21,9 @@ import { resolveSecret } from '../src/config/secrets.ts'
 import { parseSizeBytes } from '../src/core/format.ts'
 import { errors, HoldfastError } from '../src/core/errors.ts'
 import { createLocalClock, isInWeeklyWindow, parseWeeklyWindow } from '../src/core/time-windows.ts'
-import type { DriverDependencies, SourceDriver } from '../src/drivers/driver.ts'
+import type { DriverDefinition } from '../src/drivers/driver.ts'
+import { fromLegacy, type SourceDriver } from '../src/drivers/legacy.ts'
+import { openSource, type Source } from '../src/drivers/source.ts'
 import { formatConnection, parseConnection } from '../src/postgres/client.ts'
 import { DRIVERS } from '../src/drivers/registry.ts'
 import { createSemaphore } from '../src/repository/stream/semaphore.ts'
@@ -83,7 +85,7 @@ function buildServices(config: Config): Omit<WiredServices, 'client'> {
 }
 
 /** In a failover group, uses the site on `host`, or else the current primary. */
-async function createDriver(config: Config, name: string, host: string | undefined): Promise<SourceDriver> {
+async function createDriver(config: Config, name: string, host: string | undefined): Promise<Source> {
   const site = findSiteOnHost(config, name, host)
   const source = getSourceConfigOnHost(config, name, site?.host ?? (await resolveLiveHost(config, name)))
   return loadDriver(config, name, source, () => (site ? resolveSiteConnection(site, source) : resolveLiveConnection(config, name)))
@@ -95,17 +97,15 @@ async function createRepositoryDriver(config: Config, name: string, host: string
   return loadDriver(config, name, source, () => resolveConfiguredConnection(source))
 }
 
-async function loadDriver(config: Config, name: string, source: SourceConfig, connection: () => Promise<string>): Promise<SourceDriver> {
-  const { createDriver: create } = await DRIVERS[source.driver].load()
-  const wiring: DriverDependencies = {
-    source: name,
-    connection,
-    secret: resolveSecret,
-    orchestrator: config.temporal,
-    archive: (archive, options) => openWalArchive(config, archive, options),
-  }
+async function loadDriver(config: Config, name: string, source: SourceConfig, connection: () => Promise<string>): Promise<Source> {
+  const loaded = await DRIVERS[source.driver].load()
+  const archive = (archive: string, options?: { together?: boolean }) => openWalArchive(config, archive, options)
+  const shared = { source: name, secret: resolveSecret, orchestrator: config.temporal, archive }
+  if ('createDriver' in loaded)
+    return fromLegacy(await (loaded.createDriver as (...args: unknown[]) => Promise<SourceDriver>)(source, { ...shared, connection }))
   // The cast is safe, because the registry pairs each driver with its own configuration type.
-  return (create as (config: SourceConfig, wiring: DriverDependencies) => Promise<SourceDriver>)(source, wiring)
+  const { driver } = loaded as { driver: DriverDefinition<SourceConfig> }
+  return openSource(driver, { ...shared, config: source, connection: await connection() })
 }
 
 const resolveConfiguredConnection = async (source: SourceConfig): Promise<string> =>

@@ -81,7 +81,12 @@ async function runRestore(
   const safety = target === 'in-place' && input.safetyBackup ? await takeSafetyBackup(input, id, view) : undefined
   view.phase('restore')
   const wanted = { source, id, target, ...choice }
-  const { result, location, instance, fallbackWarnings } = await stageRestore(wanted, first, input.repository !== undefined, {
+  const {
+    result: { staged, ...result },
+    location,
+    instance,
+    fallbackWarnings,
+  } = await stageRestore(wanted, first, input.repository !== undefined, {
     heavy,
     undo,
     saga,
@@ -97,7 +102,7 @@ async function runRestore(
       id,
       instance,
       confirm: confirm ?? '',
-      ...(restored.stagedId !== undefined && { stagedId: restored.stagedId }),
+      staged,
       ...location,
       ...choice,
     },

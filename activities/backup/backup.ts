@@ -11,7 +11,9 @@ import type { PointKind } from '../../src/core/ids.ts'
 import { newestFirst } from '../../src/core/select-point.ts'
 import { checkRepositoryQuota, computeRepositoryUsage, type PlannedBackup } from '../../src/core/quota.ts'
 import { parseDateRange, parseWeeklyWindow, getWindowState } from '../../src/core/time-windows.ts'
-import type { ArtifactSink, BackupDueResult, PreflightResult, SnapshotHandle } from '../../src/drivers/driver.ts'
+import type { BackupDueResult } from '../../src/drivers/capabilities.ts'
+import type { PreflightResult, SnapshotHandle } from '../../src/drivers/job.ts'
+import type { ArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { isStaged } from '../../src/drivers/registry.ts'
 import { writeCanary } from '../../src/failover/checks/canary.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
@@ -134,13 +136,13 @@ export function createBackupActivities(services: Services) {
     async snapshot({ source, id, kind }: BackupRef & { kind: PointKind }): Promise<{ snapshot: SnapshotHandle }> {
       return withProgress(async (context) => {
         const driver = await services.driver(source)
-        if (!driver.snapshot) throw errors.unexpected(`the driver ${driver.kind} cannot make snapshots`, { object: source })
-        return { snapshot: await driver.snapshot(context, { id, kind, attempt: context.attempt }) }
+        if (!driver.snapshots) throw errors.unexpected(`the driver ${driver.kind} cannot make snapshots`, { object: source })
+        return { snapshot: await driver.snapshots.create(context, { id, kind, attempt: context.attempt }) }
       })
     },
 
     async removeSnapshot({ source, id }: BackupRef): Promise<void> {
-      await withProgress(async (context) => (await services.driver(source)).removeSnapshot?.(context, id))
+      await withProgress(async (context) => (await services.driver(source)).snapshots?.remove(context, id))
     },
 
     /** Captures and uploads in one pass, so that a streaming engine needs no temporary file. */
@@ -158,7 +160,7 @@ export function createBackupActivities(services: Services) {
       await withProgress(async (context) => {
         const driver = await services.repositoryDriver(source, context.host)
         if (!(await (await open(source)).catalog.hasManifest(source, id)))
-          await driver.discardBackup?.(context, id, await labelsOfStanza(source))
+          await driver.externalRepository?.discard(context, id, await labelsOfStanza(source))
       })
     },
 
@@ -171,20 +173,26 @@ export function createBackupActivities(services: Services) {
         const [newest] = (await catalog.listPoints(source)).sort(newestFirst)
         const driver = await services.driver(source)
         const found = newest && (await catalog.findManifest(source, newest.id))
-        return (await driver.due?.(context, found)) ?? { due: false, detail: `the driver ${driver.kind} can only back up by calendar` }
+        return (
+          (await driver.snapshots?.isDue?.(context, found)) ?? {
+            due: false,
+            detail: `the driver ${driver.kind} can only back up by calendar`,
+          }
+        )
       })
     },
 
     async switchWal({ source }: { source: string }): Promise<{ segment: string }> {
       const driver = await services.driver(source)
-      if (!driver.switchWal) throw noWalArchiveError(config, source)
+      const switchWal = driver.pointInTime?.switchWal
+      if (!switchWal) throw noWalArchiveError(config, source)
       const pair = findGroupOfSource(config, source)
       // Writes a timestamped row into the segment that is about to be archived. A failover reads it to bound the data loss.
       if (pair?.[1].database.canary) {
         const primary = await resolveSite(pair[1], await findPrimarySite(pair[1]))
         await writeCanary(primary, { epoch: 0, note: 'wal switch' })
       }
-      return { segment: await driver.switchWal() }
+      return { segment: await switchWal() }
     },
   }
 }
@@ -262,8 +270,8 @@ export function createCapture(services: Services) {
   const discardIfAbandoned = async (context: AttemptContext, source: string, id: string): Promise<void> => {
     const { store, catalog } = await open(source)
     if ((await store.head(reservationKey(source, id))) || (await catalog.hasManifest(source, id))) return
-    await (await services.repositoryDriver(source, context.host)).discardBackup?.(context, id, await labelsOfStanza(source))
-    if (isStaged(getSourceConfig(config, source).driver)) await (await services.driver(source)).removeSnapshot?.(context, id)
+    await (await services.repositoryDriver(source, context.host)).externalRepository?.discard(context, id, await labelsOfStanza(source))
+    if (isStaged(getSourceConfig(config, source).driver)) await (await services.driver(source)).snapshots?.remove(context, id)
   }
 
   /** Runs `take` within the repository's concurrency limit, and stores its result as the staging record that `publish` reads. */
@@ -312,7 +320,7 @@ export function createCapture(services: Services) {
       const startedAt = new Date().toISOString()
       const { attempt } = context
       return stageWith(context, { source, id }, async (sink) => {
-        const { sharesObjects, incremental } = driver.capabilities
+        const { sharesObjects, isIncremental: incremental } = driver
         const backup = { source, kind, incremental, recipients: listRecipients(config.encryption) }
         const { base, warning } = sharesObjects ? await selectBasePoint(catalog, store, backup) : {}
         const known = await listLabels(source)

@@ -1,7 +1,7 @@
 /** Activities that find backups taken without Holdfast and stage them as recovery points. */
 import { mapConcurrently } from '../../src/repository/catalog/map-concurrently.ts'
 import { errors } from '../../src/core/errors.ts'
-import type { BackupImporter, ImportableBackup, ImportScanResult } from '../../src/drivers/driver.ts'
+import type { ImportableBackup, ImportScanResult } from '../../src/drivers/capabilities.ts'
 import { type BackupRef, checkQuota, createCapture } from './backup.ts'
 import { withProgress } from '../runtime/context.ts'
 import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
@@ -23,7 +23,7 @@ export interface ImportScan extends ImportScanResult {
 export function createImportActivities(services: Services) {
   const { stageWith, labelsOfStanza } = createCapture(services)
 
-  const getImporter = async (source: string, host: string | undefined): Promise<BackupImporter> => {
+  const getImporter = async (source: string, host: string | undefined) => {
     const { kind, importer } = await services.repositoryDriver(source, host)
     if (importer) return importer
     throw errors.inputInvalid(`Cannot import backups into ${source}: its driver ${kind} has no import`, {

@@ -55,7 +55,7 @@ export function createSetActivities(services: Services) {
     async markBarrier({ source, label }: { source: string; label: string }): Promise<Record<string, string>> {
       return withProgress(async (context) => {
         const driver = await services.driver(source)
-        return { time: new Date().toISOString(), ...(await driver.mark?.(context, label)) }
+        return { time: new Date().toISOString(), ...(await driver.mark(context, label)) }
       })
     },
 
@@ -99,7 +99,9 @@ export function createSetActivities(services: Services) {
 
     /** Returns the fingerprint of the live system that a restore would replace, or a fixed marker if the driver cannot restore in place. */
     async fingerprintOf({ source }: { source: string }): Promise<string> {
-      return withProgress(async ({ host }) => (await services.driver(source, host)).inPlace?.fingerprint() ?? NEW_INSTANCE_FINGERPRINT)
+      return withProgress(
+        async (context) => (await services.driver(source, context.host)).inPlace?.fingerprint(context) ?? NEW_INSTANCE_FINGERPRINT,
+      )
     },
 
     /** Returns the digest with which an operator confirms all targets at once. */

@@ -2,11 +2,11 @@
 import { readdir } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { errors } from '../../src/core/errors.ts'
-import type { SourceDriver } from '../../src/drivers/driver.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import type { AttemptContext } from '../runtime/context.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 
-type InstanceDestroyer = Pick<SourceDriver, 'destroy'>
+type InstanceDestroyer = Pick<Source, 'destroy'>
 
 /**
  * Returns the directory of an instance below the source's scratch directory.

@@ -59,7 +59,7 @@ export function createMigrateActivities(services: Services) {
     },
 
     async liveFingerprint({ source }: { source: string }): Promise<{ fingerprint: string }> {
-      return { fingerprint: await (await requireInPlaceSupport(source)).fingerprint() }
+      return { fingerprint: await withProgress((await requireInPlaceSupport(source)).fingerprint) }
     },
   }
 }

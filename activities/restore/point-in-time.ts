@@ -142,7 +142,7 @@ const WAL_UNAVAILABLE_CODES: readonly string[] = ['STORE_UNREACHABLE', 'STORE_DE
 /** Stops the replica fallback: the driver has already tried every repository that has the WAL. */
 class WalUnavailableError extends HoldfastError {}
 
-type RecoveryPlanner = NonNullable<RepositoryDriver['plan']>
+type RecoveryPlanner = NonNullable<RepositoryDriver['pointInTime']>['plan']
 
 /**
  * Has the driver select the base backup for a recovery target, in the first repository that can provide it.
@@ -157,7 +157,7 @@ export async function findBaseBackup(
 ): Promise<SelectedBaseBackup & PointOrigin> {
   const { source, repository } = query
   const driver = await services.repositoryDriver(source, host)
-  const { plan } = driver
+  const plan = driver.pointInTime?.plan
   if (!plan)
     throw errors.inputInvalid(`Cannot recover ${source} to a point in time: its driver ${driver.kind} keeps no log`, {
       object: source,
@@ -179,7 +179,7 @@ export async function findBaseBackup(
 /** Has the live server archive its current WAL. Returns false if the server is unreachable or the driver cannot do this. */
 export async function trySwitchWal(services: Services, source: string): Promise<boolean> {
   try {
-    return (await (await services.driver(source)).switchWal?.()) !== undefined
+    return (await (await services.driver(source)).pointInTime?.switchWal?.()) !== undefined
   } catch {
     return false
   }

@@ -4,7 +4,10 @@ import type { RestoreReport } from '../../src/contract/results.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { withOmissions } from '../../src/drivers/kit/confirm.ts'
-import type { ArtifactSource, DriverRestoreOptions, SourceDriver, InPlaceCommitResult } from '../../src/drivers/driver.ts'
+import type { InPlaceCommitResult } from '../../src/drivers/driver.ts'
+import type { InPlaceRequest, Source } from '../../src/drivers/source.ts'
+import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
+import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { type SourceDependents, listSourceDependents } from './applications.ts'
 import { getActivityHost, type AttemptContext, withProgress } from '../runtime/context.ts'
@@ -55,6 +58,16 @@ export function createRestoreActivities(services: Services) {
     }
     return driver.inPlace
   }
+  const runInPlaceStep = <T>(
+    step: RestoreStepInput,
+    run: (inPlace: NonNullable<Source['inPlace']>, request: InPlaceRequest) => Promise<T>,
+  ) =>
+    withProgress(async (context) => {
+      const { manifest, artifacts } = await openPoint(step)
+      const dir = instanceDir(services, step.source, step.instance)
+      const inPlace = await requireInPlaceSupport(step.source, context.host)
+      return run(inPlace, { context, manifest, artifacts: artifacts(context.signal), dir, options: step.choice })
+    })
   return {
     /**
      * Validates the request before anything changes. For a restore in place, also checks the confirmation and returns the fingerprint of
@@ -62,36 +75,36 @@ export function createRestoreActivities(services: Services) {
      */
     async checkRestore({
       target,
-      confirm,
+      confirm = '',
       choice = {},
       ...place
     }: RestorePointRef & { target: RestoreTarget; confirm?: string; choice?: DriverRestoreOptions }): Promise<RestorePreconditions> {
       const { source } = place
-      const { tables, ...driverOptions } = choice
-      if (tables) requireTableRestoreSupport(getSourceConfig(config, source), source, target)
+      if (choice.tables) requireTableRestoreSupport(getSourceConfig(config, source), source, target)
       // Runs before the manifest is read, so that an unsupported restore is refused even if the repository is unreachable.
       const inPlace = target === 'in-place' ? await requireInPlaceSupport(source, getActivityHost()) : undefined
       const { manifest, artifacts } = await openPoint(place)
-      if (Object.keys(driverOptions).length > 0) refuseUnsupportedOptions(await services.repositoryDriver(source), source, driverOptions)
-      if (!inPlace) return { fingerprint: '' }
+      if (!inPlace) {
+        const driver = await services.repositoryDriver(source)
+        driver.requireOptions(choice)
+        return { fingerprint: '' }
+      }
       // Without a WAL switch, a target from a few seconds ago would be refused as out of range.
       if (choice.to !== undefined) await trySwitchWal(services, source)
-      await withProgress((context) => inPlace.check(manifest, confirm ?? '', choice, { context, source: artifacts(context.signal) })).catch(
-        (error: unknown) => {
-          throw withOmissions(error, manifest)
-        },
-      )
-      const dependents = inPlace.restoresProjections?.(choice)
-        ? withoutProjections(listSourceDependents(config, source))
-        : listSourceDependents(config, source)
-      const postChecks = inPlace.postChecks?.map(({ name }) => name)
-      return { fingerprint: await inPlace.fingerprint(choice), ...(dependents && { dependents }), ...(postChecks && { postChecks }) }
+      await withProgress((context) =>
+        inPlace.check({ context, manifest, artifacts: artifacts(context.signal), options: choice }, confirm),
+      ).catch((error: unknown) => {
+        throw withOmissions(error, manifest)
+      })
+      const all = listSourceDependents(config, source)
+      const dependents = inPlace.restoresProjections(choice) ? withoutProjections(all) : all
+      return { fingerprint: confirm, dependents, postChecks: inPlace.postChecks.map(({ name }) => name) }
     },
 
     /** Runs one of the driver's checks after a restore in place. Throws if the check fails. */
     async runPostCheck({ source, name }: { source: string; name: string }): Promise<void> {
       await withProgress(async (context) =>
-        (await requireInPlaceSupport(source, context.host)).postChecks?.find((one) => one.name === name)?.run(context),
+        (await requireInPlaceSupport(source, context.host)).postChecks.find((one) => one.name === name)?.run(context),
       )
     },
 
@@ -103,16 +116,20 @@ export function createRestoreActivities(services: Services) {
       instance,
       target,
       choice = {},
-    }: RestoreStepInput & { target: RestoreTarget }): Promise<RestoreReport> {
+    }: RestoreStepInput & { target: RestoreTarget }): Promise<RestoreReport & { staged?: unknown }> {
       return withProgress(async (context) => {
         const { manifest, artifacts } = await openPoint({ source, id, repository })
         const stored = artifacts(context.signal)
         try {
           if (target === 'new-instance')
             return await restoreToNewInstance(services, context, { source, id, instance, manifest, stored, choice })
-          const made = await (await requireInPlaceSupport(source, context.host)).stage(context, manifest, stored, {
+          const inPlace = await requireInPlaceSupport(source, context.host)
+          const made = await inPlace.stage({
+            context,
+            manifest,
+            artifacts: stored,
             dir: instanceDir(services, source, instance),
-            choice,
+            options: choice,
           })
           await context.requireCurrent()
           return { source, id, target, instance, ...made }
@@ -125,29 +142,16 @@ export function createRestoreActivities(services: Services) {
 
     /** Commits a restore in place: replaces the live data with the staged data. */
     async commitRestore({
-      source,
-      id,
-      repository,
-      instance,
       confirm,
-      stagedId,
-      choice = {},
-    }: RestoreStepInput & { confirm: string; stagedId?: string }): Promise<InPlaceCommitResult> {
-      return withProgress(async (context) => {
-        const { manifest, artifacts } = await openPoint({ source, id, repository })
-        const stored = artifacts(context.signal)
-        const dir = instanceDir(services, source, instance)
-        const commitOptions = { context, source: stored, dir, choice, requireCurrent: () => context.requireCurrent() }
-        return (await requireInPlaceSupport(source, context.host)).commit(manifest, confirm, stagedId, commitOptions)
-      })
+      staged,
+      ...step
+    }: RestoreStepInput & { confirm: string; staged?: unknown }): Promise<InPlaceCommitResult> {
+      return runInPlaceStep(step, (inPlace, request) => inPlace.commit(request, confirm, staged))
     },
 
     /** Rolls back a restore in place by removing the staged data. */
-    async rollBackRestore({ source, id, repository, instance, choice = {} }: RestoreStepInput): Promise<void> {
-      await withProgress(async ({ host }) => {
-        const { manifest } = await openPoint({ source, id, repository })
-        await (await requireInPlaceSupport(source, host)).rollback(manifest, { dir: instanceDir(services, source, instance), choice })
-      })
+    async rollBackRestore(step: RestoreStepInput): Promise<void> {
+      await runInPlaceStep(step, (inPlace, request) => inPlace.rollback(request))
     },
   }
 }
@@ -170,7 +174,7 @@ async function restoreToNewInstance(services: Services, context: AttemptContext,
       bytes,
       notes,
       warnings: driverWarnings = [],
-    } = await driver.restore(context, manifest, stored, { dir, promote: true, choice })
+    } = await driver.restore(context, manifest, stored, { dir, promote: true, options: choice })
     const { connection, database, connect } = target
     const preview = await prepareCopyBack(services, { source, instance, connection, tables: choice.tables, signal: context.signal })
     const warnings = [...driverWarnings, ...preview.warnings]
@@ -198,20 +202,6 @@ function requireTableRestoreSupport(config: SourceConfig, source: string, target
     })
 }
 
-/** Rejects options that the driver does not support. If they were ignored, the user would assume that they had been applied. */
-function refuseUnsupportedOptions(
-  { kind, capabilities }: Pick<SourceDriver, 'kind' | 'capabilities'>,
-  source: string,
-  choice: DriverRestoreOptions,
-): void {
-  const known: readonly string[] = capabilities.restoreOptions ?? []
-  const unknown = Object.keys(choice).find((key) => !known.includes(key))
-  if (unknown === undefined) return
-  throw errors.inputInvalid(`Cannot restore ${source} with "${unknown}": its driver ${kind} does not have this option`, {
-    object: unknown,
-    next: known.length > 0 ? `leave it out; the driver has ${known.join(', ')}` : 'leave it out: the whole recovery point is restored',
-  })
-}
 /** The activities of the restore workflow. */
 export type RestoreActivities = ReturnType<typeof createRestoreActivities>
 

@@ -15,7 +15,8 @@ import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import type { LogPrunePlan } from '../../src/core/log-segments.ts'
 import { describeVerificationFailure, findUnclearedFailures } from '../../src/core/select-point.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { DriverContext, LogRetentionPlan } from '../../src/drivers/driver.ts'
+import type { LogRetentionPlan } from '../../src/drivers/capabilities.ts'
+import type { DriverContext } from '../../src/core/progress.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
 import { deleteUnrecordedWal, deleteWalFiles } from '../../src/repository/wal/prune.ts'
 import { type ArchivedWalFile, listWalFiles } from '../../src/repository/wal/list.ts'
@@ -43,14 +44,14 @@ export function createArchivePruneActivities(services: Services) {
     async expireArchive({ source, leaving, dryRun }: ArchivePruneRequest): Promise<ArchiveExpiry> {
       return withProgress(async (context) => {
         const driver = await services.repositoryDriver(source, context.host)
-        if (!driver.expireArchive) return { segments: 0, bytes: 0 }
+        if (!driver.pointInTime?.pruneWal) return { segments: 0, bytes: 0 }
         const sharing = listSourcesSharingArchive(config.sources, source)
         const known = mergeInventories(await Promise.all(sharing.map((name) => readPointInventory(services, name))))
         const { points } = known
         const blocker = await findPruneBlocker(services, source, known, context)
         if (blocker !== undefined) return { segments: 0, bytes: 0, left: blocker, unhealthy: true }
         const isPruned = ({ manifest }: AssessedPoint) => manifest.source === source && leaving.includes(manifest.id)
-        return driver.expireArchive({
+        return driver.pointInTime.pruneWal({
           window: longestWindow(sharing.flatMap((name) => getPitrWindow(getSourceConfig(config, name)) ?? [])),
           points: points.filter((point) => !isPruned(point)),
           leaving: points.filter(isPruned).map(({ manifest }) => manifest),
@@ -351,7 +352,7 @@ async function createWalPrunePlanner(
   { source, archive }: WalArchiveLocation,
   { points, before = END_OF_TIME, host }: WalPruneCriteria,
 ): Promise<(held: readonly ArchivedWalFile[]) => LogRetentionPlan> {
-  const { planLog } = await services.repositoryDriver(source, host)
+  const planLog = (await services.repositoryDriver(source, host)).pointInTime?.planWalPruning
   if (!planLog) throw unknownArchiveError(source, archive)
   const manifests = points.map(({ manifest }) => manifest)
   const unusable = points.filter(({ usable }) => !usable).map(({ manifest }) => manifest.id)

@@ -95,7 +95,7 @@ export function createRetentionActivities(services: Services) {
           }
           // Checked before the manifest is deleted. If the engine later refused the deletion, its backup would be left without a recovery
           // point.
-          const by = label === undefined ? [] : ((await driver.dependentsOf?.(label)) ?? [])
+          const by = label === undefined ? [] : ((await driver.externalRepository?.dependents(context, label)) ?? [])
           if (by.length > 0) {
             needed.push({ id, by })
             continue
@@ -107,7 +107,7 @@ export function createRetentionActivities(services: Services) {
           if (!result) held.push(id)
           else if (result.locked.length > 0) locked.push(id)
           // Uses the label from the plan, because the manifest no longer exists if this step is retried.
-          else if (label !== undefined) await driver.expirePoint?.(label)
+          else if (label !== undefined) await driver.externalRepository?.delete(context, label)
         }
         return { ...report, locked, held, ...(needed.length > 0 && { needed }) }
       })
@@ -148,8 +148,9 @@ function refuseIfShrinkHold(action: string, source: string, id: string, points: 
 async function keepRequiredBaseBackups(
   services: Services,
   report: RetentionReport,
-  { findBases }: RepositoryDriver,
+  { pointInTime }: RepositoryDriver,
 ): Promise<RetentionReport> {
+  const findBases = pointInTime?.findBases
   const { source, pitrWindow: window } = report
   if (window === undefined || !findBases) return report
   const { points } = await readPointInventory(services, source)
@@ -260,7 +261,7 @@ function createSnapshotPruneActivities(services: Services) {
         const points = (await catalog.listPoints(source)).filter(({ verified }) => verified)
         const good = await Promise.all(points.map(async ({ id }) => (await catalog.readManifest(source, id)).manifest))
         const driver = await services.driver(source)
-        return (await driver.expireSnapshots?.(context, { keep, verified: good, dryRun })) ?? { removed: 0, unverified: 0 }
+        return (await driver.snapshots?.prune?.(context, { keep, verified: good, dryRun })) ?? { removed: 0, unverified: 0 }
       })
     },
   }

@@ -4,7 +4,7 @@ import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
 import { hostOfQueue } from '../../src/contract/constants.ts'
 import { type Artifact, artifactSchema } from '../../src/core/records.ts'
-import type { DriverContext, Progress } from '../../src/drivers/driver.ts'
+import type { DriverContext, Progress } from '../../src/core/progress.ts'
 import { currentWatchdog } from '../../src/process/watchdog.ts'
 import { requireCurrentAttempt } from './stale-attempt.ts'
 

@@ -3,13 +3,13 @@ import type { Client } from '@temporalio/client'
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { getSourceConfig, selectRepositories } from '../../src/config/lookup.ts'
 import type { Config, SourceConfig } from '../../src/config/schema.ts'
-import type { SourceDriver } from '../../src/drivers/driver.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import type { BandwidthLimiter } from '../../src/repository/stream/upload.ts'
 import type { Semaphore } from '../../src/repository/stream/semaphore.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
 
 /** The operations of a driver that work without the live source. */
-export type RepositoryDriver = Omit<SourceDriver, 'preflight' | 'backup' | 'inPlace' | 'switchWal'>
+export type RepositoryDriver = Omit<Source, 'preflight' | 'backup' | 'inPlace'>
 
 /** The bandwidth and concurrency limits that all transfers of a worker to one repository share. */
 export interface RepositoryLimits {
@@ -24,7 +24,7 @@ export interface Services {
   store(repository: string): Promise<Store>
   catalog(repository: string): Promise<Catalog>
   /** Opens the driver of a source. In a failover group, it uses the site on `host`, or else the current primary. */
-  driver(source: string, host?: string): Promise<SourceDriver>
+  driver(source: string, host?: string): Promise<Source>
   /**
    * Opens the driver for work that needs only the repository, as configured on `host`. Also works while a failover group has no primary.
    */

@@ -5,7 +5,8 @@ import { basename, join } from 'node:path'
 import type { VerificationResult } from '../../src/contract/results.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
 import type { Manifest, VerificationCheck, VerificationDepth, VerificationRecord } from '../../src/core/records.ts'
-import type { DriverContext, SourceDriver } from '../../src/drivers/driver.ts'
+import type { Source } from '../../src/drivers/source.ts'
+import type { DriverContext } from '../../src/core/progress.ts'
 import { type ArtifactSourceOptions, createArtifactSource, readAndDiscardArtifact } from '../../src/repository/stream/artifact-source.ts'
 import type { RotatedHeaderLookup } from '../../src/repository/stream/rotated-header.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
@@ -140,7 +141,7 @@ export interface IntegrityCheckOptions {
   identityFile: string | undefined
   headersOf?: RotatedHeaderLookup | undefined
   /** Called only for recovery points that reference an engine's own repository. */
-  driver(): Promise<Pick<SourceDriver, 'kind' | 'listReference' | 'verifyRepository'>>
+  driver(): Promise<Pick<Source, 'kind' | 'externalRepository'>>
 }
 
 /**
@@ -172,13 +173,13 @@ async function checkEngineRepository(
   manifest: Manifest,
   depth: 'list' | 'read',
 ): Promise<VerificationCheck[]> {
-  const driver = await options.driver()
-  const listed = driver.listReference ? await driver.listReference(manifest) : [unsupportedCheck(driver.kind)]
+  const { kind, externalRepository } = await options.driver()
+  if (!externalRepository) return [unsupportedCheck(kind)]
+  const listed = await externalRepository.check(context, manifest)
   // Skips the expensive read if the listing has already failed.
   if (depth === 'list' || listed.some(({ ok }) => !ok)) return listed
-  if (!driver.verifyRepository) return [...listed, unsupportedCheck(driver.kind)]
   context.onProgress({ phase: 'read the repository' })
-  const { ok, problems } = await driver.verifyRepository(context, manifest)
+  const { ok, problems } = await externalRepository.verify(context, manifest)
   const actual = ok ? 'no problems' : problems.slice(0, MAX_PROBLEMS_LISTED).join('; ') || 'not reported as ok'
   return [...listed, { name: 'engine repository', ok, expected: 'no problems', actual }]
 }

@@ -3,6 +3,7 @@ import { setTimeout as pause } from 'node:timers/promises'
 import pg from 'pg'
 import { logicalSource } from '../../src/config/schema.ts'
 import { createPostgresLogical } from '../../src/drivers/postgres-logical/driver.ts'
+import { fromLegacy } from '../../src/drivers/legacy.ts'
 import { run } from '../../src/process/run.ts'
 import { OS_USER, postgresCommand } from '../toolbox/postgres.ts'
 import type { Bench } from './bench.ts'
@@ -42,10 +43,13 @@ export async function benchReaders(bench: Bench, source: BenchSource): Promise<v
     },
   })
   const dump = postgresCommand('pg_dump', ['-Fc', '-Z0', '--no-sync', '-f', '/dev/null', ...connectionArgs(source, DATABASE)])
-  await measureInRounds([variant('pg_dump alone', () => run(dump)), variant('backup', () => source.take(driver).then(source.forget))], {
-    ...bench,
-    warm: false,
-  })
+  await measureInRounds(
+    [variant('pg_dump alone', () => run(dump)), variant('backup', () => source.take(fromLegacy(driver)).then(source.forget))],
+    {
+      ...bench,
+      warm: false,
+    },
+  )
   bench.add(
     buildComparisonRow(
       {

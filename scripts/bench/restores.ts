@@ -2,7 +2,7 @@
 import { appendFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Manifest } from '../../src/core/records.ts'
-import type { SourceDriver } from '../../src/drivers/driver.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import { LOAD_SETTINGS } from '../../src/drivers/postgres-logical/restore.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
@@ -109,7 +109,7 @@ function addVerificationRows(bench: Bench, samples: Samples, what: string, again
 }
 
 interface RestoreMeasurement {
-  driver: SourceDriver
+  driver: Source
   manifest: Manifest
   bare: Variant
   wanted: RestoreBenchSelection

@@ -2,7 +2,8 @@
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Manifest } from '../../src/core/records.ts'
-import type { SourceDriver } from '../../src/drivers/driver.ts'
+import { fromLegacy } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import { rocksdbSource } from '../../src/drivers/rocksdb/config.ts'
 import { createRocksdbDriver } from '../../src/drivers/rocksdb/driver.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
@@ -23,7 +24,7 @@ const KEY_BYTES = 16
 const SKIP_WARM_UP_BYTES = 5e9
 
 interface RocksdbFixture {
-  driver: SourceDriver
+  driver: Source
   store: Store
   recipient: string
   identityFile: string
@@ -46,7 +47,7 @@ export async function benchRocksdb(bench: Bench): Promise<void> {
   const env = { RECIPIENT: identity.recipient, IDENTITY: identity.identityFile, LDB: programs.ldb }
   const fixture: RocksdbFixture = {
     ...identity,
-    driver: createRocksdbDriver({ config, source: 'bench', steadyMs: 60_000 }),
+    driver: fromLegacy(createRocksdbDriver({ config, source: 'bench', steadyMs: 60_000 })),
     store: await createFolderStore(repository),
     shell: (script) => run({ program: 'bash', args: ['-eo', 'pipefail', '-c', script], env, cwd: dir }, { signal }),
   }

@@ -5,7 +5,10 @@ import { logicalSource, physicalSource } from '../../src/config/schema.ts'
 import { type PointKind, formatPointId } from '../../src/core/ids.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { VERSION } from '../../src/core/version.ts'
-import type { ArtifactSource, DriverContext, SourceDriver } from '../../src/drivers/driver.ts'
+import { fromLegacy } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
+import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
+import type { DriverContext } from '../../src/core/progress.ts'
 import { createPostgresLogical } from '../../src/drivers/postgres-logical/driver.ts'
 import { createPostgresPhysical } from '../../src/drivers/postgres-physical/driver.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
@@ -29,14 +32,14 @@ export interface BenchSource {
   recipient: string
   identityFile: string
   backrestConfig: string
-  logical: SourceDriver
-  physical: SourceDriver
+  logical: Source
+  physical: Source
   /** The physical driver with `barrier: true`, so that verifications compare table contents. */
-  physicalBarrier: SourceDriver
+  physicalBarrier: Source
   artifacts: ArtifactSource
   context: DriverContext
   /** Runs the preflight and the backup as the dump activity does, under a new recovery point ID. */
-  take(driver: SourceDriver, kind?: PointKind, base?: Manifest): Promise<Manifest>
+  take(driver: Source, kind?: PointKind, base?: Manifest): Promise<Manifest>
   /** Deletes the artifacts of a backup. Leaves the pgBackRest repository unchanged. */
   forget(manifest: Manifest): Promise<void>
   servers(): number[]
@@ -80,9 +83,11 @@ export async function startSource(bench: Bench, tables = 4): Promise<BenchSource
     identityFile,
     backrestConfig,
     context,
-    logical: createPostgresLogical(logicalSource.parse({ ...common, driver: 'postgres-logical' }), cluster.connection(DATABASE)),
-    physical: createPostgresPhysical(physicalSource.parse(physical), cluster.connection(DATABASE)),
-    physicalBarrier: createPostgresPhysical(physicalSource.parse({ ...physical, barrier: true }), cluster.connection(DATABASE)),
+    logical: fromLegacy(
+      createPostgresLogical(logicalSource.parse({ ...common, driver: 'postgres-logical' }), cluster.connection(DATABASE)),
+    ),
+    physical: fromLegacy(createPostgresPhysical(physicalSource.parse(physical), cluster.connection(DATABASE))),
+    physicalBarrier: fromLegacy(createPostgresPhysical(physicalSource.parse({ ...physical, barrier: true }), cluster.connection(DATABASE))),
     artifacts: createArtifactSource({ store, identityFile, signal }),
     take: (driver, kind = 'manual', base) => takeBackup(backupTarget, driver, kind, base),
     async forget({ artifacts }) {
@@ -143,7 +148,7 @@ let backupCount = 0
 
 export async function takeBackup(
   { store, recipient, context }: Pick<BenchSource, 'store' | 'recipient' | 'context'>,
-  driver: SourceDriver,
+  driver: Source,
   kind: PointKind,
   base?: Manifest,
 ): Promise<Manifest> {
@@ -158,9 +163,9 @@ export async function takeBackup(
     signal: context.signal,
   })
   const request = { id, kind, attempt: 1, ...(base && { base }) }
-  const snapshot = await driver.snapshot?.(context, request)
+  const snapshot = await driver.snapshots?.create(context, request)
   const captured = await driver.backup(context, { ...request, ...(snapshot && { snapshot }) }, sink)
-  await driver.removeSnapshot?.(context, id)
+  await driver.snapshots?.remove(context, id)
   const { artifacts, storedBytes = artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0), ...rest } = captured
   return {
     ...{ format: 'holdfast/v1', type: 'manifest', source: 'bench', id, driver: driver.kind, kind },

@@ -1,6 +1,6 @@
 /** Measures, in a database of 100 equal tables, the restore of a single table and a backup after a single table has changed. */
 import { join } from 'node:path'
-import type { DriverRestoreOptions } from '../../src/drivers/driver.ts'
+import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
 import type { Bench } from './bench.ts'
 import { DATABASE } from './names.ts'
 import { measureInRounds, formatBusyCores, formatCpuComparison, type Variant } from './rounds.ts'
@@ -40,7 +40,7 @@ export async function benchTables(bench: Bench): Promise<void> {
   const restore = (name: string, choice: DriverRestoreOptions): Variant => ({
     name,
     after,
-    run: () => logical.restore(context, next, artifacts, { dir, choice }),
+    run: () => logical.restore(context, next, artifacts, { dir, options: choice }),
   })
   const restores = await measureInRounds([restore('all', {}), restore('one', { tables: ['orders_7'] })], bench)
   const about = {

@@ -6,7 +6,7 @@ import type { Catalog } from '../repository/catalog/catalog.ts'
 import { loadConfig } from '../config/load.ts'
 import type { Config } from '../config/schema.ts'
 import { errors } from '../core/errors.ts'
-import type { SourceDriver } from '../drivers/driver.ts'
+import type { Source } from '../drivers/source.ts'
 import type { Store } from '../repository/stores/store.ts'
 import type { CommandOutput } from './output.ts'
 
@@ -14,9 +14,9 @@ import type { CommandOutput } from './output.ts'
 export interface OpenedServices {
   store(repository: string): Promise<Store>
   catalog(repository: string): Promise<Catalog>
-  driver(source: string): Promise<SourceDriver>
+  driver(source: string): Promise<Source>
   /** Returns the part of a driver that only reads the repository, so it works while the source is down. */
-  repositoryDriver(source: string): Promise<Pick<SourceDriver, 'window'>>
+  repositoryDriver(source: string): Promise<Pick<Source, 'pointInTime'>>
   close(): Promise<void>
 }
 

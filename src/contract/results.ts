@@ -87,8 +87,6 @@ export interface RestoreReport {
   /** The command that connects to the instance, if it is not `psql` with `connection`. */
   connect?: string
   database: string
-  /** Identifies the staged database, so that the commit step cannot use a different one. */
-  stagedId?: string
   bytes: number
   /** Set if the restore was limited to these tables. */
   tables?: RestoredTable[]

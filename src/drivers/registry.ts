@@ -18,7 +18,7 @@ import { vaultSource } from './vault/config.ts'
 interface DriverRegistration {
   readonly config: z.ZodObject
   readonly staged?: boolean
-  load(): Promise<{ createDriver: unknown }>
+  load(): Promise<{ createDriver: unknown } | { driver: unknown }>
 }
 
 /** The configuration schema and lazy loader of each driver, by the value of a source's `driver`. */

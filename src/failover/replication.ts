@@ -2,7 +2,7 @@
 import { readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, messageOf } from '../core/errors.ts'
-import type { HealthCheckResult } from '../drivers/driver.ts'
+import type { HealthCheckResult } from '../drivers/job.ts'
 import { until } from '../process/wait.ts'
 import { ifMissing } from '../repository/stores/missing-files.ts'
 import { type Site, withSite } from './site.ts'

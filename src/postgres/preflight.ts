@@ -2,7 +2,7 @@
 import { readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../process/run.ts'
-import type { PreflightResult } from '../drivers/driver.ts'
+import type { PreflightResult } from '../drivers/job.ts'
 import { type Client, withClient } from './client.ts'
 import { parseMajorVersion, findBinDir } from './programs.ts'
 

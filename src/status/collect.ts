@@ -113,7 +113,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
 /** Provides the drivers that report the recovery windows of archived WAL. */
 export interface LogDrivers {
   /** Returns the part of a driver that only reads the repository. */
-  repositoryDriver(source: string): Promise<{ window?(): Promise<RecoveryWindows>; capabilities?: { restoreOptions?: readonly string[] } }>
+  repositoryDriver(source: string): Promise<{ pointInTime?: { window?(): Promise<RecoveryWindows> }; restoreOptions?: readonly string[] }>
 }
 
 export interface WalInspection {
@@ -130,7 +130,7 @@ export function createWalInspector({ repositoryDriver }: LogDrivers, config: Con
 
   const inspect = async (source: string, lookedAt: number) => {
     try {
-      const found = await (await repositoryDriver(source)).window?.()
+      const found = await (await repositoryDriver(source)).pointInTime?.window?.()
       return found ? { seen: { ...found, lookedAt } } : {}
     } catch (error) {
       return { problem: messageOf(error) }

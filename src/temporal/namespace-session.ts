@@ -5,7 +5,7 @@
 import { Connection, isGrpcServiceError, type ConnectionOptions } from '@temporalio/client'
 import proto, { type temporal } from '@temporalio/proto'
 import { errors, HoldfastError, messageOf } from '../core/errors.ts'
-import type { DriverDependencies } from '../drivers/driver.ts'
+import type { DriverDependencies } from '../drivers/legacy.ts'
 import type { ClusterConfig } from '../drivers/temporal/config.ts'
 
 /** A namespace and its connection options. `options` resolves secret references. */

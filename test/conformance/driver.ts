@@ -7,15 +7,13 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { VerificationCheck, Manifest } from '../../src/core/records.ts'
-import type {
-  BackupOutput,
-  BackupRequest,
-  DriverContext,
-  Progress,
-  SourceDriver,
-  RestoredInstance,
-  UserDefinedCheck,
-} from '../../src/drivers/driver.ts'
+import { fromLegacy, type SourceDriver } from '../../src/drivers/legacy.ts'
+import { openSource, type Source } from '../../src/drivers/source.ts'
+import type { DriverDefinition } from '../../src/drivers/driver.ts'
+import type { SourceContext } from '../../src/drivers/job.ts'
+import { resolveSecret } from '../../src/config/secrets.ts'
+import type { BackupOutput, BackupRequest, RestoredInstance, UserDefinedCheck } from '../../src/drivers/job.ts'
+import type { DriverContext, Progress } from '../../src/core/progress.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { createMemoryStore, type MemoryStore } from '../../src/repository/stores/memory.ts'
@@ -31,7 +29,7 @@ export interface Tampering {
 }
 
 export interface DriverHarness {
-  driver: SourceDriver
+  driver: SourceDriver | Source
   /** Returns the source's contents as text, for comparison before and after a read-only operation. */
   state(): Promise<string>
   /** Lists the sessions, slots, locks and files that Holdfast left on the source. */
@@ -52,6 +50,16 @@ export interface Repository {
   store: MemoryStore
   identity: Identity
   dir: string
+}
+
+/** Binds a driver to a source named `orders`, as a worker does. */
+export function openTestSource<C extends { driver: string }>(
+  driver: DriverDefinition<C>,
+  config: C,
+  overrides: Partial<SourceContext<C>> = {},
+): Source {
+  const orchestrator = { address: '127.0.0.1:1', namespace: 'holdfast' }
+  return openSource(driver, { source: 'orders', config, connection: '', secret: resolveSecret, orchestrator, ...overrides })
 }
 
 export async function openRepository(): Promise<Repository> {
@@ -75,11 +83,12 @@ export function contextFor(abortAt?: (progress: Progress, count: number) => bool
 
 /** Runs preflight and a backup, and returns the manifest without publishing it. */
 export async function takePoint(
-  driver: SourceDriver,
+  given: Source | SourceDriver,
   { store, identity }: Repository,
   request: BackupRequest,
   context: DriverContext = contextFor(),
 ): Promise<Manifest> {
+  const driver = fromLegacy(given)
   const { versions } = await driver.preflight(context)
   const sink = createArtifactSink({
     store,
@@ -91,11 +100,11 @@ export async function takePoint(
     firstPartBytes: 256 * 1024,
   })
   const capture = async (): Promise<BackupOutput> => {
-    const snapshot = await driver.snapshot?.(context, request)
+    const snapshot = await driver.snapshots?.create(context, request)
     return driver.backup(context, { ...request, ...(snapshot && { snapshot }) }, sink)
   }
   // Like the workflow, remove the snapshot after every outcome, including cancellation.
-  const captured = await capture().finally(() => driver.removeSnapshot?.(contextFor(), request.id))
+  const captured = await capture().finally(() => driver.snapshots?.remove(contextFor(), request.id))
   return manifestOf(driver.kind, request, captured, versions)
 }
 

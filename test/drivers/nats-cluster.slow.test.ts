@@ -9,7 +9,7 @@ import { type NatsServer, startNats } from '../../scripts/toolbox/nats.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { natsSource } from '../../src/drivers/nats/config.ts'
 import { createDriver } from '../../src/drivers/nats/driver.ts'
-import type { SourceDriver } from '../../src/drivers/driver.ts'
+import type { SourceDriver } from '../../src/drivers/legacy.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 

@@ -3,7 +3,7 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { copyTablesBack } from '../../src/table-restore/copy-tables.ts'
-import type { InPlaceRestore } from '../../src/drivers/driver.ts'
+import type { InPlaceRestore } from '../../src/drivers/legacy.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { closeLogicalCases, cluster, driverOf, openLogicalCases, repository, root, roundTrip, source } from '../support/logical-cases.ts'
 

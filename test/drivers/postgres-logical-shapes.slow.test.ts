@@ -8,7 +8,7 @@ import { openCluster, POSTGRES_BIN, createPostgresDir, formatPostgresSettings } 
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import type { LogicalSourceConfig } from '../../src/config/schema.ts'
 import { connect } from '../support/session.ts'
-import type { InPlaceRestore } from '../../src/drivers/driver.ts'
+import type { InPlaceRestore } from '../../src/drivers/legacy.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import {

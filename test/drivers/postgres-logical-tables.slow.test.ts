@@ -4,7 +4,7 @@ import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { Artifact, Manifest } from '../../src/core/records.ts'
 import { formatPointId } from '../../src/core/ids.ts'
-import type { ArtifactSource } from '../../src/drivers/driver.ts'
+import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { findReusablePieces } from '../../src/drivers/postgres-logical/dump/split-archive.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import {

@@ -14,7 +14,7 @@ import {
 } from '../../scripts/toolbox/postgres.ts'
 import { logicalSource } from '../../src/config/schema.ts'
 import type { VerificationCheck, Manifest } from '../../src/core/records.ts'
-import type { InPlaceRestore } from '../../src/drivers/driver.ts'
+import type { InPlaceRestore } from '../../src/drivers/legacy.ts'
 import { parseMinorVersion } from '../../src/postgres/programs.ts'
 import { createPostgresLogical } from '../../src/drivers/postgres-logical/driver.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'

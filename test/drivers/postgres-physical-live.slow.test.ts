@@ -8,7 +8,7 @@ import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it, vi } 
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { createCluster, createPostgresDir } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { InPlaceCommitContext, InPlaceRestore } from '../../src/drivers/driver.ts'
+import type { InPlaceCommitContext, InPlaceRestore } from '../../src/drivers/legacy.ts'
 import { withClient } from '../support/session.ts'
 import { createPostgresPhysical } from '../../src/drivers/postgres-physical/driver.ts'
 import { describeLiveCluster } from '../../src/drivers/postgres-physical/data-directory.ts'

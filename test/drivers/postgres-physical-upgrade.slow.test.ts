@@ -13,7 +13,7 @@ import {
   createAccessibleTempDir,
 } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { InPlaceRestore } from '../../src/drivers/driver.ts'
+import type { InPlaceRestore } from '../../src/drivers/legacy.ts'
 import { createPostgresPhysical, type PhysicalDriver } from '../../src/drivers/postgres-physical/driver.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'

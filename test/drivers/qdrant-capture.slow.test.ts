@@ -5,7 +5,7 @@
 import { truncate, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import type { BackupRequest, SnapshotHandle } from '../../src/drivers/driver.ts'
+import type { BackupRequest, SnapshotHandle } from '../../src/drivers/job.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { leftOn } from '../support/qdrant.ts'

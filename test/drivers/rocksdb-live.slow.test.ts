@@ -2,7 +2,7 @@ import { chown, mkdir, readdir, readFile, rename, rm, stat, writeFile } from 'no
 import { basename, join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
-import type { InPlaceRestore } from '../../src/drivers/driver.ts'
+import type { InPlaceRestore } from '../../src/drivers/legacy.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { holdOpen, ldb, makeStore, type Store } from '../support/rocksdb.ts'

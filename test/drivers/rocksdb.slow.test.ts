@@ -1,7 +1,7 @@
 import { appendFile, chmod, mkdtemp, readdir, readFile, rename, rm, stat, truncate, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import type { RestoredInstance } from '../../src/drivers/driver.ts'
+import type { RestoredInstance } from '../../src/drivers/job.ts'
 import { digestOfFile } from '../../src/drivers/kit/digest.ts'
 import { describeDriver, type DriverHarness } from '../conformance/driver.ts'
 import { makeStore } from '../support/rocksdb.ts'

@@ -4,7 +4,7 @@ import { createBackupActivities } from '../../activities/backup/backup.ts'
 import type { Services } from '../../activities/runtime/services.ts'
 import type { Config } from '../../src/config/schema.ts'
 import { abort, approve, attestFenced, pause, resume, retryStep, type RunView, skipStep, viewQuery } from '../../src/contract/messages.ts'
-import type { SourceDriver } from '../../src/drivers/driver.ts'
+import { fromLegacy, type SourceDriver } from '../../src/drivers/legacy.ts'
 import { until } from '../../src/process/wait.ts'
 import { createMemoryStore } from '../../src/repository/stores/memory.ts'
 import { catalogOn, putArtifact } from '../support/catalog.ts'
@@ -84,7 +84,7 @@ function manyTables(): Fakes {
     config: config as unknown as Config,
     store: async () => store,
     catalog: async () => catalog,
-    driver: async () => driver as SourceDriver,
+    driver: async () => fromLegacy(driver as SourceDriver),
     limits: () => ({}),
   } as Partial<Services>
   return { ...sourceFakes(prunes), ...createBackupActivities(services as Services) }

@@ -3,7 +3,7 @@ import { QdrantClient } from '@qdrant/js-client-rest'
 import { type QdrantSourceConfig, qdrantSource } from '../../src/drivers/qdrant/config.ts'
 import { createDriver } from '../../src/drivers/qdrant/driver.ts'
 import { canonicalJson, normalizePoint } from '../../src/drivers/qdrant/points.ts'
-import type { SourceDriver } from '../../src/drivers/driver.ts'
+import type { SourceDriver } from '../../src/drivers/legacy.ts'
 
 export const clientOf = (url: string, apiKey?: string): QdrantClient =>
   new QdrantClient({ url, checkCompatibility: false, ...(apiKey && { headers: { 'api-key': apiKey } }) })

@@ -5,7 +5,7 @@ import { basename, dirname, join } from 'node:path'
 import { createDriver } from '../../src/drivers/raft-cluster/driver.ts'
 import { waitForLeader } from '../../src/drivers/raft-cluster/client.ts'
 import { raftClusterSource, type RaftClusterConfig } from '../../src/drivers/raft-cluster/config.ts'
-import type { SourceDriver } from '../../src/drivers/driver.ts'
+import type { SourceDriver } from '../../src/drivers/legacy.ts'
 import { run } from '../../src/process/run.ts'
 import { NEUMANN_BIN, type Neumann, type NeumannNode, type NeumannOptions, startNeumann } from './stand-ins/neumann/start.ts'
 

@@ -4,7 +4,7 @@ import { Redis } from 'ioredis'
 import { findProgram } from '../../scripts/toolbox/find.ts'
 import { redisSource, type RedisSourceConfig } from '../../src/drivers/redis/config.ts'
 import { createDriver } from '../../src/drivers/redis/driver.ts'
-import type { SourceDriver } from '../../src/drivers/driver.ts'
+import type { SourceDriver } from '../../src/drivers/legacy.ts'
 
 export const REDIS_PROGRAMS = () => ({
   server: findProgram('redis-server'),

@@ -6,7 +6,8 @@ import type { Client } from '@temporalio/client'
 import { openTemporalSample, type TemporalSample } from '../../scripts/sources/temporal.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { requireManifestPart } from '../../src/drivers/kit/manifest.ts'
-import type { ArtifactSource, SourceDriver } from '../../src/drivers/driver.ts'
+import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import {
   type BundleIndexLine,
   type BundleLimits,

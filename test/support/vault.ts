@@ -2,7 +2,7 @@
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import type { Server } from '../../scripts/toolbox/server.ts'
 import { startVault } from '../../scripts/toolbox/vault.ts'
-import type { SourceDriver } from '../../src/drivers/driver.ts'
+import type { SourceDriver } from '../../src/drivers/legacy.ts'
 import { type VaultSourceConfig, vaultSource } from '../../src/drivers/vault/config.ts'
 import { createDriver } from '../../src/drivers/vault/driver.ts'
 import { until } from '../../src/process/wait.ts'

@@ -3,7 +3,7 @@ import { Context } from '@temporalio/activity'
 import { expect, it } from 'vitest'
 import { createRestoreActivities } from '../../activities/restore/restore.ts'
 import type { Services } from '../../activities/runtime/services.ts'
-import type { InPlaceCommitContext } from '../../src/drivers/driver.ts'
+import type { InPlaceCommitContext } from '../../src/drivers/legacy.ts'
 import { inActivity } from '../support/activity.ts'
 
 const live = {

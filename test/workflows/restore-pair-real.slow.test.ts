@@ -131,7 +131,7 @@ const destroySiteData = async (site: PairSite) => {
 }
 
 it('refuses to restore while only the standby has data, and restores both sites once both are lost', async () => {
-  await source.services.driver('shop').then((driver) => driver.switchWal?.())
+  await source.services.driver('shop').then((driver) => driver.pointInTime?.switchWal?.())
   await destroySiteData(east)
   const refusal = await restoreInPlace({ to: 'latest', confirm: `east:${east.config.dataDir}:absent` }).catch((error: unknown) =>
     formatErrorChain(error),

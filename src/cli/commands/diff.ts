@@ -8,7 +8,8 @@ import { errors } from '../../core/errors.ts'
 import type { FileChange, PointDifference } from '../../core/manifest-diff.ts'
 import { type PointSelection, selectDefaultPoint } from '../../core/select-point.ts'
 import { formatChangeLines } from '../../drivers/kit/confirm.ts'
-import type { RestoreDiff, DriverRestoreOptions } from '../../drivers/driver.ts'
+import type { RestoreDiff } from '../../drivers/driver.ts'
+import type { DriverRestoreOptions } from '../../drivers/job.ts'
 import { createArtifactSource } from '../../repository/stream/artifact-source.ts'
 import { diffRecoveryPoints, readWithReplicaFallback } from '../../status/points.ts'
 import { collectRepeated, type CommandContext, withServices } from '../context.ts'
@@ -56,7 +57,7 @@ async function previewRestore(
   return withServices(context, async (services, config) => {
     getSourceConfig(config, source)
     const driver = await services.driver(source)
-    if (!driver.diff)
+    if (!driver.inPlace?.diff)
       throw errors.inputInvalid(`Cannot compare ${source} with the live data: its driver ${driver.kind} does not support it`, {
         object: source,
         next: `restore to a new instance and compare there: holdfast restore ${source}`,
@@ -77,7 +78,7 @@ async function previewRestore(
           headersOf: place.catalog.headers(),
           signal,
         })
-        const found = await driver.diff?.(manifest, choice, { context: { signal, onProgress: () => {} }, source: artifacts })
+        const found = await driver.inPlace?.diff?.({ context: { signal, onProgress: () => {} }, manifest, artifacts, options: choice })
         return { ...(found as RestoreDiff), id: manifest.id }
       })
       const warnings = [...(chosen?.warnings ?? []), ...compared.warnings]

@@ -4,7 +4,8 @@ import { dirname, join, relative, resolve } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import type { ArtifactSource, Progress } from '../../drivers/driver.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import type { Progress } from '../../core/progress.ts'
 import { findSplitArchive, assembleArchive } from '../../drivers/postgres-logical/dump/split-archive.ts'
 
 export interface OfflineTarget {

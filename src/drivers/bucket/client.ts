@@ -8,7 +8,8 @@ import { ERRORS, HoldfastError } from '../../core/errors.ts'
 import { watchRequest } from '../../process/watchdog.ts'
 import { createS3Client, toS3StoreError } from '../../repository/stores/s3-client.ts'
 import { type BackoffFactory, createBackoffFactory } from '../../repository/stores/backoff.ts'
-import type { DriverContext, DriverDependencies } from '../driver.ts'
+import type { DriverDependencies } from '../legacy.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import type { BucketSourceConfig } from './config.ts'
 
 /** The settings for accessing a bucket, and the resolver for their secrets. */

@@ -8,7 +8,9 @@ import { isDeepStrictEqual } from 'node:util'
 import { createOmissions, type OmissionCollector, VANISHED } from '../../core/omissions.ts'
 import { parseSizeBytes } from '../../core/format.ts'
 import { errors, HoldfastError } from '../../core/errors.ts'
-import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
+import type { BackupOutput, BackupRequest } from '../job.ts'
+import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { mapOrdered } from '../kit/map-ordered.ts'
 import {
   type BucketObjectInfo,

@@ -5,7 +5,8 @@
 import { parseSizeBytes } from '../../core/format.ts'
 import { errors } from '../../core/errors.ts'
 import type { Inventory, Manifest } from '../../core/records.ts'
-import type { DriverContext, PreflightResult } from '../driver.ts'
+import type { PreflightResult } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { type BucketAccess, type BucketClient, getVersioningStatus, isSameStore, withBucket } from './client.ts'
 import type { ObjectSource } from './object-source.ts'
 import {

@@ -3,7 +3,8 @@
  * prefix.
  */
 import { errors } from '../../core/errors.ts'
-import type { DriverContext, DriverRestoreOptions } from '../driver.ts'
+import type { DriverRestoreOptions } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { type BucketAccess, withBucket } from './client.ts'
 import type { ObjectIndexEntry } from './object-index.ts'
 import { listObjects } from './listing.ts'

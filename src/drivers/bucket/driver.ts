@@ -1,7 +1,7 @@
 /** The driver for S3-compatible buckets. A recovery point has an index of all keys, and stores only the objects that its base lacks. */
 import { removeMarkedDir } from '../kit/scratch-dir.ts'
 import { rejectPointInTimeTarget } from '../kit/manifest.ts'
-import type { DriverDependencies, SourceDriver } from '../driver.ts'
+import type { DriverDependencies, SourceDriver } from '../legacy.ts'
 import { backUpBucket } from './backup.ts'
 import type { BucketAccess } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'

@@ -11,17 +11,13 @@ import { DeleteObjectCommand } from '@aws-sdk/client-s3'
 import { parseSizeBytes } from '../../core/format.ts'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import { type ConfirmationPrompt, requireConfirmed } from '../kit/confirm.ts'
+import { requireConfirmed } from '../kit/confirm.ts'
+import type { LiveTarget } from '../driver.ts'
 import { createMarkedDir, removeMarkedDir } from '../kit/scratch-dir.ts'
-import type {
-  DriverContext,
-  DriverRestoreOptions,
-  InPlaceCommitContext,
-  InPlaceCommitResult,
-  InPlaceRestore,
-  PointReadContext,
-  RestoreDiff,
-} from '../driver.ts'
+import type { InPlaceCommitResult, RestoreDiff } from '../driver.ts'
+import type { InPlaceCommitContext, InPlaceRestore, PointReadContext } from '../legacy.ts'
+import type { DriverRestoreOptions } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import {
   type BucketAccess,
   type BucketClient,
@@ -51,11 +47,11 @@ export function createInPlaceRestore(origin: BucketAccess): InPlaceRestore {
     const { origin: target, below } = getConfirmationTarget(origin, choice)
     return withBucket(target, (bucket) => getBucketFingerprint(target, bucket, below))
   }
-  const describeConfirmation = async (choice: DriverRestoreOptions): Promise<ConfirmationPrompt> => {
+  const describeConfirmation = async (choice: DriverRestoreOptions): Promise<LiveTarget> => {
     const { origin: target, below } = getConfirmationTarget(origin, choice)
     return {
       fingerprint: await fingerprint(choice),
-      target: `the live bucket ${target.config.bucket}${below && ` below ${below}`} has`,
+      name: `the live bucket ${target.config.bucket}${below && ` below ${below}`}`,
       meaning: 'this is the bucket to replace',
     }
   }

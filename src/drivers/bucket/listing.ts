@@ -2,7 +2,7 @@
 import type { Readable } from 'node:stream'
 import { GetObjectCommand, ListObjectVersionsCommand, type ListObjectVersionsCommandOutput } from '@aws-sdk/client-s3'
 import { errors } from '../../core/errors.ts'
-import type { DriverContext } from '../driver.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { type BucketClient, decodeKey, type ListedBucketObject, type ListingPage, listPages, unquoteEtag } from './client.ts'
 import { compareKeys } from './object-index.ts'
 import { ignoreMissingObject } from './read-object.ts'

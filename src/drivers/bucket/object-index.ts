@@ -6,7 +6,9 @@ import type { Readable } from 'node:stream'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
-import type { ArtifactSource, BackupRequest, DriverContext } from '../driver.ts'
+import type { BackupRequest } from '../job.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import type { DriverContext } from '../../core/progress.ts'
 
 /** The attributes that the store keeps with an object's data. */
 export interface ObjectAttributes {

@@ -6,7 +6,7 @@ import { buffer } from 'node:stream/consumers'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { ArtifactSource } from '../driver.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
 import { getPacksByName } from './backup.ts'
 import type { ObjectSource, ObjectConsumer } from './object-source.ts'
 import {

@@ -7,7 +7,9 @@ import type { Artifact, Inventory } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import { requireProgram } from '../../process/command.ts'
 import { orCancelled } from '../kit/cancelled.ts'
-import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext, PreflightResult } from '../driver.ts'
+import type { BackupOutput, BackupRequest, PreflightResult } from '../job.ts'
+import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { type CommandRunner, parseCheckOutput, parseCounts } from './runner.ts'
 
 export async function backUpWithCommand(

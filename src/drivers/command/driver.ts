@@ -1,6 +1,6 @@
 /** The driver for custom data stores, whose backup, restore and verification are user-supplied commands. */
 import { rejectPointInTimeTarget } from '../kit/manifest.ts'
-import type { DriverDependencies, SourceDriver } from '../driver.ts'
+import type { DriverDependencies, SourceDriver } from '../legacy.ts'
 import { createCommandRunner } from './runner.ts'
 import { backUpWithCommand, preflight } from './backup.ts'
 import type { CommandSourceConfig } from './config.ts'

@@ -9,7 +9,11 @@ import { ifMissing } from '../../repository/stores/missing-files.ts'
 import { orCancelled } from '../kit/cancelled.ts'
 import { requireConfirmed } from '../kit/confirm.ts'
 import { createMarkedDir, removeMarkedDir } from '../kit/scratch-dir.ts'
-import type { ArtifactSource, DriverContext, InPlaceCommitContext, InPlaceCommitResult, InPlaceRestore, RestoreOutput } from '../driver.ts'
+import type { InPlaceCommitResult } from '../driver.ts'
+import type { InPlaceCommitContext, InPlaceRestore } from '../legacy.ts'
+import type { RestoreOutput } from '../job.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import type { CommandRunner, CommandVariables } from './runner.ts'
 import { verify } from './verify.ts'
 
@@ -135,8 +139,12 @@ async function getStoreFingerprint(runner: CommandRunner): Promise<string> {
 }
 
 async function requireConfirmedStore(runner: CommandRunner, manifest: Manifest, confirm: string): Promise<void> {
-  const target = `the live store of ${runner.source} has`
-  requireConfirmed(manifest, confirm, { fingerprint: await getStoreFingerprint(runner), target, meaning: 'this is the store to replace' })
+  const target = `the live store of ${runner.source}`
+  requireConfirmed(manifest, confirm, {
+    fingerprint: await getStoreFingerprint(runner),
+    name: target,
+    meaning: 'this is the store to replace',
+  })
 }
 
 /** Restores over the live store and verifies the result. A retry runs the `restore` command again, so that command must be idempotent. */

@@ -4,7 +4,7 @@ import { errors, HoldfastError } from '../../core/errors.ts'
 import type { VerificationCheck } from '../../core/records.ts'
 import type { Command } from '../../process/command.ts'
 import { run, type RunResult } from '../../process/run.ts'
-import type { DriverDependencies } from '../driver.ts'
+import type { DriverDependencies } from '../legacy.ts'
 import type { CommandSourceConfig } from './config.ts'
 
 export type CommandStep = keyof CommandSourceConfig['commands']

@@ -1,7 +1,8 @@
 /** Verifies restored data of a `command` source with the recorded counts, the `verify` command and the user-defined checks. */
 import { messageOf } from '../../core/errors.ts'
 import type { VerificationCheck, Manifest } from '../../core/records.ts'
-import type { DriverContext, UserDefinedCheck } from '../driver.ts'
+import type { UserDefinedCheck } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { type CommandRunner, type CommandStep, type CommandVariables, parseCounts, parseTapOutput } from './runner.ts'
 
 export interface CommandVerifyOptions {

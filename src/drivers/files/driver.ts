@@ -1,6 +1,6 @@
 /** The driver for files and configuration. It stores a directory as a tar archive with an index, and verifies restores file by file. */
 import { rejectPointInTimeTarget } from '../kit/manifest.ts'
-import type { DriverDependencies, SourceDriver } from '../driver.ts'
+import type { DriverDependencies, SourceDriver } from '../legacy.ts'
 import { backUpFiles } from './backup.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { createInPlaceRestore, diffFiles } from './in-place.ts'

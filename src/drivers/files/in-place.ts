@@ -2,7 +2,9 @@
 import { dirname } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { RestoreDiff, InPlaceRestore, PointReadContext, DriverRestoreOptions } from '../driver.ts'
+import type { RestoreDiff } from '../driver.ts'
+import type { InPlaceRestore, PointReadContext } from '../legacy.ts'
+import type { DriverRestoreOptions } from '../job.ts'
 import {
   getDirectoryFingerprint,
   inspectDestination,

@@ -1,7 +1,8 @@
 /** Read-only checks before a backup of files: GNU tar, the selected files, GPG keys and the git repository. */
 import { errors, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
-import type { DriverContext, PreflightResult } from '../driver.ts'
+import type { PreflightResult } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { findGitRepository } from './git.ts'
 import { listKeyCommand } from './gpg.ts'

@@ -4,7 +4,9 @@ import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { orCancelled } from '../kit/cancelled.ts'
-import type { ArtifactSource, DriverContext, RestoreOutput, DriverRestoreOptions } from '../driver.ts'
+import type { RestoreOutput, DriverRestoreOptions } from '../job.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import type { FilesSourceConfig } from './config.ts'
 import {
   getDirectoryFingerprint,

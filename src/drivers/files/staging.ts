@@ -14,7 +14,8 @@ import { renameDurably, syncFolder, writeDurably, writeSynced } from '../../repo
 import { ifMissing } from '../../repository/stores/missing-files.ts'
 import { orCancelled } from '../kit/cancelled.ts'
 import { confirmMismatch, formatChangeLines } from '../kit/confirm.ts'
-import type { DriverRestoreOptions, RestoreDiff } from '../driver.ts'
+import type { RestoreDiff } from '../driver.ts'
+import type { DriverRestoreOptions } from '../job.ts'
 import { getRecordedCounts } from './backup.ts'
 import type { TreeEntry } from './tree-index.ts'
 import {
@@ -245,8 +246,8 @@ export async function requireConfirmedDirectory(
 ): Promise<void> {
   const fingerprint = getDirectoryFingerprint(destination)
   if (confirm === fingerprint) return
-  const target = `the live folder ${destination.root} has`
-  const refusal = confirmMismatch(manifest, confirm, { fingerprint, target, meaning: 'this is the folder to replace' })
+  const target = `the live folder ${destination.root}`
+  const refusal = confirmMismatch(manifest, confirm, { fingerprint, name: target, meaning: 'this is the folder to replace' })
   if (!getDiff) throw refusal
   const difference = await getDiff().catch(messageOf)
   const summary =

@@ -4,16 +4,7 @@ import { errors, HoldfastError } from '../../core/errors.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
 import { formatInPlaceCommand } from '../../core/shell.ts'
-import type { RestoreDiff } from '../driver.ts'
-
-/** The fingerprint that the operator must confirm, and the phrases for the error message. */
-export interface ConfirmationPrompt {
-  fingerprint: string
-  /** The phrase that precedes "the fingerprint", such as `the live server x has`. */
-  target: string
-  /** The statement that the operator confirms, such as `this is the server to restore over`. */
-  meaning: string
-}
+import type { LiveTarget, RestoreDiff } from '../driver.ts'
 
 /**
  * Returns a CONFIRM_MISMATCH error with the command that confirms the restore. The workflow adds the other restore options to that command.
@@ -21,11 +12,11 @@ export interface ConfirmationPrompt {
 export function confirmMismatch(
   { source, id, createdAt }: Manifest,
   confirm: string,
-  { fingerprint, target, meaning }: ConfirmationPrompt,
+  { fingerprint, name, meaning }: LiveTarget,
 ): HoldfastError {
   const why = confirm ? `The confirmation ${confirm} is wrong` : 'Nothing was changed yet. This restore in place needs a confirmation'
   const age = `The recovery point ${id} is ${formatDuration((Date.now() - Date.parse(createdAt)) / 1000)} old`
-  return errors.confirmMismatch(`${why}: ${target} the fingerprint ${fingerprint}. ${age}`, {
+  return errors.confirmMismatch(`${why}: ${name} has the fingerprint ${fingerprint}. ${age}`, {
     object: fingerprint,
     next: `if ${meaning}: ${formatInPlaceCommand({ source, recoveryPoint: id, confirm: fingerprint })}`,
     details: { fingerprint, confirms: { recoveryPoint: id, meaning } },
@@ -37,8 +28,8 @@ export function confirmMismatch(
  *
  * @throws CONFIRM_MISMATCH if `confirm` is not the expected fingerprint.
  */
-export function requireConfirmed(manifest: Manifest, confirm: string, prompt: ConfirmationPrompt): void {
-  if (confirm !== prompt.fingerprint) throw confirmMismatch(manifest, confirm, prompt)
+export function requireConfirmed(manifest: Manifest, confirm: string, target: LiveTarget): void {
+  if (confirm !== target.fingerprint) throw confirmMismatch(manifest, confirm, target)
 }
 
 /** Appends the omissions of the recovery point to a request for confirmation, one per line. Returns any other error unchanged. */

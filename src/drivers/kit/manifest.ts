@@ -1,7 +1,8 @@
 /** Helpers for drivers that read a recovery point: its parts, its inventory totals, and the targets that it supports. */
 import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
-import type { ArtifactSource, ReplayStopTarget } from '../driver.ts'
+import type { ReplayStopTarget } from '../job.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
 
 /**
  * Returns the artifact with this part name.

@@ -9,7 +9,7 @@ import { join, resolve } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
 import { resolveRunAsUser } from '../../process/launch.ts'
 import { run } from '../../process/run.ts'
-import { ifMissing } from '../../repository/stores/missing-files.ts'
+import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
 
 const MARKER_FILE = '.holdfast-scratch'
 
@@ -27,6 +27,11 @@ export async function createMarkedDir(dir: string, osUser?: string): Promise<voi
   await writeFile(join(dir, MARKER_FILE), 'Holdfast created this folder for a restore, and deletes it with everything in it.\n')
   const user = resolveRunAsUser(osUser)
   if (user) await chown(dir, user.uid, user.gid)
+}
+
+/** Creates a marked scratch directory if it is missing, and keeps the contents of an existing one. */
+export async function ensureMarkedDir(dir: string): Promise<void> {
+  if (!(await pathExists(join(dir, MARKER_FILE)))) await createMarkedDir(dir)
 }
 
 /**

@@ -2,7 +2,7 @@
 import { blake3 } from '@napi-rs/blake-hash'
 import { errors } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
-import type { ArtifactSource } from '../driver.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
 import type { ConsumerInfo, StreamConfig, StreamInfo, StreamState } from './client.ts'
 import type { SequenceRange } from './inventory.ts'
 

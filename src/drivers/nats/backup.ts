@@ -4,7 +4,9 @@ import { errors } from '../../core/errors.ts'
 import { parseSizeBytes } from '../../core/format.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { sumFacts } from '../kit/manifest.ts'
-import type { ArtifactSink, BackupOutput as CapturedPoint, DriverContext } from '../driver.ts'
+import type { BackupOutput as CapturedPoint } from '../job.ts'
+import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import {
   type ConsumerInfo,
   EXACT_SNAPSHOTS_VERSION,

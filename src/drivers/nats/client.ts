@@ -17,7 +17,7 @@ import {
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
-import type { DriverDependencies } from '../driver.ts'
+import type { DriverDependencies } from '../legacy.ts'
 import type { NatsSourceConfig } from './config.ts'
 
 export interface JetStream {

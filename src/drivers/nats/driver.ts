@@ -1,7 +1,7 @@
 /** Driver for NATS JetStream, which uses native snapshots to back up streams, consumers, key-value buckets and object buckets. */
 import { errors } from '../../core/errors.ts'
 import { rejectPointInTimeTarget } from '../kit/manifest.ts'
-import type { DriverDependencies, SourceDriver } from '../driver.ts'
+import type { DriverDependencies, SourceDriver } from '../legacy.ts'
 import { backupStreams } from './backup.ts'
 import type { NatsSourceConfig } from './config.ts'
 import { createInPlaceRestore } from './in-place.ts'

@@ -5,7 +5,8 @@ import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { requireConfirmed } from '../kit/confirm.ts'
-import type { InPlaceRestore, DriverRestoreOptions } from '../driver.ts'
+import type { InPlaceRestore } from '../legacy.ts'
+import type { DriverRestoreOptions } from '../job.ts'
 import type { NatsSourceConfig } from './config.ts'
 import { digestJson } from './inventory.ts'
 import { getClusterName, type JetStream, listStreams, type NatsEndpoint, type StreamInfo, withJetStream } from './client.ts'
@@ -94,8 +95,8 @@ async function requireConfirmedStreams({ config, js, manifest, confirm }: Omit<P
   const fingerprint = await computeFingerprint(config, js)
   // A partial restore changes the fingerprint. In that case, accept the confirmation stored in the journal.
   if (confirm !== '' && (await readJournal(js, manifest))?.confirm === confirm) return
-  const target = 'the live streams have'
-  requireConfirmed(manifest, confirm, { fingerprint, target, meaning: 'these are the streams to replace' })
+  const target = 'the set of live streams'
+  requireConfirmed(manifest, confirm, { fingerprint, name: target, meaning: 'these are the streams to replace' })
 }
 
 function requireMode({ mode }: DriverRestoreOptions, names: readonly string[], live: readonly StreamInfo[]): void {

@@ -1,6 +1,7 @@
 /** Read-only checks that a NATS backup can succeed. */
 import { errors, messageOf } from '../../core/errors.ts'
-import type { DriverContext, PreflightResult } from '../driver.ts'
+import type { PreflightResult } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import {
   EXACT_SNAPSHOTS_VERSION,
   getStreamServerVersion,

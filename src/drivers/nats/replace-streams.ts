@@ -11,7 +11,8 @@ import { join } from 'node:path'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { createMarkedDir, removeMarkedDir } from '../kit/scratch-dir.ts'
-import type { InPlaceCommitContext, InPlaceCommitResult } from '../driver.ts'
+import type { InPlaceCommitResult } from '../driver.ts'
+import type { InPlaceCommitContext } from '../legacy.ts'
 import { digestJson } from './inventory.ts'
 import {
   API_ERRORS,

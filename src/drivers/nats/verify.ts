@@ -3,7 +3,8 @@ import { readFile } from 'node:fs/promises'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
 import { until } from '../../process/wait.ts'
-import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
+import type { RestoredInstance, UserDefinedCheck } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import type { NatsSourceConfig } from './config.ts'
 import {
   averageMessageBytes,

@@ -1,6 +1,6 @@
 /** Read-only checks of a cluster before a backup with pg_basebackup. */
 import { parseDurationSeconds } from '../../core/format.ts'
-import type { PreflightResult } from '../driver.ts'
+import type { PreflightResult } from '../job.ts'
 import { checkClusterExtensions, checkCollations } from '../../postgres/preflight.ts'
 import { type Client, withClient } from '../../postgres/client.ts'
 import { parseMajorVersion } from '../../postgres/programs.ts'

@@ -7,7 +7,7 @@ import { parseDurationSeconds } from '../../core/format.ts'
 import type { Manifest } from '../../core/records.ts'
 import { parseSegmentName } from '../../core/wal.ts'
 import { parseWalName } from '../../repository/wal/layout.ts'
-import type { LogRetentionRequest, LogRetentionPlan } from '../driver.ts'
+import type { LogRetentionRequest, LogRetentionPlan } from '../capabilities.ts'
 import { getPhysicalBackup } from '../postgres-physical/pitr-plan.ts'
 import type { BasebackupConfig } from './config.ts'
 

@@ -1,7 +1,9 @@
 /** Backs up an event store from one exported snapshot: a logical dump, plus SQL scripts of the event log, the watermarks and each lens. */
 import { messageOf } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
-import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
+import type { BackupOutput, BackupRequest } from '../job.ts'
+import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { type BackupHooks, backUpDatabase as captureLogical } from '../postgres-logical/backup.ts'
 import { withTablesOnly } from '../../postgres/session.ts'
 import type { DumpPart } from '../postgres-logical/dump/pg-dump.ts'

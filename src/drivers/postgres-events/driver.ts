@@ -1,5 +1,5 @@
 /** Driver for an event store on PostgreSQL. It restores the whole store, the store up to an event number, or individual lenses. */
-import type { BackupImporter, DriverDependencies, SourceDriver } from '../driver.ts'
+import type { BackupImporter, DriverDependencies, SourceDriver } from '../legacy.ts'
 import { destroyInstance } from '../../postgres/instance.ts'
 import { markWalPosition } from '../../postgres/restore-point.ts'
 import { createDumpImporter } from '../postgres-logical/import.ts'

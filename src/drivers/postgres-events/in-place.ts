@@ -1,7 +1,9 @@
 /** Restores an event store in place: the whole database through a staging database, optionally up to an event, or individual lenses. */
 import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { DriverRestoreOptions, InPlaceCommitContext, InPlaceCommitResult, InPlaceRestore } from '../driver.ts'
+import type { InPlaceCommitResult } from '../driver.ts'
+import type { InPlaceCommitContext, InPlaceRestore } from '../legacy.ts'
+import type { DriverRestoreOptions } from '../job.ts'
 import { withClient } from '../../postgres/client.ts'
 import { createLogicalInPlaceRestore, requireConfirmedDatabase } from '../postgres-logical/in-place.ts'
 import { resolveLoadPrograms } from '../postgres-logical/programs.ts'

@@ -1,5 +1,6 @@
 /** Read-only checks that an event store can be backed up and matches its configuration. */
-import type { DriverContext, PreflightResult } from '../driver.ts'
+import type { PreflightResult } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { type Client, withClient } from '../../postgres/client.ts'
 import { preflightDatabase as preflightLogical } from '../postgres-logical/preflight.ts'
 import { type EventsSourceConfig, toLogicalConfig, type ResolvedEventsConfig } from './config.ts'

@@ -1,7 +1,9 @@
 /** Restores an event store to a new instance, and rewinds a restored store to a given event number. */
 import { errors, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { ArtifactSource, DriverContext, RestoreOutput, DriverRestoreOptions, ReplayStopTarget } from '../driver.ts'
+import type { RestoreOutput, DriverRestoreOptions, ReplayStopTarget } from '../job.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { type Client, withClient } from '../../postgres/client.ts'
 import { destroyInstance } from '../../postgres/instance.ts'
 import { listRelations } from '../../postgres/relations.ts'

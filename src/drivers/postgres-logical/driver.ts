@@ -1,7 +1,7 @@
 /** Driver that backs up a PostgreSQL database with pg_dump from one snapshot, and verifies a restore table by table. */
 import { rejectPointInTimeTarget } from '../kit/manifest.ts'
 import type { LogicalSourceConfig } from './config.ts'
-import type { DriverDependencies, SourceDriver } from '../driver.ts'
+import type { DriverDependencies, SourceDriver } from '../legacy.ts'
 import { destroyInstance } from '../../postgres/instance.ts'
 import { markWalPosition } from '../../postgres/restore-point.ts'
 import { createDumpImporter } from './import.ts'

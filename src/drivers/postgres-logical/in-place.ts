@@ -9,7 +9,11 @@ import { formatKeyTimestamp } from '../../core/ids.ts'
 import type { Manifest } from '../../core/records.ts'
 import { orCancelled } from '../kit/cancelled.ts'
 import { keepDirAlive, removeAbandonedDirs } from '../kit/scratch-dir.ts'
-import type { ArtifactSource, DriverContext, InPlaceRestore, DriverRestoreOptions, InPlaceCommitResult } from '../driver.ts'
+import type { InPlaceCommitResult } from '../driver.ts'
+import type { InPlaceRestore } from '../legacy.ts'
+import type { DriverRestoreOptions } from '../job.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { type Client, describeConnection, withClient, withDatabase } from '../../postgres/client.ts'
 import { quoteIdentifier, appendIdentifierSuffix } from '../../postgres/sql.ts'
 import { readRecordedSource } from './database-info.ts'
@@ -88,11 +92,11 @@ export async function requireConfirmedDatabase(
   confirm: string,
   { isWhole = true } = {},
 ): Promise<void> {
-  const target = `the live database ${describeConnection(connection)} has`
+  const target = `the live database ${describeConnection(connection)}`
   const effects = isWhole ? ['it loses all writes since the backup', ...(await withClient(connection, {}, describeReplicationEffects))] : []
   if (isWhole && hasCron(manifest)) effects.push('pg_cron is left out, so its jobs stop until you restore them')
   const meaning = `this is the database to replace${effects.length > 0 ? ` (${effects.join('; ')})` : ''}`
-  requireConfirmed(manifest, confirm, { fingerprint: await readDatabaseFingerprint(connection), target, meaning })
+  requireConfirmed(manifest, confirm, { fingerprint: await readDatabaseFingerprint(connection), name: target, meaning })
 }
 
 /** Rejects partial backups, because replacing the database with one would lose all other data. */

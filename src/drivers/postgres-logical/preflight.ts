@@ -1,7 +1,8 @@
 /** Read-only checks that a source can be dumped, and that the dump can be restored in full. */
 import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
-import type { DriverContext, PreflightResult } from '../driver.ts'
+import type { PreflightResult } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { checkCollations, checkExtensions } from '../../postgres/preflight.ts'
 import { type Client, withClient } from '../../postgres/client.ts'
 import { parseMajorVersion, parseMinorVersion, readProgramVersion } from '../../postgres/programs.ts'

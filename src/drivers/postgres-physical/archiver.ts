@@ -1,7 +1,8 @@
 /** Checks that a cluster archives its WAL, and forces a WAL switch to bring the archive up to date. */
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
-import type { DriverContext, HealthCheckResult, SourcePreflightCheck } from '../driver.ts'
+import type { HealthCheckResult, SourcePreflightCheck } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { type Client, withClient } from '../../postgres/client.ts'
 import type { WalArchive } from './engine.ts'
 

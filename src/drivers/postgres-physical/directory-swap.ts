@@ -10,7 +10,7 @@ import type { Manifest } from '../../core/records.ts'
 import { processesIn } from '../../process/find-processes.ts'
 import { renameDurably } from '../../repository/stores/durable-files.ts'
 import { unlinkShortPath } from '../kit/scratch-dir.ts'
-import type { DriverContext } from '../driver.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import {
   isNonEmptyDirectory,
   type LiveCluster,

@@ -5,15 +5,11 @@ import type { PhysicalSourceConfig } from './config.ts'
 import { errors } from '../../core/errors.ts'
 import type { PitrChoice, RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { VerificationCheck, Manifest } from '../../core/records.ts'
-import type {
-  WalRetentionRequest,
-  ArtifactSource,
-  DriverContext,
-  RestoreOutput,
-  ReplayStopTarget,
-  DriverDependencies,
-  SourceDriver,
-} from '../driver.ts'
+import type { DriverDependencies, SourceDriver } from '../legacy.ts'
+import type { WalRetentionRequest } from '../capabilities.ts'
+import type { RestoreOutput, ReplayStopTarget } from '../job.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { parseConnection } from '../../postgres/client.ts'
 import { destroyInstance } from '../../postgres/instance.ts'
 import { markWalPosition } from '../../postgres/restore-point.ts'

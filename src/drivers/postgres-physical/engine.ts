@@ -5,7 +5,7 @@
  * on request.
  */
 import type { WalArchiveListing } from '../../core/wal.ts'
-import type { Progress } from '../driver.ts'
+import type { Progress } from '../../core/progress.ts'
 
 export type BackupType = 'full' | 'incremental' | 'differential'
 

@@ -12,14 +12,11 @@ import { quoteShellArg } from '../../core/shell.ts'
 import { parseLsn, segmentName, segmentNumberAt } from '../../core/wal.ts'
 import { writeDurably } from '../../repository/stores/durable-files.ts'
 import { requireConfirmed } from '../kit/confirm.ts'
-import type {
-  ArtifactSource,
-  DriverContext,
-  InPlaceRestore,
-  DriverRestoreOptions,
-  InPlaceCommitResult,
-  UserDefinedCheck,
-} from '../driver.ts'
+import type { InPlaceCommitResult } from '../driver.ts'
+import type { InPlaceRestore } from '../legacy.ts'
+import type { DriverRestoreOptions, UserDefinedCheck } from '../job.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { listCollationWarnings } from '../../postgres/preflight.ts'
 import { withClient } from '../../postgres/client.ts'
 import { destroyInstance, stopInstance } from '../../postgres/instance.ts'
@@ -99,7 +96,7 @@ async function requireConfirmedCluster(cluster: LiveCluster, manifest: Manifest,
   const effects = absent || confirm === fingerprint ? [] : await describeReplicationEffects(cluster.dataDir, cluster.connection)
   requireConfirmed(manifest, confirm, {
     fingerprint,
-    target: absent ? `the place of the cluster, where none is yet, has` : `the cluster in ${cluster.dataDir} has`,
+    name: absent ? `the empty location of the cluster` : `the cluster in ${cluster.dataDir}`,
     meaning: absent
       ? 'this is where it belongs'
       : `this is the cluster to replace (${['it loses all writes after the restored moment', ...effects].join('; ')})`,

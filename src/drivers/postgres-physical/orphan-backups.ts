@@ -5,7 +5,7 @@
  */
 import { HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
-import type { DriverContext } from '../driver.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import type { BackupType, EngineBackup, PhysicalEngine } from './engine.ts'
 
 /** How long to wait for the pgBackRest process of a killed attempt. Shorter than the timeout of the clean-up activity. */

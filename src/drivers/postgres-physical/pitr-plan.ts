@@ -3,7 +3,7 @@ import { errors } from '../../core/errors.ts'
 import { choosePitrBase, computePitrWindows, type PitrBase, type PitrChoice, type RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { EngineBackupReference, Manifest } from '../../core/records.ts'
 import { parseSegmentTimeline, type WalArchiveListing } from '../../core/wal.ts'
-import type { ReplayStopTarget } from '../driver.ts'
+import type { ReplayStopTarget } from '../job.ts'
 import type { EngineBackup, PhysicalEngine } from './engine.ts'
 
 /** A physical backup as recorded in a manifest, whether its files are in pgBackRest or in the recovery point. */

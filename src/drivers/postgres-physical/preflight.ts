@@ -1,7 +1,7 @@
 /** Read-only checks of a cluster before a physical backup. */
 import { parseDurationSeconds } from '../../core/format.ts'
 import type { PhysicalSourceConfig } from './config.ts'
-import type { PreflightResult } from '../driver.ts'
+import type { PreflightResult } from '../job.ts'
 import { checkClusterExtensions, checkCollations } from '../../postgres/preflight.ts'
 import { type Client, withClient } from '../../postgres/client.ts'
 import { checkArchiveHealth, readArchiveHealth } from './archiver.ts'

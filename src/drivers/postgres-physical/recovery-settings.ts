@@ -6,7 +6,7 @@ import { chmod, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
-import type { ReplayStopTarget } from '../driver.ts'
+import type { ReplayStopTarget } from '../job.ts'
 import { changeOwner, resolvePostgresUser } from '../../postgres/instance.ts'
 
 /** Where replay stops: at a restore target, or at the end of the backup (`immediate`). */

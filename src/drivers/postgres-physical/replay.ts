@@ -5,7 +5,7 @@
 import { open } from 'node:fs/promises'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
-import type { Progress } from '../driver.ts'
+import type { Progress } from '../../core/progress.ts'
 import { withClient } from '../../postgres/client.ts'
 import { findRunningInstance } from '../../postgres/instance.ts'
 

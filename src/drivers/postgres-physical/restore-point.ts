@@ -7,7 +7,7 @@
 import { setTimeout as delay } from 'node:timers/promises'
 import { messageOf } from '../../core/errors.ts'
 import type { DatabaseContent } from '../../core/records.ts'
-import type { DriverContext } from '../driver.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { type Client, closeSession, connect, withClient } from '../../postgres/client.ts'
 import { measureContent, mergeSequenceReadings, readSequences } from '../../postgres/content.ts'
 import { listRelations } from '../../postgres/relations.ts'

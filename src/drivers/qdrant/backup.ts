@@ -4,7 +4,9 @@ import { createOmissions, type OmissionCollector, VANISHED } from '../../core/om
 import { errors, messageOf } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { sumFacts } from '../kit/manifest.ts'
-import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
+import type { BackupOutput, BackupRequest } from '../job.ts'
+import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import {
   canonicalJson,
   type CollectionContent,

@@ -1,6 +1,6 @@
 /** Driver for Qdrant, which backs up a snapshot of each collection on each node and a portable export of the points. */
 import { rejectPointInTimeTarget } from '../kit/manifest.ts'
-import type { DriverDependencies, SourceDriver } from '../driver.ts'
+import type { DriverDependencies, SourceDriver } from '../legacy.ts'
 import { backupCollections } from './backup.ts'
 import type { QdrantSourceConfig } from './config.ts'
 import { createInPlaceRestore } from './in-place.ts'

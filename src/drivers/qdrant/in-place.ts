@@ -2,8 +2,11 @@
 import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { type ConfirmationPrompt, requireConfirmed } from '../kit/confirm.ts'
-import type { DriverRestoreOptions, InPlaceCommitContext as LiveFilling, InPlaceCommitResult, InPlaceRestore } from '../driver.ts'
+import { requireConfirmed } from '../kit/confirm.ts'
+import type { LiveTarget } from '../driver.ts'
+import type { InPlaceCommitResult } from '../driver.ts'
+import type { InPlaceCommitContext as LiveFilling, InPlaceRestore } from '../legacy.ts'
+import type { DriverRestoreOptions } from '../job.ts'
 import {
   type CollectionPlan,
   decodePlan,
@@ -87,9 +90,9 @@ async function getPeerIds(nodes: QdrantNodes, collections: readonly string[]): P
   return (await Promise.all(nodes.map(ask))).map(String).sort().join('+')
 }
 
-const describeConfirmation = (fingerprint: string): ConfirmationPrompt => ({
+const describeConfirmation = (fingerprint: string): LiveTarget => ({
   fingerprint,
-  target: 'the live server has',
+  name: 'the live server',
   meaning: 'this is the server to restore to',
 })
 

@@ -1,7 +1,7 @@
 /** Defines the artifacts and inventory entries in the manifest of a Qdrant recovery point. */
 import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
-import type { DriverRestoreOptions } from '../driver.ts'
+import type { DriverRestoreOptions } from '../job.ts'
 import type { CollectionAlias, CollectionInfo } from './collections.ts'
 import type { CollectionNote } from './backup-notes.ts'
 import { canonicalJson, type CollectionContent, digestJson } from './points.ts'

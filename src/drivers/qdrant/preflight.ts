@@ -1,5 +1,6 @@
 /** Read-only checks that a Qdrant backup can succeed. */
-import type { DriverContext, PreflightResult } from '../driver.ts'
+import type { PreflightResult } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import {
   type CollectionAlias,
   listUserAliases,

@@ -7,7 +7,9 @@ import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { orCancelled } from '../kit/cancelled.ts'
 import { createMarkedDir, removeMarkedDir } from '../kit/scratch-dir.ts'
-import type { ArtifactSource, DriverContext, DriverRestoreOptions, RestoreOutput } from '../driver.ts'
+import type { DriverRestoreOptions, RestoreOutput } from '../job.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { collectionNames, deleteCollection, deleteSnapshot, getServerVersion, INTERNAL_PREFIX, listSnapshots } from './collections.ts'
 import {
   type CollectionLoadContext,

@@ -3,7 +3,8 @@ import { setTimeout as pause } from 'node:timers/promises'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { parsePointId } from '../../core/ids.ts'
 import { excludedBy, VANISHED } from '../../core/omissions.ts'
-import type { BackupRequest, DriverContext, SnapshotHandle } from '../driver.ts'
+import type { BackupRequest, SnapshotHandle } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import {
   collectionInfo,
   collectionNames,

@@ -1,7 +1,7 @@
 /** Stages a restore in place: plans each collection, restores it under another name on the live server and verifies it. */
 import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { DriverRestoreOptions } from '../driver.ts'
+import type { DriverRestoreOptions } from '../job.ts'
 import {
   changeAliases,
   type CollectionAlias,

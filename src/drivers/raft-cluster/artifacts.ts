@@ -6,7 +6,7 @@ import { errors } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { readPart } from '../kit/manifest.ts'
-import type { ArtifactSource } from '../driver.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
 import { listNodes } from './client.ts'
 import type { RaftClusterConfig } from './config.ts'
 

@@ -15,7 +15,9 @@ import {
   runOnNode,
   shellLine,
 } from './client.ts'
-import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
+import type { BackupOutput, BackupRequest } from '../job.ts'
+import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { getArchiveForBackup } from './wal.ts'
 import {
   CLUSTER_PART,

@@ -7,7 +7,7 @@ import type { Command } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { allowSilence, LOCAL_IO_MS } from '../../process/watchdog.ts'
-import type { DriverDependencies } from '../driver.ts'
+import type { DriverDependencies } from '../legacy.ts'
 import type { NodeConfig, RaftClusterConfig } from './config.ts'
 
 const CALL_MS = 10_000

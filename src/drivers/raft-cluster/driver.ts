@@ -1,6 +1,8 @@
 /** Driver for Raft clusters with an admin API, with hot and cold backups, point-in-time recovery and restore from a single node. */
 import type { Manifest } from '../../core/records.ts'
-import type { BackupDueResult, DriverContext, DriverDependencies, SnapshotRetentionRequest, SourceDriver } from '../driver.ts'
+import type { DriverDependencies, SourceDriver } from '../legacy.ts'
+import type { BackupDueResult, SnapshotRetentionRequest } from '../capabilities.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { uploadBackup } from './backup.ts'
 import { type RaftContext, waitForLeader } from './client.ts'
 import type { RaftClusterConfig } from './config.ts'

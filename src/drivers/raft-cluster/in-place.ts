@@ -9,7 +9,10 @@ import { startChain } from '../../process/chain.ts'
 import { orCancelled } from '../kit/cancelled.ts'
 import { requireConfirmed } from '../kit/confirm.ts'
 import { requireManifestPart } from '../kit/manifest.ts'
-import type { ArtifactSource, DriverContext, InPlaceRestore, DriverRestoreOptions, ReplayStopTarget } from '../driver.ts'
+import type { InPlaceRestore } from '../legacy.ts'
+import type { DriverRestoreOptions, ReplayStopTarget } from '../job.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import {
   buildCommand,
   buildNodeCommand,
@@ -77,8 +80,12 @@ async function computeFingerprint({ config: { nodes, folders, provision: hook } 
 }
 
 async function requireConfirmedCluster(origin: RaftContext, manifest: Manifest, confirm: string): Promise<void> {
-  const target = `the cluster of ${Object.keys(origin.config.nodes).join(', ')} has`
-  requireConfirmed(manifest, confirm, { fingerprint: await computeFingerprint(origin), target, meaning: 'this is the cluster to replace' })
+  const target = `the cluster of ${Object.keys(origin.config.nodes).join(', ')}`
+  requireConfirmed(manifest, confirm, {
+    fingerprint: await computeFingerprint(origin),
+    name: target,
+    meaning: 'this is the cluster to replace',
+  })
 }
 
 /** Requires `service` commands for every node. A node that keeps running would rejoin with its old data. */

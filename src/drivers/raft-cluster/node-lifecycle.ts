@@ -6,7 +6,8 @@ import type { Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import { until, type UntilOptions } from '../../process/wait.ts'
 import { requireManifestPart } from '../kit/manifest.ts'
-import type { ArtifactSource, DriverContext } from '../driver.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import {
   buildCommand,
   buildNodeCommand,

@@ -6,7 +6,7 @@
  */
 import { join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
-import type { DriverContext } from '../driver.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import {
   getShellError,
   listNodes,

@@ -1,7 +1,8 @@
 /** Read-only checks that a Raft cluster backup can succeed. */
 import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
-import type { DriverContext, PreflightResult } from '../driver.ts'
+import type { PreflightResult } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { measureNodeBytes } from './backup.ts'
 import {
   existsOnNode,

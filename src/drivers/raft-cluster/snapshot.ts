@@ -10,7 +10,8 @@ import { z } from 'zod'
 import { parseDurationSeconds } from '../../core/format.ts'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
-import type { BackupRequest, DriverContext, SnapshotHandle } from '../driver.ts'
+import type { BackupRequest, SnapshotHandle } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import {
   callAdminApi,
   getFreeBytes,

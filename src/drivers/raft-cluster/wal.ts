@@ -9,7 +9,9 @@ import { copyLargeFile } from '../../process/watchdog.ts'
 import { type ArchivedWalFile, listWalFiles } from '../../repository/wal/list.ts'
 import { fetchWal, readWalWithFallback } from '../../repository/wal/fetch.ts'
 import { findWalRecord, parseWalName } from '../../repository/wal/layout.ts'
-import type { DriverContext, DriverDependencies, ReplayStopTarget, RestoreOutput } from '../driver.ts'
+import type { DriverDependencies } from '../legacy.ts'
+import type { ReplayStopTarget, RestoreOutput } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import {
   getShellError,
   listNodes,

@@ -12,7 +12,9 @@ import type { Artifact, Inventory } from '../../core/records.ts'
 import { copyLargeFile } from '../../process/watchdog.ts'
 import { orCancelled } from '../kit/cancelled.ts'
 import { sumFacts } from '../kit/manifest.ts'
-import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext, SnapshotHandle } from '../driver.ts'
+import type { BackupOutput, BackupRequest, SnapshotHandle } from '../job.ts'
+import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { ACL_PART, dumpUsers } from './acl.ts'
 import {
   formatAddress,

@@ -252,10 +252,10 @@ export async function requireConfirmedServer(
   address: string,
   { manifest, confirm }: ConfirmedRedisRestore,
 ): Promise<void> {
-  const target = `the live server ${address} has`
+  const target = `the live server ${address}`
   requireConfirmed(manifest, confirm, {
     fingerprint: await computeFingerprint(client, address),
-    target,
+    name: target,
     meaning: 'this is the server to restore over',
   })
 }

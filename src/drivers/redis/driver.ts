@@ -1,6 +1,6 @@
 /** Driver for Redis and FalkorDB, which backs up an RDB file, the ACL users and a Cypher export of each graph. */
 import { rejectPointInTimeTarget } from '../kit/manifest.ts'
-import type { DriverDependencies, SourceDriver } from '../driver.ts'
+import type { DriverDependencies, SourceDriver } from '../legacy.ts'
 import { backupServer, removeSnapshot, createSnapshot } from './backup.ts'
 import type { RedisSourceConfig } from './config.ts'
 import { createInPlaceRestore } from './in-place.ts'

@@ -2,7 +2,11 @@
 import { basename } from 'node:path'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
-import type { ArtifactSource, DriverContext, DriverRestoreOptions, InPlaceCommitResult, InPlaceRestore } from '../driver.ts'
+import type { InPlaceCommitResult } from '../driver.ts'
+import type { InPlaceRestore } from '../legacy.ts'
+import type { DriverRestoreOptions } from '../job.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { setUsers } from './acl.ts'
 import {
   computeFingerprint,

@@ -2,7 +2,8 @@
 import { access, constants } from 'node:fs/promises'
 import { freemem } from 'node:os'
 import { errors } from '../../core/errors.ts'
-import type { DriverContext, PreflightResult } from '../driver.ts'
+import type { PreflightResult } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import {
   checkProgramVersion,
   compareVersions,

@@ -5,7 +5,7 @@ import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { copyLargeFile } from '../../process/watchdog.ts'
-import type { DriverContext } from '../driver.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import type { RedisSourceConfig } from './config.ts'
 import {
   type RedisClient,

@@ -11,7 +11,10 @@ import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest, VerificationCheck } from '../../core/records.ts'
 import { until } from '../../process/wait.ts'
 import { orCancelled } from '../kit/cancelled.ts'
-import type { ArtifactSource, DriverContext, DriverRestoreOptions, InPlaceCommitResult } from '../driver.ts'
+import type { InPlaceCommitResult } from '../driver.ts'
+import type { DriverRestoreOptions } from '../job.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import {
   compareVersions,
   type ConfirmedRedisRestore,

@@ -4,7 +4,7 @@ import { createServer } from 'node:net'
 import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { becomesTrue, until } from '../../process/wait.ts'
-import type { DriverContext } from '../driver.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { readInfo, readSetting, type RedisClient, type RedisEndpoint, withServer } from './client.ts'
 import { withScratch } from './restore.ts'
 

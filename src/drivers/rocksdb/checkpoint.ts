@@ -8,7 +8,8 @@ import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { PointKind } from '../../core/ids.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
-import type { BackupRequest, DriverContext, SnapshotHandle } from '../driver.ts'
+import type { BackupRequest, SnapshotHandle } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 import {
   cloneStoreFiles,

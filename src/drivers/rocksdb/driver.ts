@@ -1,6 +1,6 @@
 /** The RocksDB driver. It backs up checkpoints with deduplication by file content, and verifies a restored store by reading every key. */
 import { rejectPointInTimeTarget } from '../kit/manifest.ts'
-import type { DriverDependencies, SourceDriver } from '../driver.ts'
+import type { DriverDependencies, SourceDriver } from '../legacy.ts'
 import { createImporter } from './import.ts'
 import { backUpCheckpoint } from './backup.ts'
 import { makeCheckpoint, type RocksdbDriverOptions } from './checkpoint.ts'

@@ -10,7 +10,11 @@ import { until } from '../../process/wait.ts'
 import { readJson, removeDurably, renameDurably, writeDurably } from '../../repository/stores/durable-files.ts'
 import { requireConfirmed } from '../kit/confirm.ts'
 import { syncFileSystem } from '../kit/scratch-dir.ts'
-import type { ArtifactSource, DriverContext, DriverRestoreOptions, InPlaceCommitResult, InPlaceRestore } from '../driver.ts'
+import type { InPlaceCommitResult } from '../driver.ts'
+import type { InPlaceRestore } from '../legacy.ts'
+import type { DriverRestoreOptions } from '../job.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 import { exists, findLockHolders, listStoreFiles, requireClosed, statIfExists } from './store-directory.ts'
 import { downloadStore, requireSpace } from './restore.ts'
@@ -53,8 +57,12 @@ export async function getStoreFingerprint(path: string): Promise<string> {
 }
 
 async function requireConfirmedStore(path: string, manifest: Manifest, confirm: string): Promise<void> {
-  const target = `the live store ${path} has`
-  requireConfirmed(manifest, confirm, { fingerprint: await getStoreFingerprint(path), target, meaning: 'this is the store to replace' })
+  const target = `the live store ${path}`
+  requireConfirmed(manifest, confirm, {
+    fingerprint: await getStoreFingerprint(path),
+    name: target,
+    meaning: 'this is the store to replace',
+  })
 }
 
 function rejectIntoOption(choice: DriverRestoreOptions | undefined): void {

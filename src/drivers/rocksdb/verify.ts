@@ -6,7 +6,8 @@ import type { VerificationCheck, Manifest } from '../../core/records.ts'
 import { describeCommand } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
 import { digestOfFile } from '../kit/digest.ts'
-import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
+import type { RestoredInstance, UserDefinedCheck } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 import {
   cloneStoreFiles,

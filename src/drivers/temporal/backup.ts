@@ -8,7 +8,9 @@ import { parseDurationSeconds } from '../../core/format.ts'
 import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
 import { requireManifestPart, sumFacts } from '../kit/manifest.ts'
-import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
+import type { BackupOutput, BackupRequest } from '../job.ts'
+import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import {
   type BundleLimits,
   type HistoryCoverage,

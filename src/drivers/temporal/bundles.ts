@@ -12,7 +12,7 @@ import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
 import { readChunks } from '../../process/watchdog.ts'
 import { formatProtoTimestamp } from '../../temporal/namespace-session.ts'
-import type { ArtifactSink } from '../driver.ts'
+import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
 import type { FetchedHistory } from './history.ts'
 
 export interface BundleLimits {

@@ -1,7 +1,7 @@
 /** The driver for a Temporal namespace. It recreates settings and schedules, and restores workflow histories as files to read or replay. */
 import { errors } from '../../core/errors.ts'
 import { rejectPointInTimeTarget } from '../kit/manifest.ts'
-import type { DriverDependencies, SourceDriver } from '../driver.ts'
+import type { DriverDependencies, SourceDriver } from '../legacy.ts'
 import type { BundleLimits } from './bundles.ts'
 import { backUpNamespace } from './backup.ts'
 import type { TemporalSourceConfig } from './config.ts'

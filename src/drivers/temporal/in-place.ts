@@ -7,7 +7,9 @@ import { until } from '../../process/wait.ts'
 import { connectionSettings } from '../../temporal/connection.ts'
 import { type NamespaceEndpoint, type NamespaceSession, withNamespaceSession } from '../../temporal/namespace-session.ts'
 import { requireConfirmed } from '../kit/confirm.ts'
-import type { DriverDependencies, DriverRestoreOptions, InPlaceCommitContext, InPlaceCommitResult, InPlaceRestore } from '../driver.ts'
+import type { InPlaceCommitResult } from '../driver.ts'
+import type { DriverDependencies, InPlaceCommitContext, InPlaceRestore } from '../legacy.ts'
+import type { DriverRestoreOptions } from '../job.ts'
 import type { TemporalSourceConfig } from './config.ts'
 import {
   addMissingSearchAttributes,
@@ -80,9 +82,9 @@ export async function readNamespaceFingerprint(session: NamespaceSession): Promi
 }
 
 async function requireConfirmedNamespace(session: NamespaceSession, manifest: Manifest, confirm: string): Promise<void> {
-  const target = `the namespace ${session.namespace} at ${session.address} has`
+  const target = `the namespace ${session.namespace} at ${session.address}`
   const meaning = 'this is the namespace to restore into'
-  requireConfirmed(manifest, confirm, { fingerprint: await readNamespaceFingerprint(session), target, meaning })
+  requireConfirmed(manifest, confirm, { fingerprint: await readNamespaceFingerprint(session), name: target, meaning })
 }
 
 interface CommitJob {

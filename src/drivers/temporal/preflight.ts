@@ -1,7 +1,8 @@
 /** Checks, without changing anything, that a namespace can be backed up. */
 import { messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
-import type { DriverContext, PreflightResult } from '../driver.ts'
+import type { PreflightResult } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import type { TemporalSourceConfig } from './config.ts'
 import { type NamespaceEndpoint, withNamespaceSession } from '../../temporal/namespace-session.ts'
 import { readSearchAttributes, readNamespace } from './namespace.ts'

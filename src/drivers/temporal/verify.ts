@@ -4,7 +4,8 @@ import { blake3Hex, canonicalBytes } from '../../repository/catalog/signing.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import type { Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
 import type { NamespaceSession } from '../../temporal/namespace-session.ts'
-import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
+import type { RestoredInstance, UserDefinedCheck } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import {
   type BundleIndexLine,
   type BundleRecord,

@@ -1,6 +1,6 @@
 /** Driver that backs up and restores Raft snapshots of Vault and OpenBao. */
 import { rejectPointInTimeTarget } from '../kit/manifest.ts'
-import type { DriverDependencies, SourceDriver } from '../driver.ts'
+import type { DriverDependencies, SourceDriver } from '../legacy.ts'
 import { backUpVault } from './backup.ts'
 import type { VaultSourceConfig } from './config.ts'
 import { createVaultInPlaceRestore } from './in-place.ts'

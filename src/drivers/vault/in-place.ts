@@ -3,8 +3,12 @@ import { access, rm } from 'node:fs/promises'
 import { errors, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { removeMarkedDir } from '../kit/scratch-dir.ts'
-import { type ConfirmationPrompt, requireConfirmed } from '../kit/confirm.ts'
-import type { DriverContext, InPlaceCommitContext, InPlaceRestore, DriverRestoreOptions, InPlaceCommitResult } from '../driver.ts'
+import { requireConfirmed } from '../kit/confirm.ts'
+import type { LiveTarget } from '../driver.ts'
+import type { InPlaceCommitResult } from '../driver.ts'
+import type { InPlaceCommitContext, InPlaceRestore } from '../legacy.ts'
+import type { DriverRestoreOptions } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { restoreWithMarker, sendForeignSnapshot, sendSnapshot, unconfirmedRestoreError, withActiveNode } from './send-snapshot.ts'
 import { validateSnapshotFile } from './snapshot-archive.ts'
 import { SNAPSHOT_PATH } from './backup.ts'
@@ -49,9 +53,9 @@ export function createVaultInPlaceRestore(vaultContext: VaultSourceContext): InP
 const readVaultFingerprint = async ({ config }: VaultSourceContext, vault: VaultClient): Promise<string> =>
   `${new URL(config.url).host}/${await readClusterId(vault)}`
 
-const describeConfirmation = (fingerprint: string): ConfirmationPrompt => ({
+const describeConfirmation = (fingerprint: string): LiveTarget => ({
   fingerprint,
-  target: 'the live server has',
+  name: 'the live server',
   meaning: 'this is the server to restore to',
 })
 

@@ -1,5 +1,6 @@
 /** Read-only checks that a Vault can be backed up and restored. */
-import type { DriverContext, PreflightResult } from '../driver.ts'
+import type { PreflightResult } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { SNAPSHOT_PATH } from './backup.ts'
 import { type SealStatus, readSealStatus } from './inventory.ts'
 import { sourceEndpoint, type VaultClient, type VaultSourceContext, withVault } from './client.ts'

@@ -1,7 +1,8 @@
 /** Verifies a Vault backup: the snapshot's checksums and, if a scratch server is configured, the restored contents. */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { VerificationCheck, Manifest } from '../../core/records.ts'
-import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
+import type { RestoredInstance, UserDefinedCheck } from '../job.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { validateSnapshotFile } from './snapshot-archive.ts'
 import { compareInventory, encodePath } from './inventory.ts'
 import { ensureUnsealed, readJournal, restoredScratchEndpoint, sealScratch, snapshotFilePath } from './scratch.ts'

@@ -1,6 +1,6 @@
 /** Checks the WAL archiver and the replication slots of a running site. */
 import { messageOf } from '../../core/errors.ts'
-import type { HealthCheckResult } from '../../drivers/driver.ts'
+import type { HealthCheckResult } from '../../drivers/job.ts'
 import type { Client } from '../../postgres/client.ts'
 import { checkIdleSlots } from '../replication.ts'
 import { type Site, withSite } from '../site.ts'

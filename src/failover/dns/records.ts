@@ -5,7 +5,7 @@
  */
 import { isIP } from 'node:net'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import type { HealthCheckResult } from '../../drivers/driver.ts'
+import type { HealthCheckResult } from '../../drivers/job.ts'
 
 /** The records of one type for a name. */
 export interface DnsRecordSet {

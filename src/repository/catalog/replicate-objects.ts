@@ -1,7 +1,7 @@
 /** Copies stored objects unchanged between repositories and checks them against the manifest in transit. */
 import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
-import type { Progress } from '../../drivers/driver.ts'
+import type { Progress } from '../../core/progress.ts'
 import { type BandwidthLimiter, uploadStream } from '../stream/upload.ts'
 import { downloadArtifact, requireStoredObject } from '../stream/download.ts'
 import type { StoreReader, Store } from '../stores/store.ts'

@@ -1,7 +1,7 @@
 /** Tests the store behavior that Holdfast relies on, for `holdfast doctor`. */
 import { randomBytes } from 'node:crypto'
 import { type ErrorCode, HoldfastError, messageOf } from '../../core/errors.ts'
-import type { HealthCheckResult } from '../../drivers/driver.ts'
+import type { HealthCheckResult } from '../../drivers/job.ts'
 import { computeCrc32, readObject, type Store } from './store.ts'
 
 interface Probe {

@@ -3,12 +3,23 @@ import { Readable } from 'node:stream'
 import { blake3, Blake3Hasher } from '@napi-rs/blake-hash'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
-import type { ArtifactSink, Progress } from '../../drivers/driver.ts'
+import type { Progress } from '../../core/progress.ts'
 import { startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
 import type { Store } from '../stores/store.ts'
 import { progressWatchdog } from '../../process/watchdog.ts'
 import { type BandwidthLimiter, uploadStream } from './upload.ts'
+
+/** Stores the parts of a backup. The pipeline compresses, encrypts, digests and uploads each part. */
+export interface ArtifactSink {
+  /** Stores the output of a chain of programs, but only if all exit with 0. `onStderr` receives their stderr even on success. */
+  store(part: { part: string; role: string; required: boolean; stages: Command[]; onStderr?(text: string): void }): Promise<Artifact>
+  /** Stores a local file. zstd reads the file directly, so the artifact has no content digest. */
+  storeFile(part: { part: string; role: string; required: boolean; file: string }): Promise<Artifact>
+  /** Stores a stream and records its content digest. If the stream fails, nothing is stored. */
+  storeStream(part: { part: string; role: string; required: boolean; stream: Readable }): Promise<Artifact>
+  storeBytes(part: { part: string; role: string; required: boolean; bytes: Buffer }): Promise<Artifact>
+}
 
 export interface SinkOptions {
   store: Store

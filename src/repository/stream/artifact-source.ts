@@ -4,12 +4,20 @@ import { access, rename, rm } from 'node:fs/promises'
 import { Readable } from 'node:stream'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
-import type { ArtifactSource } from '../../drivers/driver.ts'
 import { type Chain, startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
 import type { StoreReader } from '../stores/store.ts'
 import { type ArtifactDownload, downloadArtifact, requireStoredObject } from './download.ts'
 import { type RotatedHeaderLookup, substituteDecryptableHeader, WRONG_KEY_PATTERN } from './rotated-header.ts'
+
+/** Downloads, decrypts and decompresses artifacts. A read fails at its end if the BLAKE3 does not match. */
+export interface ArtifactSource {
+  /** Pipes the content to the command's stdin. Resolves after all programs have exited with 0 and the digest has matched. */
+  feed(artifact: Artifact, into: Command): Promise<void>
+  /** Writes the content to a new file. */
+  toFile(artifact: Artifact, path: string): Promise<void>
+  read(artifact: Artifact): Promise<Readable>
+}
 
 /** The store and decryption settings for reading artifacts. */
 export interface ArtifactSourceOptions {

@@ -49,7 +49,7 @@ export function addRecoveryTools(server: McpServer, parts: McpContext): void {
       toToolResult(async () => {
         const name = resolveSourceName(config, wanted)
         const [{ points }, { sources }] = await Promise.all([listRecoveryPoints(services, config, name), parts.overview()])
-        const windows = await (await services.repositoryDriver(name)).window?.()
+        const windows = await (await services.repositoryDriver(name)).pointInTime?.window?.()
         const restoreSeconds = sources.find((one) => one.source === name)?.restoreSeconds
         const plan = planRecoveryToTime({ source: name, points, windows, restoreSeconds }, moment)
         if (plan) return { ...plan }

@@ -69,9 +69,9 @@ export function addPageRoutes(server: FastifyInstance, { state, config, services
 
   async function getRestoreChoices(source: string): Promise<Pick<RestorePageData, 'hasParts' | 'windows' | 'windowProblem'>> {
     const driver = await services.repositoryDriver(source)
-    const hasParts = driver.capabilities?.restoreOptions?.includes('parts') ?? false
+    const hasParts = driver.restoreOptions?.includes('parts') ?? false
     try {
-      return { hasParts, windows: await driver.window?.() }
+      return { hasParts, windows: await driver.pointInTime?.window?.() }
     } catch (error) {
       return { hasParts, windowProblem: messageOf(error) }
     }

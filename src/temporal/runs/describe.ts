@@ -4,7 +4,7 @@ import { defaultPayloadConverter } from '@temporalio/common'
 import { type RunView, viewQuery } from '../../contract/messages.ts'
 import { formatBytes } from '../../core/format.ts'
 import { messageOf } from '../../core/errors.ts'
-import type { Progress } from '../../drivers/driver.ts'
+import type { Progress } from '../../core/progress.ts'
 import { type Failure, failureOf } from './failure.ts'
 import { requireHoldfastRun } from './control.ts'
 

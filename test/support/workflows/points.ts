@@ -44,11 +44,14 @@ function createFakeDriver(restored: string[], log: { there: boolean }): Reposito
       const stoppedAt = to && { time: to.time ?? '', paused: false }
       return { target: { kind: 'scratch', dir, connection: dir, database: 'orders' }, bytes: 1, ...(stoppedAt && { stoppedAt }) }
     },
-    plan: async ({ time = '' }, manifests) => {
-      if (!log.there) throw new HoldfastError('NOT_FOUND', 'there is no folder /srv/log')
-      const base = manifests.filter(({ createdAt }) => createdAt <= time).sort(newestFirst)[0]
-      if (!base) throw new HoldfastError('TARGET_OUT_OF_RANGE', `no point is as old as ${time}`)
-      return { label: base.id, timeline: 1, pointId: base.id }
+    requireOptions: () => {},
+    pointInTime: {
+      plan: async ({ time = '' }, manifests) => {
+        if (!log.there) throw new HoldfastError('NOT_FOUND', 'there is no folder /srv/log')
+        const base = manifests.filter(({ createdAt }) => createdAt <= time).sort(newestFirst)[0]
+        if (!base) throw new HoldfastError('TARGET_OUT_OF_RANGE', `no point is as old as ${time}`)
+        return { label: base.id, timeline: 1, pointId: base.id }
+      },
     },
     verify: async () => [{ name: 'files', ok: true, expected: '1', actual: '1' }],
     destroy: async () => {},

@@ -1,4 +1,5 @@
 /** Crash scenarios for restoring to a new instance and in place. */
+import { createSilentContext } from '../../../../src/core/progress.ts'
 import { basename, join } from 'node:path'
 import type { Cluster } from '../../../../scripts/toolbox/postgres.ts'
 import type { RestoreReport } from '../../../../src/contract/results.ts'
@@ -103,7 +104,7 @@ export const restoreLive = (subject: Subject, cluster: Cluster, database: string
 export async function fingerprintOf({ services }: Lane, source: string): Promise<string> {
   const { inPlace: live } = await services.driver(source)
   if (!live) throw new Error(`${source} is not restored over a live database`)
-  return live.fingerprint()
+  return live.fingerprint(createSilentContext())
 }
 
 async function contentProblems(connection: string): Promise<string[]> {

@@ -1,0 +1,154 @@
+/** The optional capabilities of a driver, other than the restore in place. */
+import type { ArchiveExpiry, SnapshotExpiry } from '../contract/results.ts'
+import type { PointKind } from '../core/ids.ts'
+import type { EntryGap } from '../core/log-segments.ts'
+import type { RecoveryWindows } from '../core/pitr-plan.ts'
+import type { Manifest, VerificationCheck } from '../core/records.ts'
+import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
+import type { ArchivedWalFile } from '../repository/wal/list.ts'
+import type { BackupOutput, BackupRequest, Job, ReplayStopTarget, SnapshotHandle, SourceContext } from './job.ts'
+
+/** For engines that first write a file or snapshot. `backup` uploads it in a separate activity, so a retry does not repeat the snapshot. */
+export interface Snapshots<C> {
+  /** Makes the engine write the snapshot. A retry finds the existing snapshot by the request's ID. */
+  create(job: Job<C>, request: BackupRequest): Promise<SnapshotHandle>
+  /** Removes the snapshot with this ID, including the leftovers of a killed attempt. */
+  remove(job: Job<C>, id: string): Promise<void>
+  /** Decides whether enough was written since the newest recovery point to take another. */
+  isDue?(job: Job<C>, newest: Manifest | undefined): Promise<BackupDueResult>
+  /** Prunes the engine's snapshots on the source host, but only those whose content is in a verified recovery point. */
+  prune?(job: Job<C>, retention: SnapshotRetentionRequest): Promise<SnapshotExpiry>
+}
+
+/** For engines that can replay a log up to a target. */
+export interface PointInTime<C> {
+  /** Selects the base backup and timeline for a target, without side effects. Throws TARGET_OUT_OF_RANGE or TARGET_AMBIGUOUS. */
+  plan(
+    source: SourceContext<C>,
+    target: ReplayStopTarget,
+    manifests: readonly Manifest[],
+  ): Promise<{ label: string; timeline: number; pointId?: string }>
+  /** Returns the recovery windows and gaps of a source that archives its WAL. */
+  window?(source: SourceContext<C>): Promise<RecoveryWindows>
+  /** Ends the current WAL segment and returns its name once the archive has it. */
+  switchWal?(source: SourceContext<C>): Promise<string>
+  /** Returns the labels of the base backups that the recovery window needs. */
+  findBases?(source: SourceContext<C>, retention: Pick<WalRetentionRequest, 'window' | 'points'>): Promise<string[]>
+  /** Selects the segments of a Holdfast WAL archive that no recovery point needs. It deletes nothing. */
+  planWalPruning?(source: SourceContext<C>, retention: LogRetentionRequest): LogRetentionPlan
+  /**
+   * Prunes the engine's own archive up to the recovery window, except the WAL that makes each recovery point consistent. With `dryRun`, it
+   * only reports the amount. If nothing can be pruned, the reason is returned, not thrown.
+   */
+  pruneWal?(source: SourceContext<C>, retention: WalRetentionRequest): Promise<ArchiveExpiry>
+}
+
+/** For engines that store their backups themselves, such as pgBackRest. A manifest then references a backup by its label. */
+export interface ExternalRepository<C> {
+  /** Checks that the referenced backup exists, without reading its data. This is the verification depth `list`. */
+  check(job: Job<C>, manifest: Manifest): Promise<VerificationCheck[]>
+  /** Reads the whole repository, and reports the damage that affects `manifest`, or else all damage. This is the depth `read`. */
+  verify(job: Job<C>, manifest?: Manifest): Promise<{ ok: boolean; problems: string[] }>
+  /** Deletes a backup after its manifest was deleted. Throws POINT_PROTECTED if another backup depends on it. */
+  delete(job: Job<C>, label: string): Promise<void>
+  /** Returns the labels of the backups that depend on this one. */
+  dependents(job: Job<C>, label: string): Promise<string[]>
+  /** Deletes the data of a backup that will never be published. Backups whose labels are in `published` are kept. */
+  discard(job: Job<C>, id: string, published: readonly string[]): Promise<void>
+}
+
+/** Imports existing backups as recovery points. The originals are never changed or removed. */
+export interface Importer<C> {
+  /**
+   * Scans paths or other driver-specific locations for backups.
+   *
+   * @param known - Origins of the recovery points of all sources that share the engine's repository.
+   * @param own - Origins of this source's recovery points, which an imported backup may depend on.
+   */
+  scan(job: Job<C>, from: readonly string[], known: ReadonlySet<string>, own?: ReadonlySet<string>): Promise<ImportScanResult>
+  /** Imports a backup that `scan` returned. Throws INTEGRITY if it has changed since the scan. */
+  import(
+    job: Job<C>,
+    backup: ImportableBackup,
+    id: string,
+    sink: ArtifactSink,
+  ): Promise<BackupOutput & { versions: Record<string, string> }>
+}
+
+/** Whether enough was written to take another backup. */
+export interface BackupDueResult {
+  due: boolean
+  /** The reason, for operators who inspect a run that did nothing. */
+  detail: string
+}
+
+/** The input for pruning the snapshots that an engine keeps on the source host. */
+export interface SnapshotRetentionRequest {
+  /** Snapshots younger than this duration, such as `7d`, are kept. */
+  keep: string
+  /** The recovery points that were verified by a restore. */
+  verified: readonly Manifest[]
+  dryRun: boolean
+}
+
+/** The input for pruning an engine's own WAL archive. */
+export interface WalRetentionRequest {
+  /** The recovery window, such as `7d`. Every moment in it must remain recoverable. */
+  window: string
+  /** The recovery points of all sources that use the archive. `usable` means no failed verification, so replay may start from it. */
+  points: readonly { manifest: Manifest; usable: boolean }[]
+  /** In a dry run: the recovery points that a real run would already have deleted. */
+  leaving?: readonly Manifest[]
+  dryRun: boolean
+}
+
+/** The input for planning the pruning of a `holdfast wal-push` archive. `held` lists its segments. */
+export interface LogRetentionRequest {
+  archive: string
+  held: readonly ArchivedWalFile[]
+  /** All retained recovery points, regardless of their archive. */
+  points: readonly Manifest[]
+  /** IDs of the recovery points that failed verification, or whose dependency did. */
+  unusable?: readonly string[]
+  /** Segments that were archived at or after this time are kept. */
+  before: Date
+}
+
+/** The segments to prune from a `holdfast wal-push` archive. */
+export interface LogRetentionPlan {
+  /** Segment names, oldest first. Pruning them never leaves a gap. */
+  go: string[]
+  /** The number of expired segments that are kept, and the recovery point that needs them. */
+  needed?: { segments: number; by: string }
+  /** The reason why nothing can be pruned. */
+  left?: string
+  /** Gaps in the log after the recovery point `after`. Replay from that recovery point cannot pass them. */
+  missing?: { gaps: EntryGap[]; after: string }
+}
+
+/** A backup that was taken without Holdfast and can be imported. */
+export interface ImportableBackup {
+  /** A stable identifier that does not depend on the location, such as a digest or an engine label. */
+  origin: string
+  /** Its location, for display. */
+  from: string
+  kind: PointKind
+  createdAt: string
+  completedAt: string
+  description: string
+  tags: string[]
+  schemaVersion?: string | number
+  sizeBytes: number
+  /** Warnings about unknown or uncertain properties of the backup. */
+  warnings: string[]
+}
+
+/** The result of scanning for backups to import. */
+export interface ImportScanResult {
+  /** Oldest first, so that each backup follows its dependencies. */
+  backups: ImportableBackup[]
+  /** Number of backups that were imported earlier. */
+  already: number
+  /** Skipped items with the reason. `broken` is true for a damaged backup, and false for an item that is not a backup of this source. */
+  left: { from: string; why: string; broken: boolean }[]
+}

@@ -1,0 +1,28 @@
+/** Measures the free space of a local file system. */
+import { statfs } from 'node:fs/promises'
+import { dirname } from 'node:path'
+import { errors } from '../../core/errors.ts'
+import { formatBytes } from '../../core/format.ts'
+import { ifMissing } from '../../repository/stores/missing-files.ts'
+
+/** Returns the bytes that an unprivileged user can write below `path`. If it does not exist yet, uses its nearest existing ancestor. */
+export async function readFreeBytes(path: string): Promise<number> {
+  const found = await statfs(path).catch(ifMissing(undefined))
+  return found ? found.bavail * found.bsize : readFreeBytes(dirname(path))
+}
+
+/**
+ * Checks that `bytes` fit below `path`.
+ *
+ * @param action - Completes "Cannot …" in the message, such as `restore the store`.
+ * @param next - Replaces the default advice.
+ * @throws SPACE_SHORT if they do not fit.
+ */
+export async function requireFreeSpace(path: string, bytes: number, action: string, next?: string): Promise<void> {
+  const free = await readFreeBytes(path)
+  if (free >= bytes) return
+  throw errors.spaceShort(`Cannot ${action}: ${path} has ${formatBytes(free)} free, and ${formatBytes(bytes)} are needed`, {
+    object: path,
+    next,
+  })
+}

@@ -1,0 +1,210 @@
+/**
+ * Binds a driver to one configured source, and does the work that all drivers share: scratch directories, cancellation, refusal of
+ * unsupported options, confirmation of a restore in place, and free space for downloads.
+ */
+import { dirname } from 'node:path'
+import { errors, HoldfastError } from '../core/errors.ts'
+import { createSilentContext, type DriverContext } from '../core/progress.ts'
+import type { Manifest } from '../core/records.ts'
+import { stopProcessesIn } from '../process/find-processes.ts'
+import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
+import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
+import type { ConfirmedJob, Driver, DriverDefinition, InPlace, RestoreOption } from './driver.ts'
+import type { BackupRequest, DriverRestoreOptions, Job, ReplayStopTarget, RestoredInstance, SourceContext, VerifyJob } from './job.ts'
+import { requireConfirmed } from './kit/confirm.ts'
+import { requireFreeSpace } from './kit/free-space.ts'
+import { createMarkedDir, ensureMarkedDir, removeMarkedDir, requireMarkedDir } from './kit/scratch-dir.ts'
+
+/** A source with its driver, as activities and commands use it. The methods are those of `Driver`, with a context in place of a job. */
+export type Source = ReturnType<typeof openSource>
+
+/** The arguments that all steps of one restore in place share. */
+export interface InPlaceRequest {
+  context: DriverContext
+  manifest: Manifest
+  artifacts: ArtifactSource
+  /** The scratch directory. */
+  dir: string
+  options?: DriverRestoreOptions
+}
+
+/** The destination and the target of a restore to a new instance. */
+export interface NewInstanceRequest {
+  dir: string
+  options?: DriverRestoreOptions
+  to?: ReplayStopTarget
+  promote?: boolean
+}
+
+/** Returns the driver that a definition has for this configuration. */
+export const resolveDriver = <C>(definition: DriverDefinition<C>, config: C): Driver<C> =>
+  typeof definition === 'function' ? definition(config) : definition
+
+/** Binds a driver to a source. It contacts nothing until a method is called. */
+export function openSource<C extends { driver: string }>(definition: DriverDefinition<C>, source: SourceContext<C>) {
+  const driver = resolveDriver(definition, source.config)
+  const runJob = createJobRunner(source)
+  const bindJobs = <T extends object>(capability: T | undefined) =>
+    bind<T, DriverContext>(capability, (method, context: DriverContext, ...rest) => runJob(context, (job) => method(job, ...rest)))
+  const destroy = async ({ dir }: { dir: string }) => {
+    await requireMarkedDir(dir)
+    await runJob(createSilentContext(), async (job) => driver.cleanup?.({ ...job, dir }))
+    await removeScratchDir(driver, dir)
+  }
+  const requireOptions = (options: DriverRestoreOptions) => refuseUnsupportedOptions(source, driver, options, false)
+  return {
+    kind: source.config.driver,
+    isIncremental: driver.isIncremental ?? false,
+    sharesObjects: driver.sharesObjects ?? false,
+    /** The options that a restore to a new instance or a restore in place supports. */
+    restoreOptions: [...new Set([...(driver.restoreOptions ?? []), ...(driver.inPlace?.restoreOptions ?? [])])],
+    /** Throws INPUT_INVALID unless a restore to a new instance supports the options. */
+    requireOptions,
+    preflight: (context: DriverContext) => runJob(context, driver.preflight),
+    mark: async (context: DriverContext, label: string) => runJob(context, async (job) => driver.mark?.(job, label)),
+    backup: (context: DriverContext, request: BackupRequest, sink: ArtifactSink) =>
+      runJob(context, (job) => driver.backup({ ...job, request, sink })),
+    /** Removes the leftovers of an earlier attempt, and restores to a new instance. A failed restore leaves nothing behind. */
+    async restore(context: DriverContext, manifest: Manifest, artifacts: ArtifactSource, request: NewInstanceRequest) {
+      const { dir, options = {}, to, promote } = request
+      requireOptions(options)
+      if (to && !to.latest && !driver.pointInTime) throw noReplayError(manifest)
+      await destroy({ dir })
+      await createMarkedDir(dir)
+      const restore = { manifest, artifacts: withSpaceCheck(artifacts), dir, options, stopAt: to, promote }
+      return runJob(context, (job) => driver.restore({ ...job, ...restore })).catch(async (error: unknown) => {
+        await destroy({ dir })
+        throw error
+      })
+    },
+    verify: (context: DriverContext, manifest: Manifest, instance: RestoredInstance, how: Pick<VerifyJob<C>, 'depth' | 'checks'>) =>
+      runJob(context, (job) => driver.verify({ ...job, ...how, manifest, instance, dir: instance.dir })),
+    /** Stops the instance and removes `dir`. It is idempotent, and also works after a partial restore. */
+    destroy,
+    inPlace: driver.inPlace && openInPlace(source, driver, driver.inPlace),
+    inPlaceHint: driver.inPlaceHint,
+    snapshots: bindJobs(driver.snapshots),
+    externalRepository: bindJobs(driver.externalRepository),
+    importer: bindJobs(driver.importer),
+    pointInTime: bind<NonNullable<Driver<C>['pointInTime']>, never>(driver.pointInTime, (method, ...args) => method(source, ...args)),
+  }
+}
+
+function openInPlace<C extends { driver: string }>(source: SourceContext<C>, driver: Driver<C>, inPlace: InPlace<C, unknown>) {
+  const runJob = createJobRunner(source)
+  const runStep = <T>(
+    { context, options = {}, artifacts, ...rest }: InPlaceRequest,
+    confirm: string,
+    step: (job: ConfirmedJob<C>) => Promise<T>,
+  ) =>
+    runJob(context, (job) =>
+      step({
+        ...job,
+        ...rest,
+        options,
+        artifacts: withSpaceCheck(artifacts),
+        confirm,
+        requireConfirmed: async (target) => requireConfirmed(rest.manifest, confirm, target ?? (await inPlace.identify(job, options))),
+      }),
+    )
+  const postChecks = inPlace.postChecks?.(source.config) ?? []
+  const { diff } = inPlace
+  return {
+    /** Returns the identifier of the live target, which the operator must confirm. */
+    fingerprint: async (context: DriverContext, options: DriverRestoreOptions = {}) =>
+      (await runJob(context, (job) => inPlace.identify(job, options))).fingerprint,
+    /** Checks the options, the preconditions and the confirmation, without changing anything. */
+    check: (request: Omit<InPlaceRequest, 'dir'>, confirm: string) =>
+      runStep({ ...request, dir: '' }, confirm, async (job) => {
+        refuseUnsupportedOptions(source, driver, job.options, true)
+        await inPlace.check?.(job)
+        await job.requireConfirmed()
+      }),
+    diff: diff && ((request: Omit<InPlaceRequest, 'dir'>) => runStep({ ...request, dir: '' }, '', diff)),
+    async stage(request: InPlaceRequest) {
+      await ensureMarkedDir(request.dir)
+      return runStep(request, '', inPlace.stage)
+    },
+    async commit(request: InPlaceRequest, confirm: string, staged: unknown) {
+      await ensureMarkedDir(request.dir)
+      const { keepsDir, ...result } = await runStep(request, confirm, (job) => inPlace.commit(job, staged))
+      if (!keepsDir) await removeScratchDir(driver, request.dir)
+      return result
+    },
+    async rollback(request: InPlaceRequest) {
+      await runStep(request, '', async (job) => inPlace.rollback?.(job))
+      await removeScratchDir(driver, request.dir)
+    },
+    postChecks: postChecks.map(({ name, run }) => ({ name, run: (context: DriverContext) => runJob(context, run) })),
+    restoresProjections: (options: DriverRestoreOptions) => inPlace.restoresProjections?.(options) ?? false,
+  }
+}
+
+/** Returns a function that runs an operation with a job. An error after an abort becomes CANCELLED, whatever the engine reported. */
+function createJobRunner<C>(source: SourceContext<C>) {
+  return async <T>({ signal, onProgress, requireCurrent }: DriverContext, operation: (job: Job<C>) => Promise<T>): Promise<T> => {
+    try {
+      return await operation({ ...source, signal, onProgress, requireCurrent })
+    } catch (error) {
+      if (!signal.aborted || (error instanceof HoldfastError && error.code === 'CANCELLED')) throw error
+      const reason = error instanceof HoldfastError ? `: ${error.message}` : ''
+      throw errors.cancelled(`the operation on ${source.source} was cancelled${reason}`, { object: source.source, cause: error })
+    }
+  }
+}
+
+type Method = (...args: unknown[]) => Promise<unknown>
+type BoundMethod<M, First> = M extends (first: never, ...rest: infer Rest) => infer Result
+  ? (...args: [First] extends [never] ? Rest : [First, ...Rest]) => Result
+  : undefined
+/** A capability whose methods take `First` as their first parameter, or lose that parameter if `First` is `never`. */
+type Bound<T, First> = { [K in keyof T]: BoundMethod<T[K], First> }
+
+function bind<T extends object, First>(capability: T | undefined, call: (method: Method, ...args: never[]) => unknown) {
+  const methods = Object.entries(capability ?? {}).filter(([, method]) => method !== undefined)
+  const bound = methods.map(([name, method]) => [name, (...args: never[]) => call(method as Method, ...args)])
+  return capability && (Object.fromEntries(bound) as Bound<T, First>)
+}
+
+async function removeScratchDir({ startsServers }: { startsServers?: boolean }, dir: string): Promise<void> {
+  await requireMarkedDir(dir)
+  if (startsServers) await stopProcessesIn(dir)
+  await removeMarkedDir(dir)
+}
+
+const withSpaceCheck = (artifacts: ArtifactSource): ArtifactSource => ({
+  ...artifacts,
+  async toFile(artifact, path) {
+    await requireFreeSpace(dirname(path), artifact.plainBytes ?? 0, `download ${artifact.part}`)
+    return artifacts.toFile(artifact, path)
+  },
+})
+
+const noReplayError = ({ source, id, driver }: Manifest) =>
+  errors.targetOutOfRange(`Cannot replay to a point in time: a backup of the driver ${driver} holds a single moment`, {
+    object: `${source}/${id}`,
+    next: 'choose the recovery point by its id',
+  })
+
+/** An ignored option would make the user assume that it had been applied. The restore activity checks `tables`. */
+function refuseUnsupportedOptions<C extends { driver: string }>(
+  { source, config }: SourceContext<C>,
+  driver: Driver<C>,
+  options: DriverRestoreOptions,
+  isInPlace: boolean,
+): void {
+  const [inPlace, newInstance] = [driver.inPlace?.restoreOptions ?? [], driver.restoreOptions ?? []]
+  const [supported, other] = isInPlace ? [inPlace, newInstance] : [newInstance, inPlace]
+  const given = Object.keys(options) as RestoreOption[]
+  const option = given.find((name) => name !== 'tables' && options[name] !== undefined && !supported.includes(name))
+  if (option === undefined) return
+  if (other.includes(option))
+    throw errors.inputInvalid(`Cannot restore ${source} with "${option}": this option ${isInPlace ? 'excludes' : 'needs'} --in-place`, {
+      object: option,
+      next: `leave it out, or ${isInPlace ? 'leave out' : 'add'} --in-place`,
+    })
+  throw errors.inputInvalid(`Cannot restore ${source} with "${option}": its driver ${config.driver} does not have this option`, {
+    object: option,
+    next: `leave it out${supported.length > 0 ? `; the driver has ${supported.join(', ')}` : ': the whole recovery point is restored'}`,
+  })
+}
