@@ -11,7 +11,7 @@ import { errors, HoldfastError } from '../../core/errors.ts'
 import type { BackupOutput, BackupRequest } from '../job.ts'
 import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
 import type { DriverContext } from '../../core/progress.ts'
-import { mapOrdered } from '../kit/map-ordered.ts'
+import { mapOrdered } from '../../process/concurrency.ts'
 import {
   type BucketObjectInfo,
   createObjectTotals,

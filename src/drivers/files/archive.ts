@@ -11,7 +11,7 @@ import { type TreeEntry, entryFromMember } from './tree-index.ts'
 import { type BytePath, formatPath, toBytes } from './paths.ts'
 import { SecretScanner } from './secrets.ts'
 import type { WalkedPath } from './selection.ts'
-import { filterTar, type TarMember, type TarMemberAction } from './tar-reader.ts'
+import { filterTar, type TarMember, type TarMemberAction } from '../kit/tar-reader.ts'
 
 /** A file up to this size is buffered until its secret scan is complete. A larger file is streamed while it is scanned. */
 export const MAX_BUFFERED_SCAN_BYTES = 8 * 1024 * 1024

@@ -17,7 +17,7 @@ import type { FilesSourceConfig } from './config.ts'
 import { entryFromMember, readEntries, type TreeEntry } from './tree-index.ts'
 import { toMissingKeyError, getDecryptCommands } from './gpg.ts'
 import { type BytePath, compilePatterns, formatPath, listAncestors, matchPathOrAncestor, toFsPath } from './paths.ts'
-import { filterTar } from './tar-reader.ts'
+import { filterTar } from '../kit/tar-reader.ts'
 
 export interface TreeRestoreInput {
   manifest: Manifest

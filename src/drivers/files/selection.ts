@@ -20,7 +20,7 @@ import {
   toText,
 } from './paths.ts'
 import { secretNameReason } from './secrets.ts'
-import type { TarMemberType } from './tar-reader.ts'
+import type { TarMemberType } from '../kit/tar-reader.ts'
 
 export interface FileSelection {
   /** Undefined if all paths are included. */

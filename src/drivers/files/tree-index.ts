@@ -1,7 +1,7 @@
 /** Formats, parses and joins the index of a directory tree, which has one JSON line per file or directory in walk order. */
 import type { BigIntStats } from 'node:fs'
 import { type BytePath, compareWalkOrder, fromBytes, fromText, toBytes } from './paths.ts'
-import type { TarMember, TarMemberType } from './tar-reader.ts'
+import type { TarMember, TarMemberType } from '../kit/tar-reader.ts'
 
 export interface TreeEntry {
   path: BytePath

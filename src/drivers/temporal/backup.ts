@@ -29,7 +29,7 @@ import {
   withNamespaceSession,
 } from '../../temporal/namespace-session.ts'
 import { CLOSED_STATUSES, fetchHistory, type FetchedHistory } from './history.ts'
-import { mapOrdered } from '../kit/map-ordered.ts'
+import { mapOrdered } from '../../process/concurrency.ts'
 import { summarizeNamespace, readSearchAttributes, readNamespace } from './namespace.ts'
 import { hashScheduleDefinition, isPaused, readSchedules } from './schedules.ts'
 

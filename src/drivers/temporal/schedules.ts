@@ -1,7 +1,7 @@
 /** Reads and recreates schedules through the raw gRPC API, because the SDK's schedule objects drop fields that they do not know. */
 import { canonicalBytes, blake3Hex } from '../../repository/catalog/signing.ts'
 import { getGrpcStatusCode, GRPC, Memo, type NamespaceSession, Schedule, SearchAttributes } from '../../temporal/namespace-session.ts'
-import { type MapOrderedLimits, mapOrdered } from '../kit/map-ordered.ts'
+import { type MapOrderedLimits, mapOrdered } from '../../process/concurrency.ts'
 import { messageToJson } from './namespace.ts'
 
 /** A schedule in protobufjs JSON. */

@@ -4,7 +4,7 @@ import { once } from 'node:events'
 import { createGunzip, type Gunzip } from 'node:zlib'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { readChunks } from '../../process/watchdog.ts'
-import { filterTar } from '../files/tar-reader.ts'
+import { filterTar } from '../kit/tar-reader.ts'
 
 export interface RaftSnapshotInfo {
   index: number

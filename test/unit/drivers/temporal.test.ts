@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { Writer } from 'protobufjs'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { inspectHistory, getRunStatus } from '../../../src/drivers/temporal/history.ts'
-import { mapOrdered } from '../../../src/drivers/kit/map-ordered.ts'
+import { mapOrdered } from '../../../src/process/concurrency.ts'
 import { EventType, History } from '../../../src/temporal/namespace-session.ts'
 import { readBundle } from '../../../src/drivers/temporal/bundles.ts'
 

@@ -2,7 +2,7 @@
 import { setImmediate as breath } from 'node:timers/promises'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, type HoldfastError } from '../../core/errors.ts'
-import { type BytePath, fromBytes, formatPath } from './paths.ts'
+import { type BytePath, fromBytes, formatPath } from '../files/paths.ts'
 
 /** How to handle a member: forward it, omit it, or buffer it until `end` decides. */
 export type TarMemberAction = 'pass' | 'drop' | 'hold'
