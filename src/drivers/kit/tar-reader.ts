@@ -1,12 +1,86 @@
-/** A streaming parser and filter for tar archives in GNU tar's pax format, with support for sparse files. */
-import { setImmediate as breath } from 'node:timers/promises'
+/** A streaming parser and filter for tar archives in the ustar and pax formats, with support for GNU tar's sparse files. */
+import { setImmediate } from 'node:timers/promises'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, type HoldfastError } from '../../core/errors.ts'
-import { type BytePath, fromBytes, formatPath } from '../files/paths.ts'
+
+/**
+ * A piece of a tar stream. Each member yields one `header`, any number of `data`, `hole` and `filler` pieces, and one `end`.
+ * `filler` is padding or the map of a sparse file. `trailer` is the end marker and everything after it.
+ */
+export type TarPiece =
+  | { kind: 'header' | 'data' | 'filler' | 'end'; member: TarMember; bytes: Buffer }
+  | { kind: 'hole'; member: TarMember; bytes: Buffer; length: number }
+  | { kind: 'trailer'; member?: undefined; bytes: Buffer }
+
+const NO_BYTES = Buffer.alloc(0)
+
+/**
+ * Splits a tar stream into pieces, without buffering file contents. The `bytes` of all pieces add up to the unchanged input.
+ *
+ * @example
+ * for await (const { kind, member, bytes } of readTar(stream)) {
+ *   if (kind === 'data' && member.path === 'meta.json') chunks.push(bytes)
+ *   yield bytes
+ * }
+ * @throws INTEGRITY if the archive is truncated or has an invalid header.
+ */
+export async function* readTar(stream: AsyncIterable<Buffer>): AsyncGenerator<TarPiece> {
+  const reader = new ByteReader(stream)
+  let block = await reader.take(BLOCK_BYTES)
+  for (; !isEndMarker(block); block = await reader.take(BLOCK_BYTES)) {
+    const { member, bytes } = await readMemberHeader(reader, block)
+    yield { kind: 'header', member, bytes }
+    const end = reader.position + roundUpToBlock(member.storedSize)
+    const map = member.sparse ? await readSparseMap(reader) : undefined
+    if (map) yield { kind: 'filler', member, bytes: map.bytes }
+    let fileOffset = 0
+    for (const { offset, length } of map?.segments ?? [{ offset: 0, length: member.storedSize }]) {
+      if (offset > fileOffset) yield { kind: 'hole', member, bytes: NO_BYTES, length: offset - fileOffset }
+      const segmentEnd = reader.position + length
+      while (reader.position < segmentEnd) yield { kind: 'data', member, bytes: await reader.takeAtMost(segmentEnd - reader.position) }
+      fileOffset = offset + length
+    }
+    if (member.size > fileOffset) yield { kind: 'hole', member, bytes: NO_BYTES, length: member.size - fileOffset }
+    while (reader.position < end) yield { kind: 'filler', member, bytes: await reader.takeAtMost(end - reader.position) }
+    yield { kind: 'end', member, bytes: NO_BYTES }
+  }
+  yield { kind: 'trailer', bytes: block }
+  for await (const bytes of reader.rest()) yield { kind: 'trailer', bytes }
+}
+
+/** Reads the header of a member, including the pax extended headers before it. */
+async function readMemberHeader(reader: ByteReader, firstBlock: Buffer): Promise<{ member: TarMember; bytes: Buffer }> {
+  let block = firstBlock
+  const blocks = [block]
+  let pax: Map<string, Buffer> | undefined
+  for (let header = parseHeader(block); header.extended; header = parseHeader(block)) {
+    const records = await reader.take(roundUpToBlock(header.size))
+    pax = parsePaxRecords(records.subarray(0, header.size))
+    block = await reader.take(BLOCK_BYTES)
+    blocks.push(records, block)
+  }
+  return { member: parseMember(block, pax), bytes: Buffer.concat(blocks) }
+}
+
+/** A sparse member starts with a map: the number of segments, then the offset and length of each, with one number per line. */
+async function readSparseMap(reader: ByteReader) {
+  let text = ''
+  let numbers: number[] = []
+  while (numbers.length <= 2 * (numbers[0] ?? 0)) {
+    text += (await reader.take(BLOCK_BYTES)).toString('latin1')
+    numbers = text.split('\n').slice(0, -1).map(Number)
+  }
+  const segments = Array.from({ length: numbers[0] ?? 0 }, (_, index) => ({
+    offset: numbers[2 * index + 1] ?? 0,
+    length: numbers[2 * index + 2] ?? 0,
+  }))
+  return { segments, bytes: Buffer.from(text, 'latin1') }
+}
 
 /** How to handle a member: forward it, omit it, or buffer it until `end` decides. */
 export type TarMemberAction = 'pass' | 'drop' | 'hold'
 
+/** Decides which members `filterTar` keeps. */
 export interface TarVisitor {
   begin(member: TarMember): TarMemberAction | Promise<TarMemberAction>
   /** Receives a file's data in chunks, without the holes of a sparse file. */
@@ -15,190 +89,100 @@ export interface TarVisitor {
   end(member: TarMember, digest: string | undefined): boolean | undefined | Promise<boolean | undefined>
 }
 
+/** Small pieces are combined into chunks of this size. Otherwise each small file would cause several writes. */
 const OUTPUT_CHUNK_BYTES = 256 * 1024
-const ZEROS = Buffer.alloc(1024 * 1024)
-/** Hashing a hole yields to the event loop after this many bytes. */
-const YIELD_AFTER_BYTES = 64 * 1024 * 1024
 
 /**
- * Parses a tar stream, calls `visitor` for each member, and yields a tar stream of the members that the visitor keeps. The hash of a sparse
- * file includes its holes as zeros.
+ * Calls `visitor` for each member, and yields a tar stream of the members that the visitor keeps. The hash of a sparse file includes its
+ * holes as zeros.
  *
  * @throws INTEGRITY if the archive is truncated or has an invalid header.
  */
 export async function* filterTar(stream: AsyncIterable<Buffer>, visitor: TarVisitor): AsyncGenerator<Buffer> {
-  const reader = new ByteReader(stream)
-  const out = new OutputBuffer(OUTPUT_CHUNK_BYTES)
-  for (;;) {
-    const prelude: Buffer[] = []
-    let block = await reader.take(BLOCK_BYTES)
-    if (isEndMarker(block)) break
-    let pax: Map<string, Buffer> | undefined
-    for (let header = parseHeader(block); header.extended; header = parseHeader(block)) {
-      const { size } = header
-      const records = await reader.take(roundUpToBlock(size))
-      prelude.push(block, records)
-      pax = parsePaxRecords(records.subarray(0, size))
-      block = await reader.take(BLOCK_BYTES)
-    }
-    prelude.push(block)
-    const member = parseMember(block, pax)
-    const action = await visitor.begin(member)
-    if (action === 'pass') yield* out.add(...prelude)
-    const held: Buffer[] = prelude
-    const digest = member.type === 'file' ? new Blake3Hasher() : undefined
-    const content = member.sparse ? readSparseContent : readPlainContent
-    for await (const bytes of content(reader, member, digest, visitor)) {
-      if (action === 'pass') yield* out.add(bytes)
-      else if (action === 'hold') held.push(bytes)
-    }
-    const keep = await visitor.end(member, digest?.digest('hex'))
-    if (action === 'hold' && keep) yield* out.add(...held)
+  let output: Buffer[] = []
+  let outputBytes = 0
+  const forward = (bytes: Buffer) => {
+    output.push(bytes)
+    outputBytes += bytes.length
   }
-  // Read the input to its end before writing the end marker, because the producer may report an error only then.
-  await reader.drain()
-  yield* out.add(Buffer.alloc(2 * BLOCK_BYTES))
-  yield* out.flush()
+  let action: TarMemberAction = 'drop'
+  let held: Buffer[] = []
+  let hasher: Blake3Hasher | undefined
+  for await (const piece of readTar(stream)) {
+    if (piece.kind === 'header') {
+      action = await visitor.begin(piece.member)
+      hasher = piece.member.type === 'file' ? new Blake3Hasher() : undefined
+    } else if (piece.kind === 'data') {
+      hasher?.update(piece.bytes)
+      visitor.content?.(piece.bytes)
+    } else if (piece.kind === 'hole') await hashZeros(hasher, piece.length)
+    else if (piece.kind === 'end') {
+      if (await visitor.end(piece.member, hasher?.digest('hex'))) held.forEach(forward)
+      held = []
+      action = 'drop'
+    }
+    if (action === 'pass') forward(piece.bytes)
+    else if (action === 'hold') held.push(piece.bytes)
+    if (outputBytes < OUTPUT_CHUNK_BYTES) continue
+    yield output.length === 1 && output[0] ? output[0] : Buffer.concat(output)
+    output = []
+    outputBytes = 0
+  }
+  // The end marker is written only after the whole input was read, because the producer may report an error only then.
+  yield Buffer.concat([...output, Buffer.alloc(2 * BLOCK_BYTES)])
 }
 
-type ContentReader = (
-  reader: ByteReader,
-  member: TarMember,
-  digest: Blake3Hasher | undefined,
-  visitor: TarVisitor,
-) => AsyncGenerator<Buffer>
+const ZEROS = Buffer.alloc(1024 * 1024)
+/** Hashing a hole yields to the event loop after this many bytes. */
+const YIELD_AFTER_BYTES = 64 * 1024 * 1024
 
-const readPlainContent: ContentReader = async function* (reader, { storedSize }, digest, visitor) {
-  let left = storedSize
-  while (left > 0) {
-    const bytes = await reader.some(left)
-    left -= bytes.length
-    digest?.update(bytes)
-    visitor.content?.(bytes)
-    yield bytes
-  }
-  const padding = roundUpToBlock(storedSize) - storedSize
-  if (padding > 0) yield await reader.take(padding)
-}
-
-/** A sparse member starts with a map: the number of segments, then the offset and length of each, with one number per line. */
-const readSparseContent: ContentReader = async function* (reader, { storedSize, size }, digest, visitor) {
-  let left = storedSize
-  const next = async function* (bytes: number): AsyncGenerator<Buffer> {
-    for (let wanted = bytes; wanted > 0; ) {
-      const some = await reader.some(wanted)
-      wanted -= some.length
-      left -= some.length
-      yield some
-    }
-  }
-  let map = ''
-  const numbers = () => map.split('\n').slice(0, -1)
-  const complete = () => numbers().length > 0 && numbers().length > 2 * Number(numbers()[0])
-  while (!complete()) {
-    const block = await reader.take(BLOCK_BYTES)
-    left -= BLOCK_BYTES
-    map += block.toString('latin1')
-    yield block
-  }
-  const [count = 0, ...segments] = numbers().map(Number)
-  let at = 0
-  for (let index = 0; index < count; index += 1) {
-    const [offset = 0, length = 0] = segments.slice(2 * index, 2 * index + 2)
-    await digestZeros(digest, offset - at)
-    for await (const bytes of next(length)) {
-      digest?.update(bytes)
-      visitor.content?.(bytes)
-      yield bytes
-    }
-    at = offset + length
-  }
-  await digestZeros(digest, size - at)
-  yield* next(left)
-  const padding = roundUpToBlock(storedSize) - storedSize
-  if (padding > 0) yield await reader.take(padding)
-}
-
-async function digestZeros(digest: Blake3Hasher | undefined, count: number): Promise<void> {
+async function hashZeros(hasher: Blake3Hasher | undefined, count: number): Promise<void> {
   for (let done = 0; done < count; done += ZEROS.length) {
-    digest?.update(ZEROS.subarray(0, Math.min(ZEROS.length, count - done)))
-    if (done % YIELD_AFTER_BYTES === 0) await breath()
+    hasher?.update(ZEROS.subarray(0, Math.min(ZEROS.length, count - done)))
+    if (done % YIELD_AFTER_BYTES === 0) await setImmediate()
   }
 }
 
 /** Reads a stream in pieces of a requested length. */
 class ByteReader {
   readonly #chunks: AsyncIterator<Buffer>
-  #buffer: Buffer = Buffer.alloc(0)
+  #buffer: Buffer = NO_BYTES
+  /** The number of bytes that were taken so far. */
+  position = 0
 
   constructor(stream: AsyncIterable<Buffer>) {
     this.#chunks = stream[Symbol.asyncIterator]()
   }
 
-  /** Returns exactly `bytes` bytes. Throws INTEGRITY if the stream ends first. */
-  async take(bytes: number): Promise<Buffer> {
-    if (this.#buffer.length < bytes) {
-      const parts = [this.#buffer]
-      for (let have = this.#buffer.length; have < bytes; ) {
-        const chunk = await this.#next()
-        parts.push(chunk)
-        have += chunk.length
-      }
-      this.#buffer = Buffer.concat(parts)
-    }
-    return this.#cut(bytes)
+  /** Returns exactly `count` bytes. Throws INTEGRITY if the stream ends first. */
+  async take(count: number): Promise<Buffer> {
+    while (this.#buffer.length < count) this.#buffer = Buffer.concat([this.#buffer, await this.#next()])
+    return this.#cut(count)
   }
 
-  /** Returns between 1 and `atMost` bytes, and reads from the stream only if the buffer is empty. */
-  async some(atMost: number): Promise<Buffer> {
-    if (this.#buffer.length === 0) this.#buffer = await this.#next()
-    return this.#cut(Math.min(atMost, this.#buffer.length))
+  /** Returns between 1 and `count` bytes, and reads from the stream only if the buffer is empty. */
+  async takeAtMost(count: number): Promise<Buffer> {
+    while (this.#buffer.length === 0) this.#buffer = await this.#next()
+    return this.#cut(Math.min(count, this.#buffer.length))
   }
 
-  /** Discards the rest of the stream, so that its producer can finish normally. */
-  async drain(): Promise<void> {
-    while (!(await this.#chunks.next()).done) this.#buffer = Buffer.alloc(0)
+  /** Yields the rest of the stream. */
+  async *rest(): AsyncGenerator<Buffer> {
+    yield this.#buffer
+    yield* { [Symbol.asyncIterator]: () => this.#chunks }
   }
 
   async #next(): Promise<Buffer> {
-    for (;;) {
-      const { done, value } = await this.#chunks.next()
-      if (done) throw errors.integrity('the tar archive is cut off', { object: 'tar' })
-      if (value.length > 0) return value
-    }
+    const { done, value } = await this.#chunks.next()
+    if (done) throw errors.integrity('the tar archive is cut off', { object: 'tar' })
+    return value
   }
 
-  #cut(bytes: number): Buffer {
-    const cut = this.#buffer.subarray(0, bytes)
-    this.#buffer = this.#buffer.subarray(bytes)
-    return cut
-  }
-}
-
-/** Combines small buffers into larger chunks. Otherwise each small file would cause several writes. */
-class OutputBuffer {
-  readonly #size: number
-  #parts: Buffer[] = []
-  #bytes = 0
-
-  constructor(size: number) {
-    this.#size = size
-  }
-
-  *add(...parts: Buffer[]): Generator<Buffer> {
-    for (const part of parts) {
-      this.#parts.push(part)
-      this.#bytes += part.length
-    }
-    if (this.#bytes >= this.#size) yield* this.flush()
-  }
-
-  *flush(): Generator<Buffer> {
-    if (this.#bytes === 0) return
-    const whole = this.#parts.length === 1 && this.#parts[0] ? this.#parts[0] : Buffer.concat(this.#parts)
-    this.#parts = []
-    this.#bytes = 0
-    yield whole
+  #cut(count: number): Buffer {
+    const bytes = this.#buffer.subarray(0, count)
+    this.#buffer = this.#buffer.subarray(count)
+    this.position += count
+    return bytes
   }
 }
 
@@ -206,8 +190,10 @@ const BLOCK_BYTES = 512
 
 export type TarMemberType = 'file' | 'folder' | 'link' | 'hard link' | 'fifo' | 'device'
 
+/** The header of one file, folder or link in an archive. */
 export interface TarMember {
-  path: BytePath
+  /** The path without a leading `./`, as Latin-1 with one character per byte. The root is `.`. */
+  path: string
   type: TarMemberType
   /** Permission bits. */
   mode: number
@@ -221,7 +207,7 @@ export interface TarMember {
   mtime: string
   sparse: boolean
   /** For a symbolic link, its unmodified target. For a hard link, the path of the member that has the data. */
-  target?: BytePath
+  target?: string
   /** Digest of the extended attributes and ACLs, if any. */
   attributes?: string
 }
@@ -269,12 +255,12 @@ function parseMember(block: Buffer, pax: ReadonlyMap<string, Buffer> = new Map()
     const given = text(key)
     return given === undefined ? readNumberField(block, offset, length) : Number(given)
   }
-  const type = MEMBER_TYPES[String.fromCharCode(block[156] ?? 0)]
+  const typeFlag = String.fromCharCode(block[156] ?? 0)
+  const type = MEMBER_TYPES[typeFlag]
   const prefix = readTextField(block, 345, 155)
   const name = readTextField(block, 0, 100)
   const path = normalizeMemberPath(text('GNU.sparse.name') ?? text('path') ?? (prefix ? `${prefix}/${name}` : name))
-  if (!type)
-    throw corruptArchiveError(`${formatPath(path)} as a member of the type ${JSON.stringify(String.fromCharCode(block[156] ?? 0))}`)
+  if (!type) throw corruptArchiveError(`the member ${JSON.stringify(path)} of the unsupported type ${JSON.stringify(typeFlag)}`)
   const storedSize = type === 'file' ? number('size', 124, 12) : 0
   const link = text('linkpath') ?? readTextField(block, 157, 100)
   const attributes = hashAttributes(pax)
@@ -295,7 +281,7 @@ function parseMember(block: Buffer, pax: ReadonlyMap<string, Buffer> = new Map()
 }
 
 /** Converts `./a/b/` to `a/b`, and the root to `.`. */
-function normalizeMemberPath(path: string): BytePath {
+function normalizeMemberPath(path: string): string {
   const clean = path.replace(/^(\.\/+)+/, '').replace(/\/+$/, '')
   return clean === '' ? '.' : clean
 }
@@ -321,13 +307,7 @@ function requireValidChecksum(block: Buffer): void {
  */
 function readNumberField(block: Buffer, offset: number, length: number): number {
   const field = block.subarray(offset, offset + length)
-  if (((field[0] ?? 0) & 0x80) === 0)
-    return Number.parseInt(
-      fromBytes(field)
-        .replace(/[\0 ]+$/, '')
-        .trim() || '0',
-      8,
-    )
+  if (((field[0] ?? 0) & 0x80) === 0) return Number.parseInt(field.toString('latin1').replaceAll('\0', ' ').trim() || '0', 8)
   let value = BigInt((field[0] ?? 0) & 0x7f)
   for (const byte of field.subarray(1)) value = value * 256n + BigInt(byte)
   const bits = BigInt(8 * length - 1)
@@ -337,7 +317,7 @@ function readNumberField(block: Buffer, offset: number, length: number): number 
 function readTextField(block: Buffer, offset: number, length: number): string {
   const field = block.subarray(offset, offset + length)
   const end = field.indexOf(0)
-  return fromBytes(end < 0 ? field : field.subarray(0, end))
+  return field.toString('latin1', 0, end < 0 ? length : end)
 }
 
 function corruptArchiveError(what: string): HoldfastError {
