@@ -3,7 +3,7 @@
  * it.
  */
 import type { Client } from '@temporalio/client'
-import { mapConcurrently } from '../repository/catalog/map-concurrently.ts'
+import { mapConcurrently } from '../process/concurrency.ts'
 import { listSourceRepositories } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
 import { HoldfastError, messageOf } from '../core/errors.ts'

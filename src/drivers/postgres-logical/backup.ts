@@ -32,7 +32,7 @@ import {
 import { type DatabaseInfo, readDatabaseInfo, toRecordedDatabase, type RecordedSource } from './database-info.ts'
 import { mergeDumpStats } from './dump-stats.ts'
 import type { ResolvedLogicalConfig } from './programs.ts'
-import { runAllOrStop } from './run-concurrently.ts'
+import { runAllOrStop } from '../../process/concurrency.ts'
 
 export interface LogicalSource {
   /** Name of the source in the configuration. */

@@ -15,7 +15,7 @@ import { readDatabaseInfo, readRecordedSource } from './database-info.ts'
 import { measureDump, measureRows } from './dump-stats.ts'
 import type { ResolvedLogicalConfig } from './programs.ts'
 import { startScratchInstance } from './restore.ts'
-import { runAllOrStop } from './run-concurrently.ts'
+import { runAllOrStop } from '../../process/concurrency.ts'
 
 /**
  * `restore` compares row counts. `full` also compares digests and definitions, and runs pg_amcheck. `checks` are the user's SQL checks.

@@ -12,7 +12,7 @@ import {
 } from '../../core/records.ts'
 import type { RotatedHeaderLookup } from '../stream/rotated-header.ts'
 import { readObject } from '../stores/store.ts'
-import { mapConcurrently } from './map-concurrently.ts'
+import { mapConcurrently } from '../../process/concurrency.ts'
 import { dataPrefix, holdsPrefix, manifestKey, parsePointKey, rotationsPrefix, timestampedKey, verificationsPrefix } from './layout.ts'
 import { readManifest } from './manifests.ts'
 import { type CatalogContext, misplacedRecordError, readRecord, signRecord } from './signed-records.ts'

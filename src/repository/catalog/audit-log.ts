@@ -9,7 +9,7 @@ import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { type AuditRecord, auditRecordSchema, signatureSchema } from '../../core/records.ts'
 import { readObject, type StoreReader, type Store } from '../stores/store.ts'
 import { canonicalBytes, blake3Hex } from './signing.ts'
-import { mapConcurrently } from './map-concurrently.ts'
+import { mapConcurrently } from '../../process/concurrency.ts'
 import { auditLogPrefix, auditHeadsPrefix, numberedKey, parseKeyNumber } from './layout.ts'
 import { type CatalogContext, parseSignedRecord, readRecord, signRecord } from './signed-records.ts'
 

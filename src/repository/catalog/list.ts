@@ -4,7 +4,7 @@ import { clearsFailure, getDepthRank, type VerificationOutcome } from '../../cor
 import type { Hold, Manifest, PointSummary, VerificationRecord } from '../../core/records.ts'
 import { findShrinkHold } from '../../core/shrink.ts'
 import type { ObjectInfo, StoreReader } from '../stores/store.ts'
-import { mapConcurrently } from './map-concurrently.ts'
+import { mapConcurrently } from '../../process/concurrency.ts'
 import { type IndexGeneration, type IndexEntry, type CatalogProblem, readGeneration, writeGeneration } from './index-cache.ts'
 import { parsePointKey, CATALOG_ROOT, sourcePrefix } from './layout.ts'
 import { readManifest } from './manifests.ts'

@@ -2,7 +2,7 @@
 import { errors } from '../../core/errors.ts'
 import { type Manifest, manifestSchema, type VerificationCheck } from '../../core/records.ts'
 import { readObject, type StoreReader } from '../stores/store.ts'
-import { mapConcurrently } from './map-concurrently.ts'
+import { mapConcurrently } from '../../process/concurrency.ts'
 import { dataPrefix, manifestKey, reservationKey } from './layout.ts'
 import { type CatalogContext, misplacedRecordError, parseSignedRecord, readRecord, signRecord } from './signed-records.ts'
 

@@ -5,7 +5,7 @@ import type { Progress } from '../../core/progress.ts'
 import { type BandwidthLimiter, uploadStream } from '../stream/upload.ts'
 import { downloadArtifact, requireStoredObject } from '../stream/download.ts'
 import type { StoreReader, Store } from '../stores/store.ts'
-import { mapConcurrently } from './map-concurrently.ts'
+import { mapConcurrently } from '../../process/concurrency.ts'
 
 /** Options for replicating objects. */
 export interface ReplicateObjectsOptions {

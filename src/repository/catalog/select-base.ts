@@ -5,7 +5,7 @@ import type { Manifest } from '../../core/records.ts'
 import { isArchiveClass } from '../../core/storage-classes.ts'
 import type { StoreReader } from '../stores/store.ts'
 import type { Catalog } from './catalog.ts'
-import { mapConcurrently } from './map-concurrently.ts'
+import { mapConcurrently } from '../../process/concurrency.ts'
 import { checkStoredObjects } from './manifests.ts'
 
 /** The properties of a new backup that determine its base. */

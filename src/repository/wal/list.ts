@@ -1,5 +1,5 @@
 /** Lists the contents of a WAL archive: its timelines, gaps and damaged records. */
-import { mapConcurrently } from '../catalog/map-concurrently.ts'
+import { mapConcurrently } from '../../process/concurrency.ts'
 import { type ErrorCode, isIntegrityError } from '../../core/errors.ts'
 import {
   type WalArchiveListing,

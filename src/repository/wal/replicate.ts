@@ -1,6 +1,6 @@
 /** Replicates archived WAL files to another repository with unchanged keys and bytes, so that a fetch can read from either. */
 import { parseSignedRecord } from '../catalog/signed-records.ts'
-import { mapConcurrently } from '../catalog/map-concurrently.ts'
+import { mapConcurrently } from '../../process/concurrency.ts'
 import { type ReplicateObjectsOptions, replicateObjects } from '../catalog/replicate-objects.ts'
 import { errors, isIntegrityError } from '../../core/errors.ts'
 import { readObject, type Store } from '../stores/store.ts'

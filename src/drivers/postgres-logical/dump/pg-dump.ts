@@ -19,7 +19,7 @@ import { pieceFolder, type ReusablePieces, type SplitSizes, storePieces } from '
 import type { DatabaseInfo } from '../database-info.ts'
 import { sendAnswer, waitForToc, splitStage, readDumpStats, measureStage, measureDirectoryCommand } from '../dump-stats.ts'
 import type { ResolvedLogicalConfig } from '../programs.ts'
-import { runAllOrStop } from '../run-concurrently.ts'
+import { runAllOrStop } from '../../../process/concurrency.ts'
 
 export interface DumpContext {
   options: PgDumpOptions

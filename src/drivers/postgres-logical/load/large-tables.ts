@@ -12,7 +12,7 @@ import { type Client, closeSession, connect } from '../../../postgres/client.ts'
 import { isLoadedDirectly, NUMBER_BYTES, parseCopyTarget, qualifiedEntryName, type TocEntry } from '../dump/toc.ts'
 import { sizesByEntry } from '../dump/split-archive.ts'
 import type { ArchiveToc } from './retry-failed.ts'
-import { runAllOrStop } from '../run-concurrently.ts'
+import { runAllOrStop } from '../../../process/concurrency.ts'
 
 /** Returns the entries of tables that are stored in their own objects. There is at most one such table per object. */
 export function selectLargeTables(entries: readonly TocEntry[], data: readonly Artifact[]): TocEntry[] {
