@@ -1,5 +1,5 @@
 /** Activities that find backups taken without Holdfast and stage them as recovery points. */
-import { mapConcurrently } from '../../src/repository/catalog/map-concurrently.ts'
+import { mapConcurrently } from '../../src/process/concurrency.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { ImportableBackup, ImportScanResult } from '../../src/drivers/capabilities.ts'
 import { type BackupRef, checkQuota, createCapture } from './backup.ts'

@@ -1,6 +1,6 @@
 /** Activities that check that old recovery points can still be decrypted, and rotate their keys to the current recipients. */
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
-import { mapConcurrently } from '../../src/repository/catalog/map-concurrently.ts'
+import { mapConcurrently } from '../../src/process/concurrency.ts'
 import { listPointRecipients, listOwnEncryptedArtifacts } from '../../src/repository/catalog/annotations.ts'
 import { listRecipients } from '../../src/config/keys.ts'
 import { listSourceRepositories } from '../../src/config/lookup.ts'

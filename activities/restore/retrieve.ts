@@ -1,6 +1,6 @@
 /** Retrieves recovery points from archive storage classes such as Glacier, and determines which of them are readable. */
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
-import { mapConcurrently } from '../../src/repository/catalog/map-concurrently.ts'
+import { mapConcurrently } from '../../src/process/concurrency.ts'
 import { retrievalSchema } from '../../src/config/schema/storage.ts'
 import type { ReplicationSelection } from '../../src/core/replicas.ts'
 import { parseDurationSeconds } from '../../src/core/format.ts'
