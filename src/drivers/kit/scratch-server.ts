@@ -1,0 +1,93 @@
+/** Starts the server of a scratch instance and waits until it is ready. The core stops it; see `Driver.startsServers`. */
+import { once } from 'node:events'
+import { readFile } from 'node:fs/promises'
+import { type AddressInfo, createServer } from 'node:net'
+import { join } from 'node:path'
+import { errors, messageOf } from '../../core/errors.ts'
+import { processesIn, stopProcessesIn } from '../../process/find-processes.ts'
+import { run } from '../../process/run.ts'
+import { until } from '../../process/wait.ts'
+import { createMarkedDir, removeMarkedDir, requireMarkedDir } from './scratch-dir.ts'
+
+/** A scratch directory, and the signal that cancels the work in it. Every job with a `dir` has this shape. */
+export interface ServerJob {
+  dir: string
+  signal?: AbortSignal
+}
+
+/** How to start the server of one engine. */
+export interface ScratchServer {
+  /** The engine's name, for messages. */
+  engine: string
+  /** Starts the server with `job.dir` as its working directory, usually with `startDetached`. It must log to `serverLogPath`. */
+  start(): Promise<unknown>
+  /** Returns true if the server is ready, false if it is still loading, and undefined if it does not respond. */
+  probe(): Promise<boolean | undefined>
+  /** Defaults to two minutes. */
+  timeoutMs?: number
+  /** How often to start a server that exits before it is ready. Defaults to 1. Use more if another process can take its port. */
+  attempts?: number
+}
+
+/** Returns the path of the server's log. */
+export const serverLogPath = (dir: string): string => join(dir, 'server.log')
+
+/**
+ * Starts the server unless a process is already running in `job.dir`, and waits until it is ready.
+ *
+ * @throws PROCESS_FAILED with the end of the log if the server exits.
+ * @throws PROCESS_TIMEOUT if it does not become ready.
+ */
+export async function ensureServer({ dir, signal }: ServerJob, server: ScratchServer): Promise<void> {
+  const { engine, timeoutMs = 120_000, attempts = 1 } = server
+  const isRunning = async () => (await processesIn(dir)).length > 0
+  const readOutcome = async () => {
+    const isReady = await server.probe()
+    if (isReady !== undefined) return isReady && 'ready'
+    // The process check follows the failed probe. If the server exits after the check, the next poll detects it.
+    return !(await isRunning()) && 'exited'
+  }
+  for (let attempt = 1; attempt <= attempts; attempt += 1) {
+    if (!(await isRunning())) await server.start()
+    if ((await until(readOutcome, { timeoutMs, what: `the ${engine} server in ${dir}`, signal })) === 'ready') return
+  }
+  const log = await readFile(serverLogPath(dir), 'utf8').catch(messageOf)
+  const tail = log.trimEnd().split('\n').slice(-6).join(' | ')
+  throw errors.processFailed(`Cannot start a ${engine} server in ${dir}: ${tail}`, { object: dir, next: `read ${serverLogPath(dir)}` })
+}
+
+/** Starts a program in `job.dir` and in its own session, so that it outlives the worker. Its output is appended to the server's log. */
+export async function startDetached({ dir, signal }: ServerJob, program: string, args: readonly string[]): Promise<void> {
+  const script = 'log=$1; shift; exec setsid --fork "$0" "$@" >>"$log" 2>&1 </dev/null'
+  await run({ program: 'sh', args: ['-c', script, program, serverLogPath(dir), ...args], cwd: dir }, { signal })
+}
+
+/** Returns distinct TCP ports that are free now. Another process may take them before the server binds them. */
+export async function findFreePorts(count: number, address = '127.0.0.1'): Promise<number[]> {
+  const servers = Array.from({ length: count }, () => createServer().listen(0, address))
+  try {
+    await Promise.all(servers.map((server) => once(server, 'listening')))
+    return servers.map((server) => (server.address() as AddressInfo).port)
+  } finally {
+    await Promise.all(servers.map((server) => new Promise((resolve) => server.close(resolve))))
+  }
+}
+
+/** Stops the processes in a scratch directory and removes it. It is idempotent. Use it for directories that the core does not remove. */
+export async function removeServerDir(dir: string): Promise<void> {
+  await requireMarkedDir(dir)
+  await stopProcessesIn(dir)
+  await removeMarkedDir(dir)
+}
+
+/** Creates an empty scratch directory, after stopping the server and removing the files of an earlier attempt. */
+export async function resetServerDir(dir: string): Promise<void> {
+  await removeServerDir(dir)
+  await createMarkedDir(dir)
+}
+
+/** Runs `use` with an empty scratch directory for a temporary server, and afterwards stops the server and removes the directory. */
+export async function withServerDir<T>(dir: string, use: () => Promise<T>): Promise<T> {
+  await resetServerDir(dir)
+  return use().finally(() => removeServerDir(dir))
+}
