@@ -92,7 +92,7 @@ async function createDriver(config: Config, name: string, host: string | undefin
 }
 
 /** Uses the configured connection only for its role and database name. The server at that address may be down or replaced. */
-async function createRepositoryDriver(config: Config, name: string, host: string | undefined): Promise<RepositoryDriver> {
+export async function createRepositoryDriver(config: Config, name: string, host: string | undefined): Promise<RepositoryDriver> {
   const source = getSourceConfigOnHost(config, name, host ?? (await resolveRepositoryHost(config, name)))
   return loadDriver(config, name, source, () => resolveConfiguredConnection(source))
 }

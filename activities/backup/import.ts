@@ -2,7 +2,7 @@
 import { mapConcurrently } from '../../src/process/concurrency.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { ImportableBackup, ImportScanResult } from '../../src/drivers/capabilities.ts'
-import { type BackupRef, checkQuota, createCapture } from './backup.ts'
+import { type BackupRef, checkQuota, listStanzaLabels, stageBackup } from './backup.ts'
 import { withProgress } from '../runtime/context.ts'
 import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
 
@@ -21,8 +21,6 @@ export interface ImportScan extends ImportScanResult {
 
 /** Creates the activities of the import workflow. */
 export function createImportActivities(services: Services) {
-  const { stageWith, labelsOfStanza } = createCapture(services)
-
   const getImporter = async (source: string, host: string | undefined) => {
     const { kind, importer } = await services.repositoryDriver(source, host)
     if (importer) return importer
@@ -42,7 +40,7 @@ export function createImportActivities(services: Services) {
     const imported = points.filter(({ tags }) => tags.includes('imported'))
     const manifests = await mapConcurrently(imported, ({ id }) => catalog.findManifest(source, id))
     return {
-      known: new Set([...manifests.flatMap((manifest) => manifest?.imported?.origin ?? []), ...(await labelsOfStanza(source))]),
+      known: new Set([...manifests.flatMap((manifest) => manifest?.imported?.origin ?? []), ...(await listStanzaLabels(services, source))]),
       own: new Set(points.flatMap(({ label }) => label ?? [])),
     }
   }
@@ -82,7 +80,7 @@ export function createImportActivities(services: Services) {
         const importer = await getImporter(source, context.host)
         await requireQuota(source, backup)
         const { createdAt: startedAt, completedAt, from, origin } = backup
-        return stageWith(context, { source, id }, async (sink) => ({
+        return stageBackup(services, context, { source, id }, async (sink) => ({
           ...(await importer.import(context, backup, id, sink)),
           startedAt,
           completedAt,

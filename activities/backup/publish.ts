@@ -76,7 +76,6 @@ export function createPublishActivities(services: Services) {
         return { id, ...(shrink && { shrink }) }
       }
       const { driver, shrinkThreshold } = getSourceConfig(config, source)
-      const storedBytes = staged.storedBytes ?? staged.artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0)
       const points = await catalog.listPoints(source)
       const counts = countItems(staged)
       // An imported backup says nothing about the current size of the source.
@@ -97,7 +96,7 @@ export function createPublishActivities(services: Services) {
         tags: input.tags,
         holdfastVersion: VERSION,
         sizeBytes: staged.sizeBytes,
-        storedBytes,
+        storedBytes: countStoredBytes(staged),
         fileCount: staged.fileCount,
         counts,
         ...guard,
@@ -128,6 +127,10 @@ export function createPublishActivities(services: Services) {
     },
   }
 }
+
+/** Returns the size of a backup in the repository, or in the engine's own repository. */
+export const countStoredBytes = ({ storedBytes, artifacts }: StagedBackup): number =>
+  storedBytes ?? artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0)
 
 /** Returns the driver's counts, and the total number of rows if it recorded the contents of tables. */
 function countItems({ counts, content }: StagedBackup): Record<string, number> {

@@ -2,12 +2,9 @@
 import { type Config, isPostgres, type SourceConfig } from '../../src/config/schema.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
 import { errors } from '../../src/core/errors.ts'
-import type { Manifest } from '../../src/core/records.ts'
 import { withOmissions } from '../../src/drivers/kit/confirm.ts'
 import type { InPlaceCommitResult } from '../../src/drivers/driver.ts'
-import type { InPlaceRequest, Source } from '../../src/drivers/source.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
-import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { type SourceDependents, listSourceDependents } from './applications.ts'
 import { getActivityHost, type AttemptContext, withProgress } from '../runtime/context.ts'
@@ -21,16 +18,17 @@ interface RestorePointRef {
   source: string
   id: string
   /** A replica repository. Defaults to the source's own repository. */
-  repository?: string | undefined
+  repository?: string
+  choice?: DriverRestoreOptions
 }
 interface RestoreStepInput extends RestorePointRef {
   instance: string
-  choice?: DriverRestoreOptions
 }
 
 type RestoreTarget = RestoreReport['target']
 
-interface RestorePreconditions {
+/** The result of validating a restore. All fields concern a restore in place. */
+export interface RestorePreconditions {
   fingerprint: string
   dependents?: SourceDependents
   /** Names of the checks to run after the commit. */
@@ -40,154 +38,109 @@ interface RestorePreconditions {
 /** Creates the activities of the restore workflow. */
 export function createRestoreActivities(services: Services) {
   const { config } = services
-  const openPoint = async ({ source, id, repository }: RestorePointRef) => {
-    const { store, catalog } = await openSourceRepository(services, source, repository)
-    const { manifest } = await catalog.readManifest(source, id)
-    const artifacts = (signal: AbortSignal) =>
-      createArtifactSource({ store, identityFile: config.encryption.identityFile, headersOf: catalog.headers(), signal })
-    return { manifest, artifacts }
+  /** Opens the driver and the recovery point for one step of a restore in place. */
+  const openInPlace = async (context: AttemptContext, step: RestoreStepInput) => {
+    const request = { ...(await openPoint(services, context, step)), dir: instanceDir(services, step.source, step.instance) }
+    return { inPlace: await requireInPlaceSupport(services, step.source), request }
   }
-  const requireInPlaceSupport = async (source: string, host: string | undefined) => {
-    refuseSelfRestore(config, source)
-    const driver = await services.driver(source, host)
-    if (!driver.inPlace) {
-      throw errors.inputInvalid(`Cannot restore ${source} in place: the driver ${driver.kind} does not support it`, {
-        object: source,
-        next: driver.inPlaceHint ?? `restore to a new instance, and copy back what you need: holdfast restore ${source}`,
-      })
-    }
-    return driver.inPlace
-  }
-  const runInPlaceStep = <T>(
-    step: RestoreStepInput,
-    run: (inPlace: NonNullable<Source['inPlace']>, request: InPlaceRequest) => Promise<T>,
-  ) =>
-    withProgress(async (context) => {
-      const { manifest, artifacts } = await openPoint(step)
-      const dir = instanceDir(services, step.source, step.instance)
-      const inPlace = await requireInPlaceSupport(step.source, context.host)
-      return run(inPlace, { context, manifest, artifacts: artifacts(context.signal), dir, options: step.choice })
-    })
   return {
-    /**
-     * Validates the request before anything changes. For a restore in place, also checks the confirmation and returns the fingerprint of
-     * the live system.
-     */
-    async checkRestore({
-      target,
-      confirm = '',
-      choice = {},
-      ...place
-    }: RestorePointRef & { target: RestoreTarget; confirm?: string; choice?: DriverRestoreOptions }): Promise<RestorePreconditions> {
-      const { source } = place
-      if (choice.tables) requireTableRestoreSupport(getSourceConfig(config, source), source, target)
-      // Runs before the manifest is read, so that an unsupported restore is refused even if the repository is unreachable.
-      const inPlace = target === 'in-place' ? await requireInPlaceSupport(source, getActivityHost()) : undefined
-      const { manifest, artifacts } = await openPoint(place)
-      if (!inPlace) {
-        const driver = await services.repositoryDriver(source)
-        driver.requireOptions(choice)
-        return { fingerprint: '' }
-      }
-      // Without a WAL switch, a target from a few seconds ago would be refused as out of range.
-      if (choice.to !== undefined) await trySwitchWal(services, source)
-      await withProgress((context) =>
-        inPlace.check({ context, manifest, artifacts: artifacts(context.signal), options: choice }, confirm),
-      ).catch((error: unknown) => {
-        throw withOmissions(error, manifest)
-      })
-      const all = listSourceDependents(config, source)
-      const dependents = inPlace.restoresProjections(choice) ? withoutProjections(all) : all
-      return { fingerprint: confirm, dependents, postChecks: inPlace.postChecks.map(({ name }) => name) }
-    },
+    /** Validates the request before anything changes. For a restore in place, also checks the confirmation. */
+    checkRestore: (input: RestorePointRef & { target: RestoreTarget; confirm?: string }) =>
+      withProgress(async (context): Promise<RestorePreconditions> => {
+        const { source, target, confirm = '', choice = {} } = input
+        if (choice.tables) requireTableRestoreSupport(getSourceConfig(config, source), source, target)
+        // Runs before the manifest is read, so that an unsupported restore is refused even if the repository is unreachable.
+        const inPlace = target === 'in-place' ? await requireInPlaceSupport(services, source) : undefined
+        const request = await openPoint(services, context, input)
+        if (!inPlace) {
+          const driver = await services.repositoryDriver(source)
+          driver.requireOptions(choice)
+          return { fingerprint: '' }
+        }
+        // Without a WAL switch, a target from a few seconds ago would be refused as out of range.
+        if (choice.to !== undefined) await trySwitchWal(services, source)
+        await inPlace.check(request, confirm).catch((error: unknown) => {
+          throw withOmissions(error, request.manifest)
+        })
+        const all = listSourceDependents(config, source)
+        const dependents = all && inPlace.restoresProjections(choice) ? { ...all, projections: [] } : all
+        return { fingerprint: confirm, dependents, postChecks: inPlace.postChecks.map(({ name }) => name) }
+      }),
+
+    /** Restores to a new instance, or stages the data for a restore in place. */
+    stageRestore: (step: RestoreStepInput & { target: RestoreTarget }) =>
+      withProgress(async (context): Promise<RestoreReport & { staged?: unknown }> => {
+        const { source, id, repository, instance, target } = step
+        const request = { ...(await openPoint(services, context, step)), dir: instanceDir(services, source, instance) }
+        try {
+          if (target === 'new-instance') return await restoreToNewInstance(services, step, request)
+          const staged = await (await requireInPlaceSupport(services, source)).stage(request)
+          await context.requireCurrent()
+          return { source, id, target, instance, ...staged }
+        } catch (error) {
+          const kind = target === 'new-instance' && Object.keys(request.options).length === 0 ? 'plain' : 'other'
+          throw await markPointIfDamaged(services, context, error, { manifest: request.manifest, repository, kind })
+        }
+      }),
+
+    /** Commits a restore in place: replaces the live data with the staged data. */
+    commitRestore: (step: RestoreStepInput & { confirm: string; staged?: unknown }) =>
+      withProgress(async (context): Promise<InPlaceCommitResult> => {
+        const { inPlace, request } = await openInPlace(context, step)
+        return inPlace.commit(request, step.confirm, step.staged)
+      }),
+
+    /** Rolls back a restore in place by removing the staged data. */
+    rollBackRestore: (step: RestoreStepInput) =>
+      withProgress(async (context) => {
+        const { inPlace, request } = await openInPlace(context, step)
+        await inPlace.rollback(request)
+      }),
 
     /** Runs one of the driver's checks after a restore in place. Throws if the check fails. */
     async runPostCheck({ source, name }: { source: string; name: string }): Promise<void> {
-      await withProgress(async (context) =>
-        (await requireInPlaceSupport(source, context.host)).postChecks.find((one) => one.name === name)?.run(context),
-      )
-    },
-
-    /** Restores to a new instance, or stages the data for a restore in place. */
-    async stageRestore({
-      source,
-      id,
-      repository,
-      instance,
-      target,
-      choice = {},
-    }: RestoreStepInput & { target: RestoreTarget }): Promise<RestoreReport & { staged?: unknown }> {
-      return withProgress(async (context) => {
-        const { manifest, artifacts } = await openPoint({ source, id, repository })
-        const stored = artifacts(context.signal)
-        try {
-          if (target === 'new-instance')
-            return await restoreToNewInstance(services, context, { source, id, instance, manifest, stored, choice })
-          const inPlace = await requireInPlaceSupport(source, context.host)
-          const made = await inPlace.stage({
-            context,
-            manifest,
-            artifacts: stored,
-            dir: instanceDir(services, source, instance),
-            options: choice,
-          })
-          await context.requireCurrent()
-          return { source, id, target, instance, ...made }
-        } catch (error) {
-          const kind = target === 'new-instance' && Object.keys(choice).length === 0 ? 'plain' : 'other'
-          throw await markPointIfDamaged(services, context, error, { manifest, repository, kind })
-        }
-      })
-    },
-
-    /** Commits a restore in place: replaces the live data with the staged data. */
-    async commitRestore({
-      confirm,
-      staged,
-      ...step
-    }: RestoreStepInput & { confirm: string; staged?: unknown }): Promise<InPlaceCommitResult> {
-      return runInPlaceStep(step, (inPlace, request) => inPlace.commit(request, confirm, staged))
-    },
-
-    /** Rolls back a restore in place by removing the staged data. */
-    async rollBackRestore(step: RestoreStepInput): Promise<void> {
-      await runInPlaceStep(step, (inPlace, request) => inPlace.rollback(request))
+      const { postChecks } = await requireInPlaceSupport(services, source)
+      await withProgress(async (context) => postChecks.find((check) => check.name === name)?.run(context))
     },
   }
 }
 
-interface NewInstanceRestore extends RestoreStepInput {
-  manifest: Manifest
-  stored: ArtifactSource
-  choice: DriverRestoreOptions
+async function openPoint(services: Services, context: AttemptContext, { source, id, repository, choice = {} }: RestorePointRef) {
+  const { store, catalog } = await openSourceRepository(services, source, repository)
+  const { manifest } = await catalog.readManifest(source, id)
+  const { identityFile } = services.config.encryption
+  const artifacts = createArtifactSource({ store, identityFile, headersOf: catalog.headers(), signal: context.signal })
+  return { context, manifest, artifacts, options: choice }
 }
 
-/** Restores to a new instance, which runs until it is discarded. */
-async function restoreToNewInstance(services: Services, context: AttemptContext, request: NewInstanceRestore): Promise<RestoreReport> {
-  const { source, id, manifest, stored, choice } = request
-  const { host } = context
-  const driver = await services.repositoryDriver(source, host)
-  const place = { dir: instanceDir(services, source, request.instance), instance: request.instance }
-  return withAttemptInstance(context, driver, place, async ({ dir, instance }) => {
-    const {
-      target,
-      bytes,
-      notes,
-      warnings: driverWarnings = [],
-    } = await driver.restore(context, manifest, stored, { dir, promote: true, options: choice })
-    const { connection, database, connect } = target
-    const preview = await prepareCopyBack(services, { source, instance, connection, tables: choice.tables, signal: context.signal })
-    const warnings = [...driverWarnings, ...preview.warnings]
-    return {
-      ...{ source, id, target: 'new-instance', instance, ...(host !== undefined && { host }), connection },
-      ...{ ...(connect !== undefined && { connect }), database, bytes, ...(choice.tables && { tables: preview.tables }) },
-      ...{ ...(notes && { notes }), ...(warnings.length > 0 && { warnings }) },
-    }
+async function requireInPlaceSupport(services: Services, source: string) {
+  refuseSelfRestore(services.config, source)
+  const { inPlace, inPlaceHint, kind } = await services.driver(source, getActivityHost())
+  if (inPlace) return inPlace
+  throw errors.inputInvalid(`Cannot restore ${source} in place: the driver ${kind} does not support it`, {
+    object: source,
+    next: inPlaceHint ?? `restore to a new instance, and copy back what you need: holdfast restore ${source}`,
   })
 }
 
-const withoutProjections = (dependents: SourceDependents | undefined): SourceDependents | undefined =>
-  dependents && { ...dependents, projections: [] }
+/** Restores to a new instance, which runs until it is discarded. */
+async function restoreToNewInstance(
+  services: Services,
+  step: RestoreStepInput,
+  { context, manifest, artifacts, options, dir: baseDir }: Awaited<ReturnType<typeof openPoint>> & { dir: string },
+): Promise<RestoreReport> {
+  const { source, id } = step
+  const { host, signal } = context
+  const driver = await services.repositoryDriver(source, host)
+  return withAttemptInstance(context, driver, { dir: baseDir, instance: step.instance }, async ({ dir, instance }) => {
+    const { target, bytes, notes, warnings = [] } = await driver.restore(context, manifest, artifacts, { dir, promote: true, options })
+    const { connection, database, connect } = target
+    const preview = await prepareCopyBack(services, { source, instance, connection, tables: options.tables, signal })
+    const tables = options.tables && preview.tables
+    const report = { source, id, instance, host, connection, connect, database, bytes, tables, notes }
+    return { ...report, target: 'new-instance', warnings: [...warnings, ...preview.warnings] }
+  })
+}
 
 function requireTableRestoreSupport(config: SourceConfig, source: string, target: RestoreTarget): void {
   if (!isPostgres(config))

@@ -4,7 +4,7 @@ import { createBackupActivities } from '../../activities/backup/backup.ts'
 import type { Services } from '../../activities/runtime/services.ts'
 import type { Config } from '../../src/config/schema.ts'
 import { abort, approve, attestFenced, pause, resume, retryStep, type RunView, skipStep, viewQuery } from '../../src/contract/messages.ts'
-import { fromLegacy, type SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import { until } from '../../src/process/wait.ts'
 import { createMemoryStore } from '../../src/repository/stores/memory.ts'
 import { catalogOn, putArtifact } from '../support/catalog.ts'
@@ -62,9 +62,8 @@ function manyTables(): Fakes {
   const store = createMemoryStore()
   const catalog = catalogOn(store)
   const names = Array.from({ length: TABLES }, (_, n) => `table_${n}`)
-  const driver: Partial<SourceDriver> = {
+  const driver: Partial<Source> = {
     kind: 'postgres-logical',
-    capabilities: { pointInTime: false, incremental: false, hostBound: false, parts: true },
     preflight: async () => ({ versions: { server: '15' }, estimateBytes: 1000, checks: [] }),
     backup: async (_, { id }) => ({
       artifacts: await Promise.all(names.map((name) => putArtifact(store, 'orders', id, name))),
@@ -84,7 +83,7 @@ function manyTables(): Fakes {
     config: config as unknown as Config,
     store: async () => store,
     catalog: async () => catalog,
-    driver: async () => fromLegacy(driver as SourceDriver),
+    driver: async () => driver as Source,
     limits: () => ({}),
   } as Partial<Services>
   return { ...sourceFakes(prunes), ...createBackupActivities(services as Services) }

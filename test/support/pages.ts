@@ -5,9 +5,8 @@
 import { join } from 'node:path'
 import type { Services } from '../../activities/runtime/services.ts'
 import { configSchema } from '../../src/config/schema.ts'
-import { createDriver } from '../../src/drivers/raft-cluster/driver.ts'
 import { createFolderStore } from '../../src/repository/stores/folder.ts'
-import { openWalArchive } from '../../workers/services.ts'
+import { createRepositoryDriver } from '../../workers/services.ts'
 import { catalogOn, SIGNING } from './catalog.ts'
 
 /** Folder repositories that the test must create: for recovery points, for WAL, and two for replicas. */
@@ -42,11 +41,7 @@ export function pagesServices(dir: string, { archives, wal }: PagesLog, replicas
     store,
     catalog: async (repository: string) => catalogOn(await store(repository)),
     driver: async () => ({ preflight: async () => ({ checks: [] }) }),
-    repositoryDriver: async (name: string) =>
-      createDriver(config.sources[name] as never, {
-        source: name,
-        archive: (archive, options) => openWalArchive(config, archive, options),
-      }),
+    repositoryDriver: (name: string) => createRepositoryDriver(config, name, undefined),
     limits: () => ({}),
   } as unknown as Services
 }

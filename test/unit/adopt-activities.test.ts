@@ -2,7 +2,7 @@
 import { describe, expect, it } from 'vitest'
 import { createImportActivities } from '../../activities/backup/import.ts'
 import type { Services } from '../../activities/runtime/services.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import type { ImportableBackup, ImportScanResult } from '../../src/drivers/capabilities.ts'
 import { createMemoryStore } from '../../src/repository/stores/memory.ts'
 import { inActivity } from '../support/activity.ts'
@@ -30,7 +30,7 @@ function activities(
   }: { cap?: number; stanza?: string; known?: (origins: ReadonlySet<string>, own: ReadonlySet<string> | undefined) => unknown } = {},
 ) {
   const store = createMemoryStore()
-  const driver: Partial<SourceDriver> = {
+  const driver: Partial<Source> = {
     kind: found ? 'postgres-logical' : 'redis',
     ...(found && {
       importer: {

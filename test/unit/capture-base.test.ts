@@ -3,7 +3,7 @@
  * once.
  */
 import { afterEach, describe, expect, it, vi } from 'vitest'
-import { createCapture } from '../../activities/backup/backup.ts'
+import { createBackupActivities } from '../../activities/backup/backup.ts'
 import { createPublishActivities } from '../../activities/backup/publish.ts'
 import type { Services } from '../../activities/runtime/services.ts'
 import { blake3Hex } from '../../src/repository/catalog/signing.ts'
@@ -45,13 +45,14 @@ function daily({ incremental = false, info = {} as Partial<ObjectInfo> } = {}) {
       catalog: async () => catalog,
       limits: () => ({}),
       driver: async () => ({
-        capabilities: { sharesObjects: true, incremental },
+        sharesObjects: true,
+        isIncremental: incremental,
         preflight,
         backup: (_: unknown, request: BackupRequest) => storeTables(store, tables, request),
       }),
     } as unknown as Services
     const place = { source, kind, versions: {}, id: await catalog.reserveId(source, kind, new Date()) }
-    const staged = await inActivity(() => createCapture(services).capture(place))
+    const staged = await inActivity(() => createBackupActivities(services).dump(place))
     await inActivity(() => createPublishActivities(services).publish({ ...place, ...staged, tags: [], workflowId: 'w', runId: 'r' }))
     return (await catalog.readManifest(source, place.id)).manifest
   }

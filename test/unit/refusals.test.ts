@@ -8,7 +8,7 @@ import { getFailoverGroup } from '../../activities/failover/sites.ts'
 import type { Config } from '../../src/config/schema.ts'
 import type { HoldfastError } from '../../src/core/errors.ts'
 import { bucketSource } from '../../src/drivers/bucket/config.ts'
-import { createBucketDriver } from '../../src/drivers/bucket/driver.ts'
+import { createRepositoryDriver } from '../../workers/services.ts'
 import { inActivity } from '../support/activity.ts'
 
 const config = (failoverGroups: object = {}) =>
@@ -57,12 +57,13 @@ describe('request validation', () => {
     const touched: string[] = []
     const driver = async () => ({
       kind: 'postgres-logical',
+      requireOptions: () => {},
       inPlace: { check: async () => touched.push('check'), commit: async () => touched.push('swap') },
     })
-    const { checkRestore } = createRestoreActivities({ ...services, config: own, driver } as unknown as Services)
+    const { checkRestore } = createRestoreActivities({ ...services, config: own, driver, repositoryDriver: driver } as unknown as Services)
     const over = await refusalOf(() => inActivity(() => checkRestore({ source: 'temporal', id: 'x', target: 'in-place', confirm: 'y' })))
     expect([over.code, over.next]).toEqual(['SOURCE_UNFIT', expect.stringContaining('--offline')])
-    expect(await checkRestore({ source: 'temporal', id: 'x', target: 'new-instance' })).toEqual({ fingerprint: '' })
+    expect(await inActivity(() => checkRestore({ source: 'temporal', id: 'x', target: 'new-instance' }))).toEqual({ fingerprint: '' })
     expect(touched).toEqual([])
   })
 
@@ -70,9 +71,8 @@ describe('request validation', () => {
     const asked: string[] = []
     const driver = async () => ({
       kind: 'postgres-physical',
-      capabilities: { restoreOptions: ['to'] },
-      switchWal: async () => asked.push('switchWal'),
-      inPlace: { check: async () => asked.push('check'), fingerprint: async () => 'east/1' },
+      pointInTime: { switchWal: async () => asked.push('switchWal') },
+      inPlace: { check: async () => asked.push('check'), restoresProjections: () => false, postChecks: [] },
     })
     const { checkRestore } = createRestoreActivities({ ...services, driver, repositoryDriver: driver } as unknown as Services)
     const choice = { to: '2026-12-22T10:00:00Z' }
@@ -90,9 +90,8 @@ describe('request validation', () => {
         accessKeyId: 'id',
         secretAccessKey: 'key',
       })
-      const driver = async () =>
-        createBucketDriver({ config: photos, wiring: { source: 'photos', secret: async (reference) => reference } })
       const own = { ...config(), sources: { photos } }
+      const driver = () => createRepositoryDriver(own, 'photos', undefined)
       const { checkRestore } = createRestoreActivities({
         ...services,
         config: own,

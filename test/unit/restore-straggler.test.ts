@@ -3,12 +3,12 @@ import { Context } from '@temporalio/activity'
 import { expect, it } from 'vitest'
 import { createRestoreActivities } from '../../activities/restore/restore.ts'
 import type { Services } from '../../activities/runtime/services.ts'
-import type { InPlaceCommitContext } from '../../src/drivers/legacy.ts'
+import type { InPlaceRequest } from '../../src/drivers/source.ts'
 import { inActivity } from '../support/activity.ts'
 
 const live = {
-  commit: async (_manifest: unknown, _confirm: string, _oid: unknown, filling: InPlaceCommitContext) => {
-    await filling.requireCurrent?.()
+  commit: async ({ context }: InPlaceRequest) => {
+    await context.requireCurrent?.()
     return { database: 'orders' }
   },
 }

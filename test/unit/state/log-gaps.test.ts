@@ -18,7 +18,7 @@ it('inspects each WAL archive every ten minutes, and reports an unreadable archi
       async repositoryDriver(source) {
         asked.push(source)
         const window = windows[source]
-        return window ? { window } : {}
+        return window ? { pointInTime: { window } } : {}
       },
     },
     config,
