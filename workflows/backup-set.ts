@@ -37,7 +37,7 @@ async function backUpMembers({ set, kind }: ReturnType<typeof parseInput<'backup
   view.phase('barrier')
   const label = `holdfast_set_${workflowInfo().runId.slice(-12)}`
   const marked = await Promise.all(members.map((member) => markMemberBarrier(member, label)))
-  view.phase('capture')
+  view.phase('backup')
   const pending = marked.filter(({ problem }) => problem === undefined)
   const warnings: string[] = []
   const taken = [...marked.filter(({ problem }) => problem !== undefined)]

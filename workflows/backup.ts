@@ -75,7 +75,7 @@ async function createRecoveryPoint(
 ): Promise<{ result: BackupResult; autoVerify: boolean; replicas: string[] }> {
   const saga = createSaga((name) => view.step(name, 'undone'))
   const { source, kind } = input
-  view.phase('capture')
+  view.phase('backup')
   try {
     const { host, driver, staged, autoVerify = false, replicas = [] } = await controlActivities.resolveSource({ source })
     const work = PRIORITY_BY_KIND[kind] ?? 'backup'

@@ -43,7 +43,7 @@ async function scanAndImport(
   const { host } = await controlActivities.resolveSource({ source, repositoryOnly: true })
   const heavy = proxyActivities<ImportActivities>(dataOptions(host, 'copy'))
   const { backups, ...found } = await heavy.findBackups.executeWithOptions({ summary: from.join(', ') || source }, [{ source, from }])
-  view.step('look', 'done', `${backups.length} to import, ${found.already} imported before, ${found.leftCount} skipped`)
+  view.step('look', 'done', `${backups.length} to import, ${found.already} imported before, ${found.skippedCount} skipped`)
   const imported: ImportedBackup[] = []
   if (!dryRun) view.phase('import')
   for (const backup of backups) {

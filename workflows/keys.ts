@@ -28,7 +28,7 @@ export async function rotateKeys(given: RotateKeysInput): Promise<{ sources: Rot
   const toRetrieve: ArchivedPoint[] = []
   const rotate = async (name: string, shouldRetrieve: boolean) => {
     const report = await rotateSource(name, { dryRun, ...(shouldRetrieve && { retrieve: shouldRetrieve }) }, view)
-    toRetrieve.push(...(report.frozen ?? []).map((point) => ({ source: name, ...point })))
+    toRetrieve.push(...(report.toRetrieve ?? []).map((point) => ({ source: name, ...point })))
     const { rotated, points } = report
     view.step(name, 'done', `${rotated} of ${points} ${dryRun ? 'would be rotated' : 'rotated'}`)
     return report
@@ -63,7 +63,7 @@ async function rotateSource(
 }
 
 /** Merges the reports from before and after a retrieval. */
-function mergeRotationReports({ frozen: _, ...first }: RotationReport, later: readonly RotationReport[]): RotationReport {
+function mergeRotationReports({ toRetrieve: _, ...first }: RotationReport, later: readonly RotationReport[]): RotationReport {
   const again = later.find(({ source }) => source === first.source)
   return again ? { ...again, rotated: first.rotated + again.rotated, ids: [...first.ids, ...again.ids] } : first
 }

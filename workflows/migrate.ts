@@ -66,7 +66,7 @@ async function migrateWithRollback(
   view.phase('migration')
   try {
     view.step('runMigration', 'running', run)
-    const { said } = await withoutRetry.runMigration.executeWithOptions({ summary: run }, [migration])
+    const { output } = await withoutRetry.runMigration.executeWithOptions({ summary: run }, [migration])
     view.step('runMigration', 'done')
     if (checked) {
       view.step('checkMigration', 'running')
@@ -75,7 +75,7 @@ async function migrateWithRollback(
     }
     const { id: recoveryPoint, verification } = point
     const warnings = [...point.warnings, ...omissionWarnings(point.omissions)]
-    return { ...migration, recoveryPoint, ...(verification && { verification }), said, seconds: (Date.now() - started) / 1000, warnings }
+    return { ...migration, recoveryPoint, ...(verification && { verification }), output, seconds: (Date.now() - started) / 1000, warnings }
   } catch (error) {
     view.step('migration', 'failed', rootFailure(error).message)
     // Only the lock's scope was cancelled, so a failover has preempted this run. The failover cannot wait for a restore.

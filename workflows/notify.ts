@@ -46,13 +46,13 @@ async function sendToChannel(watch: NotifyState, messages: readonly Notification
   let isAnswering = true
   for (const message of messages) {
     const { channel, key, title, state } = message
-    const told = watch.threads.find((thread) => thread.key === key)?.told ?? {}
+    const delivered = watch.threads.find((thread) => thread.key === key)?.delivered ?? {}
     // Marks the message as pending, so that it is sent even if the incident ends before the delivery succeeds.
-    told[channel] ??= ''
+    delivered[channel] ??= ''
     if (!isAnswering || Date.now() - started > SEND_BUDGET_MS) continue
     const failures = await tryDelivery(channel, title, async () => {
       const { lacking } = await sendMessage.executeWithOptions({ summary: `${channel}: ${title}`.slice(0, 100) }, [message])
-      told[channel] = state
+      delivered[channel] = state
       return lacking
     })
     unsent.push(...failures)

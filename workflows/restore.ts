@@ -95,7 +95,7 @@ async function runRestore(
   const restored = { ...result, ...location, ...(warnings.length > 0 && { warnings }) }
   if (target === 'new-instance') return restored
   await standbySite?.fence()
-  view.phase('swap')
+  view.phase('commit')
   const swapped = await heavy.commitRestore.executeWithOptions({ summary: ready.fingerprint }, [
     {
       source,

@@ -11,11 +11,12 @@ const MAX_BACKUPS_PER_RUN = 200
 /** Maximum number of skipped entries that the result lists. */
 const MAX_SKIPPED_LISTED = 50
 
-/** The backups that an import found. `leftCount` and `brokenCount` are totals, even if the list `left` is truncated. */
-export interface ImportScan extends ImportScanResult {
+/** The backups that an import found. `skippedCount` and `brokenCount` are totals, even if the list `skipped` is truncated. */
+export interface ImportScan extends Omit<ImportScanResult, 'left'> {
+  skipped: ImportScanResult['left']
   /** Number of backups that exceed the limit and wait for the next run. */
   more: number
-  leftCount: number
+  skippedCount: number
   brokenCount: number
 }
 
@@ -63,8 +64,8 @@ export function createImportActivities(services: Services) {
           backups: backups.slice(0, MAX_BACKUPS_PER_RUN),
           more: Math.max(0, backups.length - MAX_BACKUPS_PER_RUN),
           already,
-          left: listedSkips,
-          leftCount: left.length,
+          skipped: listedSkips,
+          skippedCount: left.length,
           brokenCount: left.filter(({ broken }) => broken).length,
         }
       })

@@ -59,10 +59,10 @@ export function createKeyActivities(services: Services) {
       if (!smallest) continue
       context.onProgress({ phase: `open ${smallest.key}` })
       const options = { store, identityFile, headersOf: catalog.headers(), signal: context.signal }
-      const looked = await checkDecryptable(smallest, options).catch((error: unknown) => {
+      const extent = await checkDecryptable(smallest, options).catch((error: unknown) => {
         throw repository === undefined ? error : addReplicaHint(source, repository, error)
       })
-      return { point: id, part: smallest.part, looked, ...skipped }
+      return { point: id, part: smallest.part, extent, ...skipped }
     }
     return skipped
   }
@@ -82,7 +82,7 @@ function addReplicaHint(source: string, repository: string, error: unknown): unk
   })
 }
 
-type PointToRetrieve = NonNullable<RotationReport['frozen']>[number]
+type PointToRetrieve = NonNullable<RotationReport['toRetrieve']>[number]
 type RotationProblem = RotationReport['problems'][number]
 
 /** Maximum number of ids and problems that a report lists. */
@@ -109,7 +109,7 @@ function createKeyRotationActivities(services: Services) {
       return withProgress(async (context) => {
         const recipients = listRecipients(config.encryption)
         for (const recipient of recipients) decodeRecipient(recipient)
-        const done: RotationProgress = { points: [], rotated: [], problems: [], frozen: [], retrieve }
+        const done: RotationProgress = { points: [], rotated: [], problems: [], toRetrieve: [], retrieve }
         const seen = new Set<string>()
         // The next replication run copies key notes to the replicas. Only recovery points that exist solely in a replica are rotated in
         // that repository.
@@ -123,7 +123,7 @@ function createKeyRotationActivities(services: Services) {
           const archives = new Map(unseen.map((point) => [point.id, findArchiveClass(point, all) ?? 'an archive']))
           await rotateIn({ at, store, catalog, recipients, context }, archives, dryRun, done)
         }
-        const { points, rotated, problems, frozen } = done
+        const { points, rotated, problems, toRetrieve } = done
         return {
           source,
           recipients,
@@ -132,7 +132,7 @@ function createKeyRotationActivities(services: Services) {
           ids: rotated.slice(0, MAX_LISTED),
           former: countFormerRecipients(points, recipients),
           problems: problems.slice(0, MAX_LISTED),
-          ...(frozen.length > 0 && { frozen: frozen.slice(0, MAX_RETRIEVED_PER_RUN) }),
+          ...(toRetrieve.length > 0 && { toRetrieve: toRetrieve.slice(0, MAX_RETRIEVED_PER_RUN) }),
         }
       })
     },
@@ -155,7 +155,7 @@ function createKeyRotationActivities(services: Services) {
       context.onProgress({ phase: `keys of ${id}`, parts: done.rotated.length })
       const problem = await wrap(id).catch((error: unknown) => toRotationProblem(at, id, error))
       if (!problem) done.rotated.push(id)
-      else if (done.retrieve && problem.code === 'POINT_ARCHIVED') done.frozen.push(toPointToRetrieve(problem, archives.get(id) ?? ''))
+      else if (done.retrieve && problem.code === 'POINT_ARCHIVED') done.toRetrieve.push(toPointToRetrieve(problem, archives.get(id) ?? ''))
       else done.problems.push(problem)
     }
   }
@@ -208,7 +208,7 @@ interface RotationProgress {
   points: PointRecipients[]
   rotated: string[]
   problems: RotationProblem[]
-  frozen: PointToRetrieve[]
+  toRetrieve: PointToRetrieve[]
   /** True if the workflow will retrieve recovery points from archive storage classes. */
   retrieve: boolean
 }

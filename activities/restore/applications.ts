@@ -48,12 +48,12 @@ export function createApplicationActivities(services: Services) {
     }: {
       projection: string
       parameters?: Record<string, unknown>
-    }): Promise<{ projection: string; said: Record<string, unknown> }> {
+    }): Promise<{ projection: string; response: Record<string, unknown> }> {
       return withProgress(async ({ signal, onProgress, attempt }) => {
         const projectionConfig = getProjectionConfig(config, projection)
         const token = projectionConfig.token === undefined ? {} : { token: await resolveSecret(projectionConfig.token) }
         const again = attempt > 1
-        const said = await rebuildProjection({
+        const response = await rebuildProjection({
           name: projection,
           config: projectionConfig,
           parameters,
@@ -62,7 +62,7 @@ export function createApplicationActivities(services: Services) {
           signal,
           onProgress,
         })
-        return { projection, said }
+        return { projection, response }
       })
     },
   }

@@ -44,13 +44,13 @@ export function createMigrateActivities(services: Services) {
     },
 
     /** Must not be retried, because a partial run may have had side effects. */
-    async runMigration(migration: MigrationRequest): Promise<{ said: string }> {
+    async runMigration(migration: MigrationRequest): Promise<{ output: string }> {
       return withProgress((context) => runCommand(getMigration(migration).run, migration, context))
     },
 
-    async checkMigration(migration: MigrationRequest): Promise<{ said: string }> {
+    async checkMigration(migration: MigrationRequest): Promise<{ output: string }> {
       const { check } = getMigration(migration)
-      return check ? withProgress((context) => runCommand(check, migration, context)) : { said: '' }
+      return check ? withProgress((context) => runCommand(check, migration, context)) : { output: '' }
     },
 
     /** Stops any processes of the migration that are still running, for example after their worker died or timed out. */
@@ -68,11 +68,11 @@ export type MigrateActivities = ReturnType<typeof createMigrateActivities>
 
 const getProcessMarker = ({ workflowId, runId }: AttemptContext): string => `${workflowId}/${runId}`
 
-async function runCommand(command: readonly string[], migration: MigrationRequest, context: AttemptContext): Promise<{ said: string }> {
+async function runCommand(command: readonly string[], migration: MigrationRequest, context: AttemptContext): Promise<{ output: string }> {
   const [program = '', ...args] = command.map((word) => word.replaceAll('{schemaVersion}', String(migration.schemaVersion)))
   const marked: Command = { program, args, env: markerEnv(getProcessMarker(context)) }
   const { stdout } = await run(marked, { signal: context.signal })
-  return { said: stdout.trim().split('\n').slice(-MAX_OUTPUT_LINES).join('\n').slice(-MAX_OUTPUT_CHARACTERS) }
+  return { output: stdout.trim().split('\n').slice(-MAX_OUTPUT_LINES).join('\n').slice(-MAX_OUTPUT_CHARACTERS) }
 }
 /** Only the end of the command's output goes into the workflow history. */
 const MAX_OUTPUT_LINES = 5

@@ -29,14 +29,14 @@ export const attestFenced = defineUpdate<UpdateResponse, [Attestation]>('attestF
 
 /** The input schema and help text of each operator action, by update name. */
 export const UPDATES = {
-  approve: { schema: approveInput, about: 'approve the plan of a run' },
-  reject: { schema: actionInput, about: 'reject the plan of a run, which ends it' },
-  pause: { schema: actionInput, about: 'pause a run before its next step' },
-  resume: { schema: actionInput, about: 'continue a paused run; also reopen an approval that expired' },
-  retryStep: { schema: stepInput, about: 'try a failed step again' },
-  skipStep: { schema: stepInput, about: 'continue without a failed step; the record says what was given up' },
-  abort: { schema: actionInput, about: 'stop a run and undo its steps; refused after the promotion' },
-  attestFenced: { schema: attestInput, about: 'confirm with a second person that an unreachable host accepts no writes' },
+  approve: { schema: approveInput, description: 'approve the plan of a run' },
+  reject: { schema: actionInput, description: 'reject the plan of a run, which ends it' },
+  pause: { schema: actionInput, description: 'pause a run before its next step' },
+  resume: { schema: actionInput, description: 'continue a paused run; also reopen an approval that expired' },
+  retryStep: { schema: stepInput, description: 'try a failed step again' },
+  skipStep: { schema: stepInput, description: 'continue without a failed step; the record says what was given up' },
+  abort: { schema: actionInput, description: 'stop a run and undo its steps; refused after the promotion' },
+  attestFenced: { schema: attestInput, description: 'confirm with a second person that an unreachable host accepts no writes' },
 } as const
 
 export type StepStatus = 'waiting' | 'running' | 'done' | 'failed' | 'skipped' | 'undone'

@@ -67,7 +67,7 @@ export interface IncidentThread {
   since: string
   endedAt?: string
   /** The last delivered `state` by channel name. An empty string means that delivery has not succeeded yet. */
-  told: Record<string, string>
+  delivered: Record<string, string>
 }
 
 /** One notification for one channel. */
@@ -78,7 +78,7 @@ export interface NotificationMessage
   event: 'opened' | 'changed' | 'ended'
   /** True for the first message of its thread on this channel. */
   first: boolean
-  /** The value to store in `told` after delivery. */
+  /** The value to store in `delivered` after delivery. */
   state: string
   /** Absolute URL of the related page in the web UI. */
   link?: string

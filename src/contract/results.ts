@@ -186,14 +186,14 @@ export interface MigrationResult {
   recoveryPoint: string
   verification?: { ok: boolean; depth: string }
   /** The end of the migration command's output. */
-  said: string
+  output: string
   seconds: number
   warnings: string[]
 }
 
 export interface ProjectionResult {
   projection: string
-  said: Record<string, unknown>
+  response: Record<string, unknown>
 }
 
 /** The result of removing a restored instance. */
@@ -304,8 +304,8 @@ export interface ImportResult {
   /** Number of backups that remain for the next run. */
   more: number
   /** Skipped items with the reason. `broken` is true for a damaged backup, and false for an item that is not a backup of this source. */
-  left: { from: string; why: string; broken: boolean }[]
-  leftCount: number
+  skipped: { from: string; why: string; broken: boolean }[]
+  skippedCount: number
   brokenCount: number
 }
 
@@ -315,7 +315,7 @@ export interface DecryptionCheck {
   point?: string
   part?: string
   /** Whether the whole artifact was read or, if it is large, only its beginning. */
-  looked?: 'whole' | 'beginning'
+  extent?: 'whole' | 'beginning'
   /** Number of recovery points that were skipped because they are in an archive storage class. */
   archived?: number
 }
@@ -341,7 +341,7 @@ export interface RotationReport {
   /** Recovery points that were not rotated because they are damaged, archived, or cannot be decrypted with this worker's identity. */
   problems: { id: string; repository?: string; code: string; message: string }[]
   /** If retrieval was requested: the recovery points to retrieve before rotation, with their storage class. */
-  frozen?: { id: string; repository?: string; archived: string }[]
+  toRetrieve?: { id: string; repository?: string; archived: string }[]
 }
 
 /** The result type of each workflow, by workflow type. */

@@ -178,6 +178,8 @@ export type Manifest = z.infer<typeof manifestSchema>
  */
 export const VERIFICATION_DEPTHS = ['list', 'read', 'restore', 'full'] as const
 export type VerificationDepth = (typeof VERIFICATION_DEPTHS)[number]
+/** True if a verification of this depth restores the recovery point. */
+export const isRestoreDepth = (depth: string): boolean => depth === 'restore' || depth === 'full'
 
 export const checkResultSchema = z.object({ name: z.string(), ok: z.boolean(), expected: z.string(), actual: z.string() })
 /** The result of one check in a verification. */

@@ -23,7 +23,7 @@ export interface IncidentSnapshot {
 /** Stop retrying the final message this long after the incident ended. */
 const MAX_DELIVERY_DELAY_MS = 86_400_000
 const ENDED = 'ended'
-const isEndDelivered = (told: IncidentThread['told']): boolean => Object.values(told).every((state) => state === ENDED)
+const isEndDelivered = (delivered: IncidentThread['delivered']): boolean => Object.values(delivered).every((state) => state === ENDED)
 const ageMs = (since: string, at: string): number => Date.parse(at) - Date.parse(since)
 
 export type Threads = Pick<NotifyState, 'threads' | 'ended'>
@@ -38,7 +38,7 @@ export function updateThreads(
   const open = new Map(before.threads.flatMap((thread) => (thread.endedAt === undefined ? [[thread.id, thread] as const] : [])))
   const seen = new Set(incidents.map(({ id }) => id))
   const past = before.threads.filter(
-    ({ endedAt, told }) => endedAt !== undefined && !isEndDelivered(told) && ageMs(endedAt, at) < MAX_DELIVERY_DELAY_MS,
+    ({ endedAt, delivered }) => endedAt !== undefined && !isEndDelivered(delivered) && ageMs(endedAt, at) < MAX_DELIVERY_DELAY_MS,
   )
   const resolved = [...open.values()].filter(({ id }) => !seen.has(id))
   const threads = [
@@ -65,8 +65,20 @@ interface ThreadContext {
 function openThread({ id, kind, title, text, state, customers, once }: Incident, { at, config }: ThreadContext): IncidentThread {
   const key = createHash('sha256').update(`${id} ${at}`).digest('hex').slice(0, 12)
   const severity = getSeverity(config, kind)
-  const told = {}
-  return { id, key, severity, ...(customers && { customers }), ...(once && { once }), title, text, state, openedAt: at, since: at, told }
+  const delivered = {}
+  return {
+    id,
+    key,
+    severity,
+    ...(customers && { customers }),
+    ...(once && { once }),
+    title,
+    text,
+    state,
+    openedAt: at,
+    since: at,
+    delivered,
+  }
 }
 
 function updateThread(thread: IncidentThread, { kind, text, state }: Incident, { at, config }: ThreadContext): IncidentThread {
@@ -83,13 +95,13 @@ function createResolvedText({ title, customers, text: { path, owner } }: Inciden
 /** Returns the messages that are due for these threads, in thread order. */
 export function listDueMessages(threads: readonly IncidentThread[], at: string, config: NotificationsConfig): NotificationMessage[] {
   return threads.flatMap((thread) => {
-    const { told, endedAt, customers, severity } = thread
+    const { delivered, endedAt, customers, severity } = thread
     const state = endedAt === undefined ? thread.state : ENDED
     const wanted = customers ? selectCustomerChannels(config) : selectOperatorChannels(config, severity)
     // A channel that received a message of the thread also receives its updates, even if the severity changed.
-    const channels = new Set([...wanted, ...Object.keys(told).filter((name) => Object.hasOwn(config.channels, name))])
+    const channels = new Set([...wanted, ...Object.keys(delivered).filter((name) => Object.hasOwn(config.channels, name))])
     return [...channels]
-      .filter((channel) => told[channel] !== state && (told[channel] !== undefined || isDue(thread, at, config)))
+      .filter((channel) => delivered[channel] !== state && (delivered[channel] !== undefined || isDue(thread, at, config)))
       .map((channel) => buildMessage(channel, { thread, state, config }))
   })
 }
@@ -106,8 +118,8 @@ function buildMessage(
   channel: string,
   { thread, state, config }: { thread: IncidentThread; state: string; config: NotificationsConfig },
 ): NotificationMessage {
-  const { id, key, severity, customers, title, text, openedAt, endedAt, told } = thread
-  const first = !told[channel]
+  const { id, key, severity, customers, title, text, openedAt, endedAt, delivered } = thread
+  const first = !delivered[channel]
   const { pageUrl, contacts } = config
   return {
     ...text,

@@ -160,7 +160,7 @@ function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebConte
   for (const update of Object.keys(UPDATES) as UpdateName[]) {
     const schema = {
       tags: RUN_TAGS,
-      summary: UPDATES[update].about,
+      summary: UPDATES[update].description,
       operationId: update,
       params: runParamsSchema,
       body: updateBodySchemas[update] ?? reasonBodySchema,
@@ -262,14 +262,14 @@ const ACTOR_FIELDS = ['requestedBy', 'actor'] as const
 function addStartRoutes(server: FastifyInstance, { client }: Pick<WebContext, 'client'>): void {
   const api = server.withTypeProvider<ZodTypeProvider>()
   for (const type of Object.keys(WORKFLOWS) as WorkflowType[]) {
-    const { about, example } = WORKFLOWS[type]
+    const { description, example } = WORKFLOWS[type]
     const body = schemaWithoutActor(type).meta({
       example: Object.fromEntries(Object.entries(example).filter(([key]) => !isActorField(key))),
     })
     const schema = {
       tags: ['Start'],
       operationId: type,
-      summary: about,
+      summary: description,
       headers: startHeadersSchema,
       body,
       response: { 202: startedRunSchema },

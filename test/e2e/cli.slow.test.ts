@@ -207,7 +207,7 @@ describe('a running backup', { timeout: 300_000 }, () => {
 
       const status = await ask<{ running: { workflowId: string }[] }>(3, 'status')
       expect(status.running.map(({ workflowId }) => workflowId)).toContain(id)
-      expect(await ask(0, 'status', '--run', id)).toMatchObject({ status: 'RUNNING', phase: 'capture' })
+      expect(await ask(0, 'status', '--run', id)).toMatchObject({ status: 'RUNNING', phase: 'backup' })
       expect(await refused('backup', LOGICAL)).toMatchObject({ code: 'BUSY', exitCode: 5 })
 
       expect(await ask(0, 'cancel', id)).toEqual({ workflowId: id, cancelRequested: true })

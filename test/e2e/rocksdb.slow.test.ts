@@ -65,7 +65,7 @@ describe('holdfast import', { timeout: 300_000 }, () => {
   it('creates recovery points whose IDs and timestamps reflect the original backup time', async () => {
     const done = await cli<ImportResult>('import', 'legacy', backups())
     expect(done.imported.map(({ id }) => id)).toEqual(['20251017_020000_imported', '20251018_020000_imported'])
-    expect(done).toMatchObject({ already: 0, leftCount: 1, left: [{ from: join(backups(), 'half'), broken: false }] })
+    expect(done).toMatchObject({ already: 0, skippedCount: 1, skipped: [{ from: join(backups(), 'half'), broken: false }] })
     const { manifest } = await cli<{ manifest: Manifest }>('show', 'legacy', '20251018_020000_imported')
     expect(manifest).toMatchObject({
       createdAt: '2025-10-18T02:00:00.000Z',

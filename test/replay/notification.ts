@@ -10,7 +10,7 @@ export function notification(): Scenario {
   const text = { what: 'orders: the last backup failed: the disk is full.' }
   const watch: NotifyState = {
     ...{ since: at, ended: {}, pinged: {}, unsent: [] },
-    threads: [{ ...thread, severity: 'P1', text, state: 'failing', since: at, told: {} }],
+    threads: [{ ...thread, severity: 'P1', text, state: 'failing', since: at, delivered: {} }],
   }
   const messages = ['chat', 'mail'].map((channel) => ({ ...thread, ...text, channel, event: 'opened', first: true, state: 'failing' }))
   return {

@@ -105,7 +105,7 @@ function backups(): Scenario[] {
       input: { projection: 'graph', parameters: { from_sequence: 0 }, requestedBy: 'ana' },
       fakes: sourceFakes({
         locateProjection: async () => ({ name: 'graph' }),
-        rebuildProjection: async () => ({ projection: 'graph', said: {} }),
+        rebuildProjection: async () => ({ projection: 'graph', response: {} }),
       }),
     },
     {
@@ -216,13 +216,13 @@ function importer(): Scenario {
     sizeBytes: 1000,
     warnings: [],
   })
-  const left = [{ from: '/var/backups/README', why: 'it is no dump', broken: false }]
+  const skipped = [{ from: '/var/backups/README', why: 'it is no dump', broken: false }]
   return {
     name: 'import',
     type: 'importBackups',
     input: { ...source, from: ['/var/backups'], requestedBy: 'ana' },
     fakes: sourceFakes({
-      findBackups: async () => ({ backups: [found('11'), found('12')], already: 1, more: 0, left, leftCount: 1, brokenCount: 0 }),
+      findBackups: async () => ({ backups: [found('11'), found('12')], already: 1, more: 0, skipped, skippedCount: 1, brokenCount: 0 }),
       importBackup: async () => ({ attempt: 1, digest: 'd'.repeat(64), sizeBytes: 1000, storedBytes: 400, fileCount: 1, warnings: [] }),
     }),
   }
@@ -294,10 +294,10 @@ function archived(): Scenario[] {
     }
   }
   const rotatedLater = (): Fakes => {
-    const frozen = [{ id: POINT, archived: 'GLACIER' }]
+    const toRetrieve = [{ id: POINT, archived: 'GLACIER' }]
     const report = { ...source, recipients: ['age1new'], points: 1, former: {}, problems: [] }
     const rotateKeys = async ({ retrieve = false }) =>
-      retrieve ? { ...report, rotated: 0, ids: [], frozen } : { ...report, rotated: 1, ids: [POINT] }
+      retrieve ? { ...report, rotated: 0, ids: [], toRetrieve } : { ...report, rotated: 1, ids: [POINT] }
     return { ...retrievalFakes(), rotateKeys }
   }
   const move = [{ id: POINT, storageClass: 'GLACIER' }]

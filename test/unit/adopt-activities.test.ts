@@ -74,8 +74,8 @@ describe('findBackups', () => {
     const left = Array.from({ length: 80 }, (_, n) => ({ from: `${n}`, why: 'it is none', broken: n >= 78 }))
     const { findBackups } = activities({ left })
     const found = await inActivity(() => findBackups(input))
-    expect(found).toMatchObject({ leftCount: 80, brokenCount: 2 })
-    expect(found.left.map(({ from }) => from)).toEqual(['78', '79', ...Array.from({ length: 48 }, (_, n) => `${n}`)])
+    expect(found).toMatchObject({ skippedCount: 80, brokenCount: 2 })
+    expect(found.skipped.map(({ from }) => from)).toEqual(['78', '79', ...Array.from({ length: 48 }, (_, n) => `${n}`)])
   })
 
   it('passes the origins of already imported backups to the driver', async () => {

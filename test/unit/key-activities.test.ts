@@ -108,8 +108,8 @@ describe('a recovery point that exists only as a replica', () => {
   it('is decrypted by the key check, which names the repository if decryption fails', async () => {
     await take(OLD, 'dr')
     await take(YOUNG, 'hot')
-    const replicas = [{ repository: 'dr', point: OLD, part: 'database', looked: 'whole' }]
-    expect(await worker(old, old).check()).toEqual({ source: 'orders', point: YOUNG, part: 'database', looked: 'whole', replicas })
+    const replicas = [{ repository: 'dr', point: OLD, part: 'database', extent: 'whole' }]
+    expect(await worker(old, old).check()).toEqual({ source: 'orders', point: YOUNG, part: 'database', extent: 'whole', replicas })
     await worker(next, old).rotate()
     expect(await worker(next, next).check()).toMatchObject({ point: YOUNG, replicas })
     await take(MIDDLE, 'dr')
@@ -134,7 +134,7 @@ describe('a recovery point in an archive class', () => {
     ])
     expect(report.problems[0]?.message).toContain('holdfast rotate-keys orders --retrieve')
     const asked = await worker(next, old).rotate(false, true)
-    expect(asked).toMatchObject({ rotated: 0, problems: [], frozen: [{ id: OLD, repository: 'dr', archived: 'GLACIER' }] })
+    expect(asked).toMatchObject({ rotated: 0, problems: [], toRetrieve: [{ id: OLD, repository: 'dr', archived: 'GLACIER' }] })
     archived.clear()
     expect(await worker(next, old).rotate()).toMatchObject({ rotated: 1, ids: [OLD], problems: [] })
   })
@@ -169,7 +169,7 @@ describe('a recovery point in an archive class', () => {
     archived.clear()
     expect(await worker(next, next).check()).toMatchObject({ replicas: [{ point: OLD }] })
     await catalogOn(stores.dr).deletePoint('orders', OLD)
-    expect(await worker(next, next).check()).toMatchObject({ replicas: [{ point: MIDDLE, looked: 'whole' }] })
+    expect(await worker(next, next).check()).toMatchObject({ replicas: [{ point: MIDDLE, extent: 'whole' }] })
   })
 
   it('is skipped and counted by the key check, which decrypts the oldest readable recovery point', async () => {

@@ -62,7 +62,7 @@ describe('a migration', () => {
 
   it('passes the requested schema version to its run and check commands', async () => {
     expect(await activities().planMigration(migration('good'))).toEqual({ checked: true })
-    expect(await inActivity(() => activities().runMigration(migration('good')))).toEqual({ said: 'to 3' })
+    expect(await inActivity(() => activities().runMigration(migration('good')))).toEqual({ output: 'to 3' })
     expect(await readFile(join(dir, 'ran'), 'utf8')).toBe('to 3\n')
     await inActivity(() => activities().checkMigration(migration('good')))
     await expect(inActivity(() => activities().checkMigration(migration('good', 4)))).rejects.toMatchObject({ code: 'PROCESS_FAILED' })

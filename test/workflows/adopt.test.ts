@@ -20,7 +20,7 @@ const old = (day: number) => ({
   sizeBytes: 1000,
   warnings: [],
 })
-const found = { backups: [old(1), old(2)], already: 0, more: 0, left: [], leftCount: 0, brokenCount: 0 }
+const found = { backups: [old(1), old(2)], already: 0, more: 0, skipped: [], skippedCount: 0, brokenCount: 0 }
 const captured = { attempt: 1, digest: 'd'.repeat(64), sizeBytes: 1000, storedBytes: 400, fileCount: 1, warnings: [] }
 
 let serial = 0

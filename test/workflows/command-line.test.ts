@@ -126,7 +126,7 @@ test('rotate-keys prints counts and recipients, and check-keys prints which reco
     if (source === 'orders') throw nonRetryableFailure('KEY_WRONG', 'the age identity does not open its oldest point')
     return source === 'users'
       ? { source }
-      : { source, archived: 2, replicas: [{ repository: 'dr', point: POINT, part: 'a', looked: 'whole' }] }
+      : { source, archived: 2, replicas: [{ repository: 'dr', point: POINT, part: 'a', extent: 'whole' }] }
   }
   await stage.play(sourceFakes({ checkKeys }), async () => {
     expect(await holdfast('check-keys')).toMatchObject({ code: EXIT.refused, stderr: expect.stringMatching(/^KEY_WRONG: .*oldest point/m) })

@@ -226,7 +226,7 @@ testWithWorkers('the key check decrypts a recovery point of every source, and fa
   const checked = await runWorkflow(workerWith({ recipients: [next], identityFile: old.file }), 'checkKeys')
   expect(checked).toMatchObject({
     outcome: 'success',
-    sources: [{ source: 'plans' }, { source: 'settings', point: id, looked: 'whole' }],
+    sources: [{ source: 'plans' }, { source: 'settings', point: id, extent: 'whole' }],
   })
 
   const lost = workerWith({ recipients: [next], identityFile: next.file })

@@ -74,7 +74,7 @@ describe('migrations and autoVerify', () => {
 
     test('is rolled back on cancellation, and ends as aborted', async () => {
       const gate = createGate()
-      await stage.play(sourceFakes({ runMigration: gate.wait(async () => ({ said: '' })) }), async () => {
+      await stage.play(sourceFakes({ runMigration: gate.wait(async () => ({ output: '' })) }), async () => {
         const run = await migrate()
         await gate.reached()
         await run.cancel()
@@ -89,7 +89,7 @@ describe('migrations and autoVerify', () => {
       const gate = createGate()
       const approvals = { approvals: { count: 0, withinMs: 1 } }
       await stage.play(
-        { ...sourceFakes({ runMigration: gate.wait(async () => ({ said: '' })) }), ...failoverGroupFakes(approvals) },
+        { ...sourceFakes({ runMigration: gate.wait(async () => ({ output: '' })) }), ...failoverGroupFakes(approvals) },
         async () => {
           const run = await migrate({ source: 'shop' })
           await gate.reached()
@@ -106,7 +106,7 @@ describe('migrations and autoVerify', () => {
 
     test('blocks backups, which fail with BUSY and name the migration', async () => {
       const gate = createGate()
-      await stage.play(sourceFakes({ runMigration: gate.wait(async () => ({ said: '' })) }), async () => {
+      await stage.play(sourceFakes({ runMigration: gate.wait(async () => ({ output: '' })) }), async () => {
         const run = await migrate()
         await gate.reached()
         const end = await awaitFailureDetails((await start('backup', {})).result())

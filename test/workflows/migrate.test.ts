@@ -33,7 +33,7 @@ describe('a migration', () => {
       publish: async (input) => published.push(input),
       runMigration: async (input) => {
         asked.push(input)
-        return { said: 'three tables changed' }
+        return { output: 'three tables changed' }
       },
     })
     await stage.play(fakes, async () => {
@@ -44,7 +44,7 @@ describe('a migration', () => {
         schemaVersion: 3,
         run: 'default',
         recoveryPoint: POINT,
-        said: 'three tables changed',
+        output: 'three tables changed',
       })
       expect(published).toMatchObject([{ kind: 'pre_migration', description: 'Pre-migration to v3', schemaVersion: 2 }])
       expect(asked).toEqual([{ source: 'orders', run: 'default', schemaVersion: 3 }])

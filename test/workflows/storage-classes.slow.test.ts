@@ -321,14 +321,14 @@ describe('storage classes', () => {
 
   test('key rotation retrieves archived recovery points without holding a lock, then rotates them', async () => {
     const report = { recipients: ['age1new'], points: 3, ids: ['b'], former: {}, problems: [] }
-    const frozen = [{ id: 'a', repository: 'dr', archived: 'GLACIER' }]
+    const toRetrieve = [{ id: 'a', repository: 'dr', archived: 'GLACIER' }]
     const asked: object[] = []
     let left = 1
     const fakes = sourceFakes({
       async rotateKeys({ source, retrieve = false }) {
         asked.push({ source, retrieve })
         if (source !== 'orders') return { ...report, source, rotated: 1 }
-        return left > 0 ? { ...report, source, rotated: 1, frozen } : { ...report, source, rotated: 1, ids: ['a'] }
+        return left > 0 ? { ...report, source, rotated: 1, toRetrieve } : { ...report, source, rotated: 1, ids: ['a'] }
       },
       retrievePoint: async () => ({ archived: 1, left, tier: 'Bulk', lookSeconds: 1 }),
     })

@@ -233,9 +233,9 @@ function setUpdateHandler<A>(
   name: keyof typeof messages.UPDATES,
   handle: (input: A) => UpdateResponse,
 ): void {
-  const { schema, about } = messages.UPDATES[name]
+  const { schema, description } = messages.UPDATES[name]
   setHandler(definition, handle, {
-    description: about,
+    description,
     validator: (input: A) => {
       const parsed = schema.safeParse(input)
       if (!parsed.success) throw workflowFailure('INPUT_INVALID', `${name}: ${z.prettifyError(parsed.error)}`)

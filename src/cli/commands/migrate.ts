@@ -50,12 +50,12 @@ async function selectOnlyMigration({ options }: CommandContext, source: string):
 function formatMigrationResult(
   source: string,
   schemaVersion: string,
-  { run, recoveryPoint, verification, said, seconds, warnings }: MigrationResult,
+  { run, recoveryPoint, verification, output, seconds, warnings }: MigrationResult,
 ): string[] {
   const verificationNote = verification ? `, verification (${verification.depth}) ${verification.ok ? 'passed' : 'FAILED'}` : ''
   return [
     `${source} was migrated to ${schemaVersion} by ${run} in ${seconds.toFixed(1)} s`,
-    ...(said ? said.split('\n').map((line) => `  ${line}`) : []),
+    ...(output ? output.split('\n').map((line) => `  ${line}`) : []),
     `backup from before: ${recoveryPoint}${verificationNote}`,
     ...warnings.map((warning) => `warning: ${warning}`),
   ]

@@ -238,15 +238,15 @@ async function runImport(
   context.output.result(result ?? { workflowId }, result ? formatImportResult(result) : [workflowId])
 }
 
-function formatImportResult({ source, dryRun, imported, already, more, left, leftCount }: ImportResult): string[] {
+function formatImportResult({ source, dryRun, imported, already, more, skipped, skippedCount }: ImportResult): string[] {
   return [
-    `${source}: ${imported.length} ${dryRun ? 'would be imported' : 'imported'}, ${already} imported before, ${leftCount} skipped`,
+    `${source}: ${imported.length} ${dryRun ? 'would be imported' : 'imported'}, ${already} imported before, ${skippedCount} skipped`,
     ...imported.flatMap(({ id, from, kind, createdAt, sizeBytes, warnings }) => [
       `  ${id ?? `${kind} of ${createdAt}`}  ${formatBytes(sizeBytes)}  ${from}`,
       ...warnings.map((warning) => `    ${warning}`),
     ]),
-    ...left.map(({ from, why, broken }) => `  ${broken ? 'BROKEN ' : 'skipped'} ${from}  ${why}`),
-    ...(leftCount > left.length ? [`  skipped ${leftCount - left.length} more`] : []),
+    ...skipped.map(({ from, why, broken }) => `  ${broken ? 'BROKEN ' : 'skipped'} ${from}  ${why}`),
+    ...(skippedCount > skipped.length ? [`  skipped ${skippedCount - skipped.length} more`] : []),
     ...(more > 0 ? [`${more} more are left: run the command again to import them`] : []),
     ...(imported.length > 0 && !dryRun
       ? [`To verify them: holdfast verify ${source} --unverified. To see which ones retention keeps: holdfast prune ${source} --dry-run`]

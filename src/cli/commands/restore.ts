@@ -270,7 +270,7 @@ export function addRebuildCommand(program: Command, action: ActionWrapper): void
         const parameters = Object.fromEntries(set.map(parseParameter))
         const input = { projection, parameters, requestedBy: by }
         const { workflowId, result } = await runWorkflow(context, 'rebuildProjection', input, { detach })
-        context.output.result(result ?? { workflowId }, [result ? `rebuilt ${projection}: ${JSON.stringify(result.said)}` : workflowId])
+        context.output.result(result ?? { workflowId }, [result ? `rebuilt ${projection}: ${JSON.stringify(result.response)}` : workflowId])
       }),
     )
 }

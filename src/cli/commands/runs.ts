@@ -68,7 +68,7 @@ function addUpdateCommands(program: Command, action: ActionWrapper): void {
   const add = (name: keyof typeof UPDATES, args = '', input: UpdateInputBuilder = async () => ({})) =>
     program
       .command(`${name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)} <run>${args}`)
-      .description(UPDATES[name].about)
+      .description(UPDATES[name].description)
       .requiredOption('--reason <text>', 'give the reason, which is kept in the record')
       .addOption(byOption())
       .action(

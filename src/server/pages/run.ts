@@ -48,7 +48,7 @@ function formatRunHeadline({ type, status, input, result, view, failure }: RunDe
   return `${runName({ type, about })} ${state}`
 }
 
-const describeWorkflowType = (type: string): string => (Object.hasOwn(WORKFLOWS, type) ? WORKFLOWS[type as WorkflowType].about : type)
+const describeWorkflowType = (type: string): string => (Object.hasOwn(WORKFLOWS, type) ? WORKFLOWS[type as WorkflowType].description : type)
 
 type View = NonNullable<RunDescription['view']>
 const isAskingForApproval = (view: View | undefined): boolean =>

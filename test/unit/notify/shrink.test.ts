@@ -28,7 +28,7 @@ function backUpAndNotify(sizes: number[]) {
       )
       watch = due.watch
       for (const { id, channel, state } of due.messages)
-        for (const thread of watch.threads.filter((one) => one.id === id)) thread.told[channel] = state
+        for (const thread of watch.threads.filter((one) => one.id === id)) thread.delivered[channel] = state
       sent.push(...due.messages)
     }
   }

@@ -27,9 +27,9 @@ function simulateNotifier(told: Config = config): NotifierSimulation {
         const thread = due.watch.threads.find((one) => one.key === key)
         if (!thread) throw new Error('a message without its thread')
         if (down.includes(channel)) {
-          thread.told[channel] ??= ''
+          thread.delivered[channel] ??= ''
           unsent.push({ to: channel, about: title, why: 'it does not answer' })
-        } else thread.told[channel] = now
+        } else thread.delivered[channel] = now
       }
       watch = { ...due.watch, unsent }
       return due.messages
