@@ -8,7 +8,8 @@ import type {
   SystemdConfig,
 } from '../config/schema/applications.ts'
 import { parseDurationSeconds } from '../core/format.ts'
-import { errors, messageOf } from '../core/errors.ts'
+import { errors } from '../core/errors.ts'
+import { requestText } from '../process/http.ts'
 import { run } from '../process/run.ts'
 import { until } from '../process/wait.ts'
 
@@ -64,18 +65,18 @@ function kubernetesApplication({ workload, namespace, context, timeout }: Kubern
     const where = ['--namespace', namespace, ...(context === undefined ? [] : ['--context', context])]
     return (await run({ program: 'kubectl', args: [...args, ...where] }, { signal, timeoutMs })).stdout
   }
-  const getReplicas = async (signal: AbortSignal): Promise<{ wanted: number; running: number }> => {
+  const getReplicas = async (signal: AbortSignal): Promise<{ desired: number; running: number }> => {
     const { spec, status } = JSON.parse(await kubectl(signal, 'get', workload, '--output', 'json')) as {
       spec?: { replicas?: number }
       status?: { replicas?: number }
     }
     // Kubernetes omits `status.replicas` if it is zero. `spec.replicas` defaults to 1.
-    return { wanted: spec?.replicas ?? 1, running: status?.replicas ?? 0 }
+    return { desired: spec?.replicas ?? 1, running: status?.replicas ?? 0 }
   }
   return {
     async inspect(signal) {
-      const { wanted } = await getReplicas(signal)
-      return { running: wanted > 0, replicas: wanted }
+      const { desired } = await getReplicas(signal)
+      return { running: desired > 0, replicas: desired }
     },
     async stop(signal) {
       await kubectl(signal, 'scale', workload, '--replicas', '0')
@@ -90,6 +91,30 @@ function kubernetesApplication({ workload, namespace, context, timeout }: Kubern
   }
 }
 
+/** Exit code of `systemctl is-active` for a unit that is not running. */
+const INACTIVE = 3
+
+function systemdApplication({ unit, timeout }: SystemdConfig): Application {
+  const timeoutMs = parseDurationSeconds(timeout) * 1000
+  const systemctl = (signal: AbortSignal, args: string[], accept = [0]) =>
+    run({ program: 'systemctl', args }, { signal, timeoutMs, accept })
+  const state = async (signal: AbortSignal) => (await systemctl(signal, ['is-active', unit], [0, INACTIVE])).stdout.trim()
+  return {
+    inspect: async (signal) => ({ running: ['active', 'activating', 'reloading'].includes(await state(signal)) }),
+    async stop(signal) {
+      await systemctl(signal, ['stop', unit])
+    },
+    async start({ running }, signal) {
+      if (!running) return
+      await systemctl(signal, ['start', unit])
+      const now = await state(signal)
+      if (now === 'active') return
+      throw errors.checkFailed(`${unit} was started, but is ${now}`, { object: unit, next: `systemctl status ${unit}` })
+    },
+  }
+}
+
+/** The parameters of one attempt to rebuild a projection. */
 export interface ProjectionRebuild {
   name: string
   config: ProjectionConfig
@@ -122,7 +147,7 @@ export async function rebuildProjection(rebuild: ProjectionRebuild): Promise<Rec
   if (!config.status) return answer
   const deadline = Date.now() + parseDurationSeconds(config.timeout) * 1000
   for (;;) {
-    const { state, said: response, progress } = await fetchStatus(rebuild)
+    const { state, response, progress } = await fetchStatus(rebuild)
     if (config.status.done.includes(state)) return response
     if (config.status.failed.includes(state))
       throw errors.checkFailed(`the rebuild of ${name} failed: ${JSON.stringify(response)}`, { object: name, retryable: false })
@@ -133,13 +158,13 @@ export async function rebuildProjection(rebuild: ProjectionRebuild): Promise<Rec
   }
 }
 
-async function fetchStatus(rebuild: ProjectionRebuild): Promise<{ state: string; said: Record<string, unknown>; progress: string }> {
+async function fetchStatus(rebuild: ProjectionRebuild): Promise<{ state: string; response: Record<string, unknown>; progress: string }> {
   const { status } = rebuild.config
   const response = await callApi(rebuild, status?.url ?? '')
   const at = (path: string) =>
     path.split('.').reduce<unknown>((here, key) => (here as Record<string, unknown> | undefined)?.[key], response)
   const state = at(status?.field ?? '')
-  if (typeof state === 'string') return { state, said: response, progress: status?.progress ? String(at(status.progress) ?? '') : '' }
+  if (typeof state === 'string') return { state, response, progress: status?.progress ? String(at(status.progress) ?? '') : '' }
   throw errors.checkFailed(
     `Cannot read the state of the rebuild: the answer of ${status?.url} has no text in "${status?.field}": ${JSON.stringify(response).slice(0, 200)}`,
     { object: rebuild.name, next: 'correct projections.*.status.field in holdfast.yaml', retryable: false },
@@ -148,23 +173,21 @@ async function fetchStatus(rebuild: ProjectionRebuild): Promise<{ state: string;
 
 /** Sends a POST request if there is a body, and a GET request otherwise. Errors never include the token. */
 async function callApi({ name, token, signal }: ProjectionRebuild, url: string, body?: object): Promise<Record<string, unknown>> {
-  const headers = {
-    ...(token !== undefined && { authorization: `Bearer ${token}` }),
-    ...(body && { 'content-type': 'application/json' }),
+  const headers = token === undefined ? {} : { authorization: `Bearer ${token}` }
+  const method = body ? 'POST' : 'GET'
+  const request = {
+    method,
+    headers,
+    json: body,
+    signal,
+    timeoutMs: REQUEST_TIMEOUT_MS,
+    followRedirects: true,
+    action: `rebuild of ${name}`,
   }
-  const within = AbortSignal.any([signal, AbortSignal.timeout(REQUEST_TIMEOUT_MS)])
-  const request = { headers, signal: within, ...(body && { method: 'POST', body: JSON.stringify(body) }) }
-  const reply = await fetch(url, request).catch((error: unknown) => {
-    signal.throwIfAborted()
-    throw errors.sourceUnreachable(`${url} does not answer: ${causeOf(error)}`, { object: name, cause: error })
-  })
-  const text = await reply.text()
-  if (!reply.ok)
-    throw errors.checkFailed(`${url} answered ${reply.status}: ${text.slice(0, 200)}`, { object: name, retryable: reply.status >= 500 })
-  return parseResponse(text)
+  const { ok, status, text } = await requestText(url, request)
+  if (ok) return parseResponse(text)
+  throw errors.checkFailed(`${url} answered ${status}: ${text.slice(0, 200)}`, { object: name, retryable: status >= 500 })
 }
-
-const causeOf = (error: unknown) => messageOf(error instanceof Error && error.cause ? error.cause : error)
 
 function parseResponse(text: string): Record<string, unknown> {
   try {
@@ -172,28 +195,5 @@ function parseResponse(text: string): Record<string, unknown> {
     return typeof parsed === 'object' && parsed !== null ? (parsed as Record<string, unknown>) : { answer: parsed }
   } catch {
     return { answer: text.slice(0, 200) }
-  }
-}
-
-/** Exit code of `systemctl is-active` for a unit that is not running. */
-const INACTIVE = 3
-
-function systemdApplication({ unit, timeout }: SystemdConfig): Application {
-  const timeoutMs = parseDurationSeconds(timeout) * 1000
-  const systemctl = (signal: AbortSignal, args: string[], accept = [0]) =>
-    run({ program: 'systemctl', args }, { signal, timeoutMs, accept })
-  const state = async (signal: AbortSignal) => (await systemctl(signal, ['is-active', unit], [0, INACTIVE])).stdout.trim()
-  return {
-    inspect: async (signal) => ({ running: ['active', 'activating', 'reloading'].includes(await state(signal)) }),
-    async stop(signal) {
-      await systemctl(signal, ['stop', unit])
-    },
-    async start({ running }, signal) {
-      if (!running) return
-      await systemctl(signal, ['start', unit])
-      const now = await state(signal)
-      if (now === 'active') return
-      throw errors.checkFailed(`${unit} was started, but is ${now}`, { object: unit, next: `systemctl status ${unit}` })
-    },
   }
 }

@@ -1,12 +1,12 @@
 /** Delivers notifications and monitoring pings, and blocks receiver addresses that would allow server-side request forgery. */
 import { lookup, type LookupOptions } from 'node:dns'
 import { BlockList, isIP, type LookupFunction } from 'node:net'
-import { Agent, request } from 'undici'
 import { getConfigEntry } from '../config/lookup.ts'
 import type { ChannelConfig, Config } from '../config/schema.ts'
 import { resolveSecret } from '../config/secrets.ts'
 import type { NotificationMessage, BackupPing } from '../contract/notify.ts'
-import { errors, HoldfastError, messageOf } from '../core/errors.ts'
+import { errors, HoldfastError } from '../core/errors.ts'
+import { withResponse } from '../process/http.ts'
 import { ntfyBody, pagerdutyBody, slackBody, toSingleLine, webhookBody } from './format.ts'
 
 export type NotifyConfig = Pick<Config, 'notifications' | 'sources'>
@@ -148,33 +148,20 @@ const MAX_RESPONSE_CHARS = 200
 async function post({ url, body, token, privateAddresses, signal }: PostRequest): Promise<void> {
   const { host, hostname } = parseReceiverUrl(url)
   requireAllowedAddress(hostname, privateAddresses)
-  const dispatcher = new Agent({
-    connect: { lookup: guardedLookup(privateAddresses), timeout: TIMEOUT_MS },
-    headersTimeout: TIMEOUT_MS,
-    bodyTimeout: TIMEOUT_MS,
-  })
-  try {
-    const response = await request(url, {
-      method: 'POST',
-      dispatcher,
-      headers: {
-        'user-agent': 'holdfast',
-        ...(body && { 'content-type': 'application/json' }),
-        ...(token !== undefined && { authorization: `Bearer ${token}` }),
-      },
-      ...(body && { body: JSON.stringify(body) }),
-      ...(signal && { signal }),
-    })
+  const request = {
+    method: 'POST',
+    headers: { 'user-agent': 'holdfast', ...(token !== undefined && { authorization: `Bearer ${token}` }) },
+    json: body,
+    signal,
+    idleMs: TIMEOUT_MS,
+    newConnection: { lookup: guardedLookup(privateAddresses) },
+    peer: host,
+    errorCode: 'RECEIVER_UNREACHABLE',
+  } as const
+  await withResponse(url, request, async (response) => {
     const responseText = toSingleLine(await readResponsePrefix(response.body))
-    if (response.statusCode >= 200 && response.statusCode < 300) return
-    throw statusError(host, response.statusCode, responseText)
-  } catch (error) {
-    if (error instanceof HoldfastError) throw error
-    if (error instanceof Error && error.cause instanceof HoldfastError) throw error.cause
-    throw errors.receiverUnreachable(`${host} does not answer: ${messageOf(error)}`, { object: host, cause: error })
-  } finally {
-    await dispatcher.destroy()
-  }
+    if (!response.ok) throw statusError(host, response.status, responseText)
+  })
 }
 
 /** Redirects count as failures, because they could lead to any address. */

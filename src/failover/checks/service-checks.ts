@@ -1,10 +1,9 @@
 /** Runs the HTTP and SQL checks that test whether the service behind a failover group works for its users. */
-import { get as getPlain } from 'node:http'
-import { get as getSecure } from 'node:https'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { CheckConfig } from '../../config/schema.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import { runUserSql } from '../../postgres/checks.ts'
+import { withResponse } from '../../process/http.ts'
 
 export interface ProbeOutcome {
   ok: boolean
@@ -78,24 +77,12 @@ function withoutSecrets(url: string): string {
 /** Sends one GET request and compares the status code. Redirects are not followed. */
 async function checkHttp({ http, status }: { http: string; status: number }, signal: AbortSignal): Promise<ProbeOutcome> {
   try {
-    const found = await requestStatus(http, signal)
+    // A pooled connection from before the DNS change would still lead to the old site.
+    const found = await withResponse(http, { signal, newConnection: {} }, (response) => response.status)
     return { ok: found === status, detail: `status ${found}${found === status ? '' : `, wanted ${status}`}` }
   } catch (error) {
-    return { ok: false, detail: messageOf(error) || (error as NodeJS.ErrnoException).code || 'no connection' }
+    return { ok: false, detail: messageOf(error) }
   }
-}
-
-// `fetch` is not used, because it reuses connections, and a connection from before the DNS change still leads to the old site.
-function requestStatus(url: string, signal: AbortSignal): Promise<number> {
-  const get = url.startsWith('https:') ? getSecure : getPlain
-  return new Promise((resolve, reject) => {
-    const request = get(url, { agent: false, signal }, (reply) => {
-      resolve(reply.statusCode ?? 0)
-      reply.on('error', () => {})
-      request.destroy()
-    })
-    request.on('error', reject)
-  })
 }
 
 /** Runs the query in a read-only session. The check passes if it returns a single value `true`. */

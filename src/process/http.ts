@@ -1,0 +1,149 @@
+/** The HTTP client for all outgoing requests: timeouts, TLS, cancellation, streaming, and errors that never contain a secret. */
+import { readFile } from 'node:fs/promises'
+import type { LookupFunction } from 'node:net'
+import type { Readable } from 'node:stream'
+import { text } from 'node:stream/consumers'
+import { Agent, type Dispatcher, interceptors, request } from 'undici'
+import { type ErrorCode, errors, HoldfastError, messageOf } from '../core/errors.ts'
+
+/** The options of one request. Without `timeoutMs` and `idleMs`, only `signal` limits its duration. */
+export interface HttpRequest {
+  /** Defaults to GET. */
+  method?: Dispatcher.HttpMethod
+  /** Undefined values are not sent. */
+  headers?: Record<string, string | undefined>
+  /** Sent as the body, with its content type. */
+  json?: object
+  /** Streamed as the body, and destroyed when the request ends. */
+  body?: Readable
+  signal?: AbortSignal
+  /** The timeout of the whole request, including the response body. */
+  timeoutMs?: number
+  /** The longest time without any transferred data. */
+  idleMs?: number
+  /** The trusted certificate authority in PEM format, instead of the system's. */
+  ca?: string
+  /** Opens a connection for this request alone, which resolves the host name again. `lookup` replaces the resolver. */
+  newConnection?: { lookup?: LookupFunction }
+  followRedirects?: boolean
+  /** Names the server in errors. Defaults to the origin of the URL, because its other parts may be secret. */
+  peer?: string
+  /** Describes the request in errors. */
+  action?: string
+  /** The code of a connection error or timeout. Defaults to SOURCE_UNREACHABLE. */
+  errorCode?: ErrorCode
+  /** The key of the source's configuration that sets the timeout, for the advice in errors. */
+  timeoutKey?: string
+}
+
+/** A response with any status. Reading `body` throws the same errors as sending the request. */
+export interface HttpResponse {
+  status: number
+  /** True for a 2xx status. */
+  ok: boolean
+  headers: Dispatcher.ResponseData['headers']
+  body: AsyncIterable<Buffer>
+}
+
+const MAX_REDIRECTS = 20
+
+/**
+ * Sends a request and passes the response to `read`. Any unread part of the body is discarded afterwards.
+ *
+ * @throws CANCELLED if the signal is aborted.
+ * @throws SOURCE_UNREACHABLE, or `errorCode`, if the connection fails or times out.
+ */
+export async function withResponse<T>(url: string, options: HttpRequest, read: (response: HttpResponse) => Promise<T> | T): Promise<T> {
+  const { method, json, idleMs = 0, ca, newConnection } = options
+  const address = new URL(url)
+  const { signal, toError } = startRequest({ ...options, peer: options.peer ?? address.origin })
+  const agent = newConnection ? new Agent({ connect: { ca, ...newConnection } }) : getConnectionPool(ca)
+  const dispatcher = options.followRedirects ? agent.compose(interceptors.redirect({ maxRedirections: MAX_REDIRECTS })) : agent
+  const headers = { ...basicAuthHeader(address), 'content-type': json && 'application/json', ...options.headers }
+  const body = json ? JSON.stringify(json) : options.body
+  const fail = (error: unknown): never => {
+    throw toError(error)
+  }
+  async function* readBody(stream: Readable): AsyncGenerator<Buffer> {
+    try {
+      yield* stream
+    } catch (error) {
+      fail(error)
+    }
+  }
+  let response: Dispatcher.ResponseData | undefined
+  try {
+    if (signal.aborted) fail(signal.reason)
+    response = await request(url, { method, headers, body, signal, dispatcher, headersTimeout: idleMs, bodyTimeout: idleMs }).catch(fail)
+    const status = response.statusCode
+    return await read({ status, ok: status >= 200 && status < 300, headers: response.headers, body: readBody(response.body) })
+  } finally {
+    // Destroying an unread body emits an abort error.
+    response?.body.on('error', () => {}).destroy()
+    options.body?.destroy()
+    if (newConnection) await agent.destroy()
+  }
+}
+
+/** Like `withResponse`, but reads the whole body as UTF-8 text. */
+export const requestText = (url: string, options: HttpRequest) =>
+  withResponse(url, options, async ({ body, ...response }) => ({ ...response, text: await text(body) }))
+
+/** Credentials in a URL are sent as basic authentication, as curl does. */
+function basicAuthHeader({ username, password }: URL): { authorization?: string } {
+  if (!username && !password) return {}
+  return { authorization: `Basic ${Buffer.from(decodeURIComponent(`${username}:${password}`)).toString('base64')}` }
+}
+
+const pools = new Map<string, Agent>()
+
+/**
+ * Returns the shared connection pool for a certificate authority. Idle connections close after a few seconds, and do not keep the process
+ * alive. `bodyTimeout` is for libraries that send their own requests through the pool.
+ */
+export function getConnectionPool(ca: string | undefined, bodyTimeout = 0): Agent {
+  const key = `${bodyTimeout} ${ca}`
+  const pool = pools.get(key) ?? new Agent({ connect: { ca }, headersTimeout: 0, bodyTimeout })
+  pools.set(key, pool)
+  return pool
+}
+
+/**
+ * Starts the timeout of a request, also for a library that sends the request itself.
+ *
+ * @returns The signal to send the request with, and a function that converts its failure to a `HoldfastError`.
+ */
+export function startRequest(options: HttpRequest & { peer: string }) {
+  const { peer, action, timeoutMs, idleMs, timeoutKey, errorCode = 'SOURCE_UNREACHABLE' } = options
+  const timeout = timeoutMs === undefined ? undefined : AbortSignal.timeout(timeoutMs)
+  const detail = action === undefined ? '' : `: ${action}`
+  const toError = (cause: unknown): HoldfastError => {
+    if (options.signal?.aborted) return errors.cancelled(`The request to ${peer} was cancelled${detail}`, { object: peer, cause })
+    if (cause instanceof HoldfastError) return cause
+    // `fetch` wraps the reason in a generic error.
+    const reason = cause instanceof Error && cause.cause instanceof Error ? cause.cause : cause
+    if (reason instanceof HoldfastError) return reason
+    const { code } = reason as NodeJS.ErrnoException
+    const isIdle = code === 'UND_ERR_HEADERS_TIMEOUT' || code === 'UND_ERR_BODY_TIMEOUT'
+    const expiredMs = timeout?.aborted ? timeoutMs : isIdle && idleMs
+    if (expiredMs) {
+      const next = timeoutKey && `check the load of the server; if it only needs more time, raise ${timeoutKey} of the source`
+      return new HoldfastError(errorCode, `${peer} did not answer within ${expiredMs / 1000} s${detail}`, { object: peer, cause, next })
+    }
+    // If all addresses of a host fail, the error has only a code.
+    return new HoldfastError(errorCode, `Cannot connect to ${peer}${detail}: ${messageOf(reason) || code}`, { object: peer, cause })
+  }
+  return { signal: AbortSignal.any([options.signal, timeout].filter((signal) => signal !== undefined)), toError }
+}
+
+/**
+ * Reads the certificate authority that `tls.caFile` names, if it is set.
+ *
+ * @throws SECRET_MISSING if the file cannot be read.
+ */
+export async function readCaFile({ caFile }: { caFile?: string }): Promise<string | undefined> {
+  if (caFile === undefined) return undefined
+  return readFile(caFile, 'utf8').catch((error: NodeJS.ErrnoException) => {
+    throw errors.secretMissing(`Cannot read tls.caFile ${caFile}: ${error.code}`, { object: caFile, next: "let the worker's user read it" })
+  })
+}
