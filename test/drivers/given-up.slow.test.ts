@@ -4,7 +4,7 @@
  */
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { PointKind } from '../../src/core/ids.ts'
-import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest/engine.ts'
+import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createPhysicalSource, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
 

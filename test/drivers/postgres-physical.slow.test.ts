@@ -8,7 +8,7 @@ import { connect } from '../support/session.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { ReplayStopTarget } from '../../src/drivers/job.ts'
 import { createPostgresDir } from '../../scripts/toolbox/postgres.ts'
-import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest/engine.ts'
+import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import {

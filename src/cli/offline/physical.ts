@@ -13,7 +13,7 @@ import { changeOwner, makePostgresFolder, resolvePostgresUser, scratchSocketDir 
 import { findBinDir } from '../../postgres/programs.ts'
 import { installGuard } from '../../drivers/postgres-physical/install-guard.ts'
 import { writeRestoreConfig } from '../../drivers/postgres-physical/pgbackrest/config.ts'
-import { createPgbackrest } from '../../drivers/postgres-physical/pgbackrest/engine.ts'
+import { createPgbackrest } from '../../drivers/postgres-physical/pgbackrest/stanza.ts'
 import { getRequiredSettings, readControlData, writeAutoConf } from '../../drivers/postgres-physical/recovery-settings.ts'
 import type { OfflineTarget } from './files.ts'
 

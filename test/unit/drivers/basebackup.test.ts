@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
 import type { Manifest } from '../../../src/core/records.ts'
-import { createTarReader } from '../../../src/drivers/postgres-basebackup/backup-manifest.ts'
-import { planWalPruning } from '../../../src/drivers/postgres-basebackup/prune-wal.ts'
+import { createTarReader } from '../../../src/drivers/postgres-physical/basebackup/backup-manifest.ts'
+import { planWalPruning } from '../../../src/drivers/postgres-physical/basebackup/prune-wal.ts'
 
 const BLOCK = 512
 

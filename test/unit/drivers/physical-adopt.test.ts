@@ -1,7 +1,7 @@
 /** Tests which backups a source imports from a stanza that several sources share. */
 import { expect, it } from 'vitest'
-import { createImporter } from '../../../src/drivers/postgres-physical/import.ts'
-import type { PhysicalBackupSetup } from '../../../src/drivers/postgres-physical/backup.ts'
+import { createImporter } from '../../../src/drivers/postgres-physical/pgbackrest/import.ts'
+import type { PhysicalBackupSetup } from '../../../src/drivers/postgres-physical/pgbackrest/backup.ts'
 import type { EngineBackup } from '../../../src/drivers/postgres-physical/engine.ts'
 import { contextFor } from '../../conformance/driver.ts'
 

@@ -2,7 +2,7 @@
 import { STANZA } from '../../../../scripts/quickstart/names.ts'
 import type { PairSite } from '../../../../scripts/toolbox/pair.ts'
 import type { RecoveryReport } from '../../../../src/contract/results.ts'
-import { createPgbackrest } from '../../../../src/drivers/postgres-physical/pgbackrest/engine.ts'
+import { createPgbackrest } from '../../../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
 import { withClient } from '../../session.ts'
 import { freshId, type Scenario } from '../scenario.ts'
 import type { CrashStage, Lane } from '../stage.ts'

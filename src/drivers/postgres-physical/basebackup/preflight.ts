@@ -1,11 +1,11 @@
 /** Read-only checks of a cluster before a backup with pg_basebackup. */
-import { parseDurationSeconds } from '../../core/format.ts'
-import type { PreflightResult } from '../job.ts'
-import { checkClusterExtensions, checkCollations } from '../../postgres/preflight.ts'
-import { type Client, withClient } from '../../postgres/client.ts'
-import { parseMajorVersion } from '../../postgres/programs.ts'
-import { checkArchiveHealth, readArchiveHealth } from '../postgres-physical/archiver.ts'
-import { checkDataChecksums, readContentVersions, describeServer, checkFunctionPrivileges } from '../postgres-physical/preflight.ts'
+import { parseDurationSeconds } from '../../../core/format.ts'
+import type { PreflightResult } from '../../job.ts'
+import { checkClusterExtensions, checkCollations } from '../../../postgres/preflight.ts'
+import { type Client, withClient } from '../../../postgres/client.ts'
+import { parseMajorVersion } from '../../../postgres/programs.ts'
+import { checkArchiveHealth, readArchiveHealth } from '../archiver.ts'
+import { checkDataChecksums, readContentVersions, describeServer, checkFunctionPrivileges } from '../preflight.ts'
 import type { BasebackupConfig } from './config.ts'
 
 type PreflightCheck = PreflightResult['checks'][number]

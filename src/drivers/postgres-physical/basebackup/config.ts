@@ -1,9 +1,9 @@
 /** Configuration schema of the postgres-basebackup driver. */
 import { z } from 'zod'
-import { buildSchedulesSchema } from '../../config/schema/source-common.ts'
-import { duration, name } from '../../config/schema/values.ts'
-import { postgresSourceFields } from '../../postgres/config.ts'
-import { clusterConfigFields } from '../postgres-physical/config.ts'
+import { buildSchedulesSchema } from '../../../config/schema/source-common.ts'
+import { duration, name } from '../../../config/schema/values.ts'
+import { postgresSourceFields } from '../../../postgres/config.ts'
+import { clusterConfigFields } from '../config.ts'
 
 /** Schema of a source with `driver: postgres-basebackup`. */
 export const basebackupSource = z.strictObject({

@@ -1,10 +1,10 @@
 /** Read access to the WAL archive that `holdfast wal-push` fills. */
-import { errors } from '../../core/errors.ts'
-import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, formatLsn, parseSegmentName } from '../../core/wal.ts'
-import { listWalFiles, readPostgresArchive } from '../../repository/wal/list.ts'
-import { fetchWal, readWalWithFallback } from '../../repository/wal/fetch.ts'
-import { findWalRecord, parseWalName, type FetchableWalArchive } from '../../repository/wal/layout.ts'
-import type { WalArchive } from '../postgres-physical/engine.ts'
+import { errors } from '../../../core/errors.ts'
+import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, formatLsn, parseSegmentName } from '../../../core/wal.ts'
+import { listWalFiles, readPostgresArchive } from '../../../repository/wal/list.ts'
+import { fetchWal, readWalWithFallback } from '../../../repository/wal/fetch.ts'
+import { findWalRecord, parseWalName, type FetchableWalArchive } from '../../../repository/wal/layout.ts'
+import type { WalArchive } from '../engine.ts'
 
 export interface PushedWalArchive extends WalArchive {
   /** Lists the backup history files in the archive, with the start position of each backup and the time the file was archived. */

@@ -3,10 +3,10 @@
  *
  * Otherwise such a backup would never expire, its WAL would be retained, and later incremental backups would depend on it.
  */
-import { HoldfastError } from '../../core/errors.ts'
-import { until } from '../../process/wait.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import type { BackupType, EngineBackup, PhysicalEngine } from './engine.ts'
+import { HoldfastError } from '../../../core/errors.ts'
+import { until } from '../../../process/wait.ts'
+import type { DriverContext } from '../../../core/progress.ts'
+import type { BackupType, EngineBackup, PhysicalEngine } from '../engine.ts'
 
 /** How long to wait for the pgBackRest process of a killed attempt. Shorter than the timeout of the clean-up activity. */
 const ENGINE_BUSY_TIMEOUT_MS = 240_000

@@ -1,5 +1,5 @@
 /** Extracts PostgreSQL's `backup_manifest` from the tar stream of pg_basebackup and summarizes it. */
-import { errors } from '../../core/errors.ts'
+import { errors } from '../../../core/errors.ts'
 
 export interface BackupManifestSummary {
   files: number

@@ -1,12 +1,12 @@
 /** Imports existing pgBackRest backups as recovery points. The backups stay in the pgBackRest repository and are not copied. */
-import { errors } from '../../core/errors.ts'
-import type { BackupImporter } from '../legacy.ts'
-import type { ImportableBackup, ImportScanResult } from '../capabilities.ts'
-import type { BackupOutput } from '../job.ts'
-import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
-import type { DriverContext } from '../../core/progress.ts'
+import { errors } from '../../../core/errors.ts'
+import type { BackupImporter } from '../../legacy.ts'
+import type { ImportableBackup, ImportScanResult } from '../../capabilities.ts'
+import type { BackupOutput } from '../../job.ts'
+import type { ArtifactSink } from '../../../repository/stream/artifact-sink.ts'
+import type { DriverContext } from '../../../core/progress.ts'
 import { type PhysicalBackupSetup, buildBackupReference, storePassphrase } from './backup.ts'
-import type { EngineBackup, EngineInfo, PhysicalEngine } from './engine.ts'
+import type { EngineBackup, EngineInfo, PhysicalEngine } from '../engine.ts'
 
 type ImportSetup = Omit<PhysicalBackupSetup, 'binDir'>
 

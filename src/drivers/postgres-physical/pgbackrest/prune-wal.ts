@@ -1,12 +1,12 @@
 /** Prunes WAL that is older than the point-in-time recovery window, except the WAL that remaining backups need to become consistent. */
-import type { ArchiveExpiry } from '../../contract/results.ts'
-import { parseDurationSeconds } from '../../core/format.ts'
-import type { Manifest } from '../../core/records.ts'
-import { type ArchivedBackup, listWindowBaseLabels, planWalExpiry } from '../../core/wal-retention.ts'
-import type { WalRetentionRequest } from '../capabilities.ts'
-import { pitrBaseFromBackup, listDatabaseSystems } from './pitr-plan.ts'
-import type { EngineBackup, PhysicalEngine } from './engine.ts'
-import { hasBundledWal } from './bundled-wal.ts'
+import type { ArchiveExpiry } from '../../../contract/results.ts'
+import { parseDurationSeconds } from '../../../core/format.ts'
+import type { Manifest } from '../../../core/records.ts'
+import { type ArchivedBackup, listWindowBaseLabels, planWalExpiry } from '../../../core/wal-retention.ts'
+import type { WalRetentionRequest } from '../../capabilities.ts'
+import { pitrBaseFromBackup, listDatabaseSystems } from '../pitr-plan.ts'
+import type { EngineBackup, PhysicalEngine } from '../engine.ts'
+import { hasBundledWal } from '../bundled-wal.ts'
 
 const NOTHING_PRUNED = { segments: 0, bytes: 0 }
 const BACKUP_RUNNING = 'a backup is running: the next retention run continues'

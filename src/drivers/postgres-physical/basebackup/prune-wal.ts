@@ -3,12 +3,12 @@
  *
  * Older recovery points stay restorable, because each one contains its own WAL.
  */
-import { parseDurationSeconds } from '../../core/format.ts'
-import type { Manifest } from '../../core/records.ts'
-import { parseSegmentName } from '../../core/wal.ts'
-import { parseWalName } from '../../repository/wal/layout.ts'
-import type { LogRetentionRequest, LogRetentionPlan } from '../capabilities.ts'
-import { getPhysicalBackup } from '../postgres-physical/pitr-plan.ts'
+import { parseDurationSeconds } from '../../../core/format.ts'
+import type { Manifest } from '../../../core/records.ts'
+import { parseSegmentName } from '../../../core/wal.ts'
+import { parseWalName } from '../../../repository/wal/layout.ts'
+import type { LogRetentionRequest, LogRetentionPlan } from '../../capabilities.ts'
+import { getPhysicalBackup } from '../pitr-plan.ts'
 import type { BasebackupConfig } from './config.ts'
 
 interface ArchiveDetails {

@@ -5,7 +5,7 @@
  * Usage: `manifest-program.ts FILE` writes the manifest to FILE and its summary to FILE.json.
  */
 import { closeSync, openSync, readFileSync, readSync, renameSync, writeFileSync, writeSync } from 'node:fs'
-import { messageOf } from '../../core/errors.ts'
+import { messageOf } from '../../../core/errors.ts'
 import { createTarReader, summarizeBackupManifest } from './backup-manifest.ts'
 
 const CHUNK_BYTES = 256 * 1024
