@@ -3,7 +3,7 @@
  * date.
  */
 import { readFileSync, writeFileSync } from 'node:fs'
-import { buildConfigJsonSchema, type JsonSchemaNode } from '../src/config/error-messages.ts'
+import { buildConfigJsonSchema, type JsonSchemaNode, listVariants } from '../src/config/error-messages.ts'
 
 const DOCS = new URL('../docs/', import.meta.url)
 
@@ -89,7 +89,7 @@ function extractSharedRows(tables: Map<string, Map<string, string>>): Map<string
 
 /** Returns the rows for a value and everything nested in it. `group` is the name of the nearest optional enclosing mapping. */
 function collectRows(shape: JsonSchemaNode, path: string, required: boolean, group?: string): ReferenceRow[] {
-  const variants = shape.oneOf ?? shape.anyOf
+  const variants = listVariants(shape)
   if (variants?.every(discriminatorLabel))
     return variants.flatMap((variant) => collectRows(variant, path + discriminatorLabel(variant), required, group))
   if (variants?.some(({ properties }) => properties)) return collectRows(mergeVariants(variants), path, required, group)
@@ -117,8 +117,8 @@ function mergeVariants(variants: JsonSchemaNode[]): JsonSchemaNode {
 
 /** Returns the discriminator of a variant, like ` (type: s3)`, or an empty string if it has none. */
 function discriminatorLabel(variant: JsonSchemaNode): string {
-  const [key, value] = Object.entries(variant.properties ?? {}).find(([, { const: word }]) => word !== undefined) ?? []
-  return value ? ` (${key}: ${value.const})` : ''
+  const constants = Object.entries(variant.properties ?? {}).filter(([, value]) => value.const !== undefined && value.default === undefined)
+  return constants.length > 0 ? ` (${constants.map(([key, value]) => `${key}: ${value.const}`).join(', ')})` : ''
 }
 
 // A mapping that is documented through the rows of its nested keys needs no row of its own.

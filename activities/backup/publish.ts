@@ -80,7 +80,11 @@ export function createPublishActivities(services: Services) {
       const counts = countItems(staged)
       // An imported backup says nothing about the current size of the source.
       const threshold = staged.imported ? undefined : parseShrinkThreshold(shrinkThreshold)
-      const guard = checkShrink({ id, kind, driver, createdAt: staged.startedAt, sizeBytes: staged.sizeBytes, counts }, points, threshold)
+      const guard = checkShrink(
+        { id, kind, driver, label: staged.reference?.label, createdAt: staged.startedAt, sizeBytes: staged.sizeBytes, counts },
+        points,
+        threshold,
+      )
       const parents = [...resolveParentIds(source, staged.reference?.needs ?? [], points), ...listObjectOwners(id, staged.artifacts)]
       const manifest: Manifest = {
         format: 'holdfast/v1',

@@ -1,5 +1,12 @@
 /** Decides which host runs the activities of a source. A source in a failover group moves with the primary. */
-import { type Config, type FailoverGroupConfig, isPostgres, type SiteConfig, type SourceConfig } from '../../src/config/schema.ts'
+import {
+  type Config,
+  type FailoverGroupConfig,
+  isPostgres,
+  type SiteConfig,
+  type SourceConfig,
+  usesPgbackrest,
+} from '../../src/config/schema.ts'
 import { errors, messageOf } from '../../src/core/errors.ts'
 import { readPosition, withSite } from '../../src/failover/site.ts'
 import { getSourceConfig } from '../runtime/services.ts'
@@ -21,7 +28,7 @@ export async function findPrimarySite(group: FailoverGroupConfig): Promise<strin
   const roles = await probeSiteRoles(group)
   const primaries = roles.filter((one) => one.primary)
   if (primaries.length === 1 && primaries[0]) return primaries[0].site
-  const summary = roles.map((one) => `${one.site}: ${one.primary ? 'takes writes' : one.why || 'standby'}`).join('; ')
+  const summary = roles.map((one) => `${one.site}: ${one.primary ? 'takes writes' : (one.error ?? 'standby')}`).join('; ')
   throw errors.sourceUnreachable(primaries.length > 1 ? `both sites take writes: ${summary}` : `no site takes writes: ${summary}`, {
     next:
       primaries.length > 1
@@ -40,7 +47,7 @@ async function selectRepositorySite(group: FailoverGroupConfig, configured: stri
   const primaries = roles.filter((one) => one.primary)
   if (primaries.length === 1) return primaries[0]?.site
   const isConfigured = ({ site }: { site: string }) => group.sites[site]?.host === configured
-  const answering = roles.filter((one) => !one.why)
+  const answering = roles.filter(({ error }) => error === undefined)
   return (answering.find(isConfigured) ?? answering[0] ?? roles.find(isConfigured))?.site
 }
 
@@ -53,25 +60,25 @@ async function selectRepositorySite(group: FailoverGroupConfig, configured: stri
 async function selectRestoreSite(group: FailoverGroupConfig): Promise<string> {
   const roles = await probeSiteRoles(group)
   if (roles.some(({ primary }) => primary)) return findPrimarySite(group)
-  const standbys = roles.filter(({ why }) => why === '')
-  const others = roles.filter(({ why }) => why !== '')
+  const standbys = roles.filter(({ error }) => error === undefined)
+  const others = roles.filter(({ error }) => error !== undefined)
   return standbys.length === 1 && others[0] ? others[0].site : group.primary
 }
 
 interface SiteRoleProbe {
   site: string
   primary: boolean
-  /** The connection error, or an empty string if the site responded. */
-  why: string
+  /** The connection error, if the site did not respond. */
+  error?: string
 }
 
 function probeSiteRoles(group: FailoverGroupConfig): Promise<SiteRoleProbe[]> {
   return Promise.all(
     Object.keys(group.sites).map(async (site) => {
       try {
-        return { site, primary: !(await withSite(await resolveSite(group, site), readPosition)).standby, why: '' }
+        return { site, primary: !(await withSite(await resolveSite(group, site), readPosition)).standby }
       } catch (error) {
-        return { site, primary: false, why: messageOf(error) || 'no answer' }
+        return { site, primary: false, error: messageOf(error) || 'no answer' }
       }
     }),
   )
@@ -80,45 +87,42 @@ function probeSiteRoles(group: FailoverGroupConfig): Promise<SiteRoleProbe[]> {
 /**
  * Returns the host for work on the live source, or undefined if any data worker can do it.
  *
- * @throws SOURCE_UNREACHABLE if the failover group of a `postgres-physical` source has no primary, or two.
+ * @throws SOURCE_UNREACHABLE if the failover group of a pgBackRest source has no primary, or two.
  */
 export async function resolveLiveHost(config: Config, name: string): Promise<string | undefined> {
-  const source = getSourceConfig(config, name)
-  const pair = findGroupOfSource(config, name)
-  if (source.driver !== 'postgres-physical') return source.host
-  return pair ? pair[1].sites[await findPrimarySite(pair[1])]?.host : source.host
+  const [, group] = findGroupOfPhysicalSource(config, name) ?? []
+  return group ? group.sites[await findPrimarySite(group)]?.host : getSourceConfig(config, name).host
 }
 
 /** Returns the host for a restore in place. Also works while a failover group has no primary. */
 export async function resolveRestoreHost(config: Config, name: string): Promise<string | undefined> {
-  const pair = findGroupOfPhysicalSource(config, name)
-  return pair ? pair[1].sites[await selectRestoreSite(pair[1])]?.host : getSourceConfig(config, name).host
-}
-
-/** Returns the failover group of a `postgres-physical` source. Other drivers do not replace a whole site when they restore. */
-export const findGroupOfPhysicalSource = (config: Config, name: string): [string, FailoverGroupConfig] | undefined =>
-  getSourceConfig(config, name).driver === 'postgres-physical' ? findGroupOfSource(config, name) : undefined
-
-/** Returns the site on `host`, if the source is a `postgres-physical` source in a failover group. */
-export function findSiteOnHost(config: Config, name: string, host: string | undefined): SiteConfig | undefined {
-  return Object.values(findGroupOfPhysicalSource(config, name)?.[1].sites ?? {}).find((one) => one.host === host)
+  const [, group] = findGroupOfPhysicalSource(config, name) ?? []
+  return group ? group.sites[await selectRestoreSite(group)]?.host : getSourceConfig(config, name).host
 }
 
 /** Returns the host for work that needs only the repository. Works in any state of a failover group. */
 export async function resolveRepositoryHost(config: Config, name: string): Promise<string | undefined> {
-  const source = getSourceConfig(config, name)
-  const pair = findGroupOfSource(config, name)
-  if (source.driver !== 'postgres-physical') return source.host
-  const site = pair && (await selectRepositorySite(pair[1], source.host))
-  return (site !== undefined && pair?.[1].sites[site]?.host) || source.host
+  const { host } = getSourceConfig(config, name)
+  const [, group] = findGroupOfPhysicalSource(config, name) ?? []
+  const site = group && (await selectRepositorySite(group, host))
+  return (site !== undefined && group?.sites[site]?.host) || host
+}
+
+/** Returns the failover group of a pgBackRest source. Other sources are not bound to the host of a site. */
+export const findGroupOfPhysicalSource = (config: Config, name: string): [string, FailoverGroupConfig] | undefined =>
+  usesPgbackrest(getSourceConfig(config, name)) ? findGroupOfSource(config, name) : undefined
+
+const listSites = (config: Config, name: string): SiteConfig[] => Object.values(findGroupOfPhysicalSource(config, name)?.[1].sites ?? {})
+
+/** Returns the site on `host`, if the source is a pgBackRest source in a failover group. */
+export function findSiteOnHost(config: Config, name: string, host: string | undefined): SiteConfig | undefined {
+  return listSites(config, name).find((site) => site.host === host)
 }
 
 /** Lists all hosts that may have files of this source. Empty if any data worker runs its activities. */
 export function listSourceHosts(config: Config, name: string): string[] {
-  const source = getSourceConfig(config, name)
-  if (source.driver !== 'postgres-physical') return source.host ? [source.host] : []
-  const sites = Object.values(findGroupOfSource(config, name)?.[1].sites ?? {})
-  return [...new Set([source.host, ...sites.map(({ host }) => host)])]
+  const locations = [getSourceConfig(config, name), ...listSites(config, name)]
+  return [...new Set(locations.flatMap(({ host }) => host ?? []))]
 }
 
 /**
@@ -128,9 +132,8 @@ export function listSourceHosts(config: Config, name: string): string[] {
 export function getSourceConfigOnHost(config: Config, name: string, host: string | undefined): SourceConfig {
   const source = getSourceConfig(config, name)
   const site = findSiteOnHost(config, name, host)
-  if (source.driver !== 'postgres-physical' || !site) return source
-  const { osUser, pgbackrestConfig, binDir, dataDir, supervisor } = site
+  if (!usesPgbackrest(source) || !site) return source
+  const { osUser = source.osUser, pgbackrestConfig = source.pgbackrestConfig, binDir, dataDir, supervisor } = site
   const service = { stop: supervisor.stop, start: supervisor.start }
-  const own = { ...(osUser && { osUser }), ...(pgbackrestConfig && { pgbackrestConfig }) }
-  return { ...source, host: site.host, binDir, dataDir, service, ...own }
+  return { ...source, host: site.host, osUser, pgbackrestConfig, binDir, dataDir, service }
 }

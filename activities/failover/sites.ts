@@ -12,6 +12,7 @@ import { resolveSiteBinDir, type Site } from '../../src/failover/site.ts'
 import type { ArchiveGet } from '../../src/failover/wal-files.ts'
 import type { Command } from '../../src/process/command.ts'
 import { run } from '../../src/process/run.ts'
+import { usesPgbackrest } from '../../src/config/schema/sources.ts'
 
 /**
  * Returns the configuration of a failover group.
@@ -85,10 +86,10 @@ export interface SiteWalCommands {
   restoreCommand: string
 }
 
-/** Builds the archive commands from the group's `postgres-physical` source. Returns undefined if the group has no such source. */
+/** Builds the archive commands from the group's pgBackRest source. Returns undefined if the group has no such source. */
 export function createWalCommands(config: Config, group: FailoverGroupConfig, site: Site): SiteWalCommands | undefined {
   const source = group.source ? config.sources[group.source] : undefined
-  if (source?.driver !== 'postgres-physical') return undefined
+  if (!usesPgbackrest(source)) return undefined
   const configFile = site.pgbackrestConfig ?? source.pgbackrestConfig
   const user = resolvePostgresUser(site.osUser)
   const base = [

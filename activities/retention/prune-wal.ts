@@ -22,6 +22,7 @@ import { deleteUnrecordedWal, deleteWalFiles } from '../../src/repository/wal/pr
 import { type ArchivedWalFile, listWalFiles } from '../../src/repository/wal/list.ts'
 import { withProgress } from '../runtime/context.ts'
 import { getSourceConfig, resolveRepositoryName, type Services } from '../runtime/services.ts'
+import { usesPgbackrest } from '../../src/config/schema/sources.ts'
 
 export interface ArchivePruneRequest {
   source: string
@@ -289,11 +290,12 @@ export async function readFormerSourcePoints(
   const { config } = services
   const owners = listArchiveOwners(config, archive)
   const { driver } = getSourceConfig(config, source)
-  const mayBeFormerSource = (name: string) => !owners.includes(name) && (config.sources[name]?.driver ?? driver) === driver
+  const mayBeFormerSource = (name: string) =>
+    !owners.includes(name) && !usesPgbackrest(config.sources[name]) && (config.sources[name]?.driver ?? driver) === driver
   const catalog = await services.catalog(repository)
   const { points, problems } = await catalog.survey()
   const manifests = await mapConcurrently(
-    points.filter((point) => point.driver === driver && mayBeFormerSource(point.source)),
+    points.filter((point) => point.driver === driver && point.label === undefined && mayBeFormerSource(point.source)),
     (point) => catalog.findManifest(point.source, point.id),
   )
   return {

@@ -1,7 +1,7 @@
 /** The fixture for the backup and restore benchmarks: a database of the requested size, its pgBackRest stanza and a bucket. */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
-import { logicalSource, physicalSource } from '../../src/config/schema.ts'
+import { logicalSource } from '../../src/config/schema.ts'
 import { type PointKind, formatPointId } from '../../src/core/ids.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { VERSION } from '../../src/core/version.ts'
@@ -24,6 +24,7 @@ import { type S3Server, startS3 } from '../toolbox/s3.ts'
 import type { Bench } from './bench.ts'
 import { fillOrderTables } from './fill.ts'
 import { BUCKET, DATABASE, STANZA } from './names.ts'
+import { pgbackrestSource } from '../../src/drivers/postgres-physical/config.ts'
 
 export interface BenchSource {
   cluster: Cluster
@@ -86,8 +87,10 @@ export async function startSource(bench: Bench, tables = 4): Promise<BenchSource
     logical: fromLegacy(
       createPostgresLogical(logicalSource.parse({ ...common, driver: 'postgres-logical' }), cluster.connection(DATABASE)),
     ),
-    physical: fromLegacy(createPostgresPhysical(physicalSource.parse(physical), cluster.connection(DATABASE))),
-    physicalBarrier: fromLegacy(createPostgresPhysical(physicalSource.parse({ ...physical, barrier: true }), cluster.connection(DATABASE))),
+    physical: fromLegacy(createPostgresPhysical(pgbackrestSource.parse(physical), cluster.connection(DATABASE))),
+    physicalBarrier: fromLegacy(
+      createPostgresPhysical(pgbackrestSource.parse({ ...physical, barrier: true }), cluster.connection(DATABASE)),
+    ),
     artifacts: createArtifactSource({ store, identityFile, signal }),
     take: (driver, kind = 'manual', base) => takeBackup(backupTarget, driver, kind, base),
     async forget({ artifacts }) {

@@ -72,7 +72,8 @@ function describeEnumMismatch(words: string[], given: unknown): string {
 }
 
 function describeUnionMismatch(issue: Extract<Issue, { code: 'invalid_union' }>, path: ConfigPath, value: unknown): string {
-  if ('options' in issue && Array.isArray(issue.options)) return describeEnumMismatch(issue.options.map(String), valueAt(value, path))
+  if ('options' in issue && Array.isArray(issue.options))
+    return describeEnumMismatch(issue.options.filter(Boolean).map(String), valueAt(value, path))
   const shapes = findSchemasAt(path, value).map(
     (shape) =>
       `{ ${Object.keys(shape.properties ?? {})
@@ -154,14 +155,19 @@ function findChildSchema(shape: JsonSchemaNode, word: string | number): JsonSche
   return typeof next === 'object' ? [next] : []
 }
 
-// Selects the variants of a union whose constant, such as `type: s3`, matches the value. Returns all variants if none matches.
+// Selects the variants of a union whose constants, such as `type: s3`, match the value. Returns all variants if none matches.
 function selectVariants(shape: JsonSchemaNode, value: unknown): JsonSchemaNode[] {
-  const all = shape.oneOf ?? shape.anyOf
+  const all = listVariants(shape)
   if (!all) return [shape]
-  const fitting = all.filter((one) =>
-    Object.entries(one.properties ?? {}).some(([key, { const: word }]) => word !== undefined && isObject(value) && value[key] === word),
-  )
+  const matches = ([key, { const: word, default: fallback }]: [string, JsonSchemaNode]) =>
+    word === undefined || (isObject(value) && (value[key] ?? fallback) === word)
+  const fitting = all.filter(({ properties = {} }) => Object.entries(properties).every(matches))
   return fitting.length > 0 ? fitting : all
+}
+
+/** Returns the variants of a union, including those of nested unions such as the engines of a driver. Undefined for other schemas. */
+export function listVariants(shape: JsonSchemaNode): JsonSchemaNode[] | undefined {
+  return (shape.oneOf ?? shape.anyOf)?.flatMap((variant) => listVariants(variant) ?? variant)
 }
 
 function isObject(value: unknown): value is Record<string, unknown> {

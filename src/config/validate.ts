@@ -13,6 +13,7 @@ import { isArchiveClass } from '../core/storage-classes.ts'
 import { parseDateRange, parseWeeklyWindow } from '../core/time-windows.ts'
 import { type ConfigPath, didYouMean, formatConfigPath } from './problems.ts'
 import { SCHEDULE_RULES } from './schema/retention.ts'
+import { usesPgbackrest } from './schema/sources.ts'
 
 type Report = (path: ConfigPath, message: string) => void
 type Fields = Record<string, unknown>
@@ -55,8 +56,8 @@ export function validateSemantics(config: unknown, report: Report): void {
       checkEach(['repositories', key, 'bandwidth', 'at', index, 'window'], [asFields(one).window], parseWeeklyWindow, report)
     checkTimezone(['repositories', key, 'bandwidth', 'timezone'], timezone, report)
     const repositorySources = asEntries(sources).filter(([, source]) => source.repository === key)
-    const named = repositorySources.map(([name, { driver }]) => ({ name, driver }))
-    checkTransitions(repository, named, (...rest) => ['repositories', key, ...rest], report)
+    const pgbackrestSources = repositorySources.filter(([, source]) => usesPgbackrest(source)).map(([name]) => name)
+    checkTransitions(repository, pgbackrestSources, (...rest) => ['repositories', key, ...rest], report)
   }
   for (const [key, archive] of asEntries(archives))
     checkReference(['archives', key, 'repository'], archive.repository, 'repository', repositories, report)
@@ -172,12 +173,13 @@ function asList(value: unknown): unknown[] {
 
 /** Reports duplicate replica repositories, and sources that cannot be replicated. `at` builds a key path below the source. */
 function checkReplicaTargets(
-  { driver, repository }: Fields,
+  source: Fields,
   replicas: readonly unknown[],
   at: (...rest: ConfigPath) => ConfigPath,
   report: (path: ConfigPath, message: string) => void,
 ): void {
-  if (replicas.length > 0 && driver === 'postgres-physical')
+  const { repository } = source
+  if (replicas.length > 0 && usesPgbackrest(source))
     report(
       at('replicas'),
       'postgres-physical keeps its backups in the repository of pgBackRest: leave replicas out, and configure a second repository there (repo2-path, or repo2-type=s3)',
@@ -215,7 +217,7 @@ function checkScheduleRules(
 /** Reports storage class settings that would archive backups that must stay readable, or that S3 cannot carry out. */
 function checkTransitions(
   { storageClass, transitions, retrieval }: Fields,
-  sources: readonly { name: string; driver: unknown }[],
+  pgbackrestSources: readonly string[],
   at: (...rest: ConfigPath) => ConfigPath,
   report: Report,
 ): void {
@@ -226,9 +228,8 @@ function checkTransitions(
     )
   const rules = Array.isArray(transitions) ? (transitions as unknown[]).map((one) => (one ?? {}) as Fields) : []
   if (rules.length === 0) return
-  for (const { name, driver } of sources)
-    if (driver === 'postgres-physical')
-      report(at('transitions'), `${name} is postgres-physical, whose backups must stay readable: give it a repository without transitions`)
+  for (const name of pgbackrestSources)
+    report(at('transitions'), `${name} uses pgBackRest, whose backups must stay readable: give it a repository without transitions`)
   for (const [index, rule] of rules.entries()) {
     if (!isArchiveClass(rule['storageClass'] as string)) continue
     const later = rules.find(

@@ -17,7 +17,7 @@ const NEARLY_COMPLETE = 0.9
 /** A smaller loss is noise, for which retention keeps no additional recovery point. */
 const MIN_DECLINE = 0.01
 
-type MeasuredPoint = Pick<PointSummary, 'id' | 'kind' | 'driver' | 'createdAt' | 'sizeBytes' | 'counts'>
+type MeasuredPoint = Pick<PointSummary, 'id' | 'kind' | 'driver' | 'label' | 'createdAt' | 'sizeBytes' | 'counts'>
 type Loss = Pick<Shrink, 'measure' | 'before' | 'after'> & { reference: PointSummary; fraction: number }
 
 /** Converts the setting `shrinkThreshold` (`50%` or `off`) to a fraction. Returns undefined if the guard is disabled. */
@@ -72,7 +72,7 @@ export function findDeclineReference(points: readonly PointSummary[]): PointSumm
   if (!newest) return undefined
   const shrink = findUnacceptedShrink(points)
   const references = shrink
-    ? earlier.filter(({ driver, createdAt }) => driver === newest.driver && Date.parse(createdAt) >= Date.parse(shrink.at))
+    ? earlier.filter((one) => isComparable(one, newest) && Date.parse(one.createdAt) >= Date.parse(shrink.at))
     : selectReferences(newest, points, findLastAcceptance(points)).filter((one) => ageMs(one, newest) <= MAX_REFERENCE_AGE_MS)
   // If the source is empty, every loss is total, and only the amount tells the references apart.
   return listLosses(newest, references)
@@ -153,11 +153,15 @@ function listLosses(point: MeasuredPoint, references: readonly PointSummary[]): 
 /** Selects the previous backup, the backup from one day earlier, and all between them, newest first. Backups before `since` are ignored. */
 function selectReferences(point: MeasuredPoint, points: readonly PointSummary[], since: string | undefined): PointSummary[] {
   const earlier = withoutSafetyBackups(points)
-    .filter((one) => one.id !== point.id && one.driver === point.driver && !isFutureDated(one, Date.parse(point.createdAt)))
+    .filter((one) => one.id !== point.id && isComparable(one, point) && !isFutureDated(one, Date.parse(point.createdAt)))
     .filter(({ createdAt }) => since === undefined || Date.parse(createdAt) >= Date.parse(since))
   const dayAgo = earlier.find((one) => ageMs(one, point) >= DAY_MS && ageMs(one, point) <= MAX_REFERENCE_AGE_MS)
   return earlier.filter((one, index) => index === 0 || one === dayAgo || ageMs(one, point) < DAY_MS)
 }
+
+/** Drivers and engines measure sizes differently. Only the recovery points of pgBackRest have a label. */
+const isComparable = (a: MeasuredPoint, b: MeasuredPoint): boolean =>
+  a.driver === b.driver && (a.label === undefined) === (b.label === undefined)
 
 const ageMs = (earlier: MeasuredPoint, later: MeasuredPoint): number => Date.parse(later.createdAt) - Date.parse(earlier.createdAt)
 

@@ -4,7 +4,6 @@ import { bucketSource } from './bucket/config.ts'
 import { commandSource } from './command/config.ts'
 import { filesSource } from './files/config.ts'
 import { natsSource } from './nats/config.ts'
-import { basebackupSource } from './postgres-physical/basebackup/config.ts'
 import { eventsSource } from './postgres-events/config.ts'
 import { logicalSource } from './postgres-logical/config.ts'
 import { physicalSource } from './postgres-physical/config.ts'
@@ -16,7 +15,7 @@ import { temporalSource } from './temporal/config.ts'
 import { vaultSource } from './vault/config.ts'
 
 interface DriverRegistration {
-  readonly config: z.ZodObject
+  readonly config: z.ZodObject | z.ZodDiscriminatedUnion
   readonly staged?: boolean
   load(): Promise<{ createDriver: unknown } | { driver: unknown }>
 }
@@ -27,7 +26,6 @@ export const DRIVERS = {
   command: { config: commandSource, load: () => import('./command/driver.ts') },
   files: { config: filesSource, load: () => import('./files/driver.ts') },
   nats: { config: natsSource, load: () => import('./nats/driver.ts') },
-  'postgres-basebackup': { config: basebackupSource, load: () => import('./postgres-physical/basebackup/driver.ts') },
   'postgres-events': { config: eventsSource, load: () => import('./postgres-events/driver.ts') },
   'postgres-logical': { config: logicalSource, load: () => import('./postgres-logical/driver.ts') },
   'postgres-physical': { config: physicalSource, load: () => import('./postgres-physical/driver.ts') },

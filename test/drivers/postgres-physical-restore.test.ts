@@ -1,4 +1,4 @@
-/** Backup, verification and restore in place with both physical PostgreSQL drivers. The edge cases are in the slow suite. */
+/** Backup, verification and restore in place with both engines of the physical PostgreSQL driver. The edge cases are in the slow suite. */
 import { join } from 'node:path'
 import { expect, onTestFinished, test } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
@@ -12,11 +12,11 @@ type Source = Pick<BasebackupSource, 'root' | 'cluster' | 'driver' | 'artifacts'
 const STOCK = { initdb: [], keepTemplates: true }
 
 const SOURCES: Record<string, () => Promise<Source>> = {
-  'postgres-physical': async () => {
+  pgbackrest: async () => {
     const source = await createPhysicalSource({ ...STOCK, live: true })
     return { ...source, backUp: () => source.take('20260101_000000_full', 'full') }
   },
-  'postgres-basebackup': async () => {
+  basebackup: async () => {
     const source = await createBasebackupSource(STOCK)
     return { ...source, backUp: () => source.take('full') }
   },

@@ -1,4 +1,4 @@
-/** A real cluster that archives its WAL with `holdfast wal-push`, and a postgres-basebackup driver for it. */
+/** A real cluster that archives its WAL with `holdfast wal-push`, and a driver with `engine: basebackup` for it. */
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { type Cluster, type ClusterOptions, createCluster, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
@@ -7,7 +7,7 @@ import type { PointKind } from '../../src/core/ids.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { SourceDriver } from '../../src/drivers/legacy.ts'
 import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { basebackupSource } from '../../src/drivers/postgres-physical/basebackup/config.ts'
+import { basebackupSource } from '../../src/drivers/postgres-physical/config.ts'
 import { createDriver } from '../../src/drivers/postgres-physical/basebackup/driver.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { openWalArchive } from '../../workers/services.ts'
@@ -53,7 +53,8 @@ export async function createBasebackupSource({ keepTemplates, settings, ...optio
   const configuration = await loadConfig(file)
   const service = pgService(cluster.dataDir, '', cluster.binDir)
   const config = basebackupSource.parse({
-    driver: 'postgres-basebackup',
+    driver: 'postgres-physical',
+    engine: 'basebackup',
     connection: 'unused',
     repository: 'hot',
     wal: { archive: ARCHIVE },

@@ -6,7 +6,7 @@ import { onTestFinished } from 'vitest'
 import { archiveCommand, type BackrestRepo, createStanza, writePgbackrestConfig } from '../../scripts/toolbox/pgbackrest.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createCluster, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
-import { type PhysicalSourceConfig, physicalSource } from '../../src/config/schema.ts'
+import { type PgbackrestConfig, pgbackrestSource } from '../../src/drivers/postgres-physical/config.ts'
 import type { PointKind } from '../../src/core/ids.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { ReplayStopTarget } from '../../src/drivers/job.ts'
@@ -23,7 +23,7 @@ import { callService, pgService } from './pg-service.ts'
 export interface PhysicalSource {
   root: string
   cluster: Cluster
-  config: PhysicalSourceConfig
+  config: PgbackrestConfig
   configFile: string
   driver: PhysicalDriver
   store: MemoryStore
@@ -47,7 +47,7 @@ export async function createPhysicalSource(
   options: {
     repo?: (root: string) => BackrestRepo
     cipherPass?: string
-    config?: Partial<PhysicalSourceConfig>
+    config?: Partial<PgbackrestConfig>
     settings?: Record<string, string>
     /** For initdb; WAL segments of 1 MB by default, because every backup switches and archives several. */
     initdb?: string[]
@@ -89,7 +89,7 @@ export async function createPhysicalSource(
   const service = pgService(pg.path)
   const store = createMemoryStore()
   const identity = await makeIdentity(root)
-  const config = physicalSource.parse({
+  const config = pgbackrestSource.parse({
     driver: 'postgres-physical',
     connection: 'unused',
     repository: 'hot',

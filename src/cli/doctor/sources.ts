@@ -2,7 +2,14 @@
 import { access, constants } from 'node:fs/promises'
 import { join } from 'node:path'
 import { listArchiveOwners } from '../../config/lookup.ts'
-import { type Config, type FailoverGroupConfig, isCluster, isPostgres, type PostgresSourceConfig } from '../../config/schema.ts'
+import {
+  type Config,
+  type FailoverGroupConfig,
+  isCluster,
+  isPostgres,
+  type PostgresSourceConfig,
+  usesPgbackrest,
+} from '../../config/schema.ts'
 import { resolveSecret } from '../../config/secrets.ts'
 import type { HealthCheckResult } from '../../drivers/job.ts'
 import { type Client, type ConnectionParams, formatConnection, parseConnection, withClient } from '../../postgres/client.ts'
@@ -23,7 +30,7 @@ export async function checkSources(config: Config, findings: DoctorRecorder, ser
   const { sources } = config
   checkArchiveOwners(config, findings)
   for (const [name, source] of Object.entries(sources)) {
-    if (source.driver === 'postgres-physical' && !(await isReadable(source.pgbackrestConfig))) {
+    if (usesPgbackrest(source) && !(await isReadable(source.pgbackrestConfig))) {
       const detail = `${source.pgbackrestConfig} is not on this machine, so the host was not checked`
       findings.ill(name, 'preflight', detail, `also run holdfast doctor on the host ${source.host}`)
       continue
@@ -173,7 +180,7 @@ async function listSourceServers({ failoverGroups }: Config, name: string, sourc
       const missing = await backupGrants(client, { physical, barrier: isCluster(source) && source.barrier })
       recordGrants(findings, name, 'backup', missing)
       // A logical dump is verified on a separate cluster as a superuser, so it needs no grants.
-      recordGrants(findings, name, 'verify', source.driver === 'postgres-physical' ? await verifyGrants(client) : [])
+      recordGrants(findings, name, 'verify', usesPgbackrest(source) ? await verifyGrants(client) : [])
     },
   }))
 }

@@ -1,6 +1,6 @@
 /** Checks that the external programs that the configuration requires are installed, and reports their versions. */
 import { join } from 'node:path'
-import { type Config, isPostgres } from '../../config/schema.ts'
+import { type Config, isCluster, isPostgres, usesPgbackrest } from '../../config/schema.ts'
 import { checkProgramVersion } from '../../drivers/redis/client.ts'
 import { run } from '../../process/run.ts'
 import type { DoctorRecorder } from './checks.ts'
@@ -51,19 +51,14 @@ export function listRequiredTools({ repositories, sources, failoverGroups, appli
     ...(Object.values(repositories).some(({ type }) => type === 'ssh') ? [version('ssh', 'reaches a repository', ['-V'])] : []),
     ...all
       .filter(isPostgres)
-      .flatMap(({ driver, binDir }) =>
+      .flatMap((source) =>
         inFolder(
-          binDir ?? postgres,
-          [
-            'postgres',
-            'pg_ctl',
-            'pg_amcheck',
-            ...(driver === 'postgres-physical' ? PHYSICAL : driver === 'postgres-basebackup' ? BASEBACKUP : LOGICAL),
-          ],
+          source.binDir ?? postgres,
+          ['postgres', 'pg_ctl', 'pg_amcheck', ...(usesPgbackrest(source) ? PHYSICAL : isCluster(source) ? BASEBACKUP : LOGICAL)],
           'backs up and verifies',
         ),
       ),
-    ...(all.some(({ driver }) => driver === 'postgres-physical') ? [version('pgbackrest', 'makes physical backups', ['version'])] : []),
+    ...(all.some(usesPgbackrest) ? [version('pgbackrest', 'makes physical backups', ['version'])] : []),
     ...all.flatMap((source) =>
       source.driver === 'nats'
         ? [version(source.programs.server, 'verifies and compares'), version('setsid', 'starts servers that a worker may leave running')]
@@ -76,7 +71,7 @@ export function listRequiredTools({ repositories, sources, failoverGroups, appli
     ...all.flatMap((source) =>
       source.driver === 'temporal' ? [version(source.programs.temporal, 'starts a server to verify exports on')] : [],
     ),
-    ...(all.some(({ driver }) => driver === 'files' || driver === 'postgres-basebackup')
+    ...(all.some((source) => source.driver === 'files' || (isCluster(source) && !usesPgbackrest(source)))
       ? [version('tar', 'archives and unpacks folders')]
       : []),
     ...(all.some(({ driver }) => driver === 'raft-cluster')

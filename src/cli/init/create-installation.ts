@@ -273,7 +273,7 @@ ${parts.sources}
       retention: { calendar: "daily 05:00" }
     verify: { restore: weekly }
 
-#  orders-physical:              # the whole cluster by pgBackRest, including any moment in between. Without pgBackRest: driver postgres-basebackup
+#  orders-physical:              # the whole cluster by pgBackRest, including any moment in between. Without pgBackRest: engine basebackup
 #    driver: postgres-physical
 #    connection: \${env:ORDERS_DSN}
 #    host: db1                   # on that host: holdfast worker --roles host:db1

@@ -44,7 +44,7 @@ function resolveArtifactPath({ part, key }: Artifact, into: string): string {
   return file
 }
 
-const isDump = ({ driver }: Manifest) => driver.startsWith('postgres-') && driver !== 'postgres-basebackup'
+const isDump = ({ driver }: Manifest) => driver.startsWith('postgres-') && driver !== 'postgres-physical'
 
 interface DumpConsistency {
   database?: { name?: string }
@@ -105,7 +105,8 @@ const listCommandDriverSteps = (_: Manifest, into: string): string[] => [
 const STEPS_BY_DRIVER: Readonly<Record<string, (manifest: Manifest, into: string) => string[]>> = {
   files: listExtractCommands,
   command: listCommandDriverSteps,
-  'postgres-basebackup': listBaseBackupSteps,
+  // A recovery point with a pgBackRest `reference` is restored by physical.ts instead.
+  'postgres-physical': listBaseBackupSteps,
 }
 
 /** Returns the manual steps for a recovery point that is not a PostgreSQL dump. Falls back to a reference to the driver's README. */

@@ -12,14 +12,13 @@ export type SourceConfig = z.infer<typeof sourceSchema>
 /** A source on a PostgreSQL server, which may belong to a failover group. */
 export type PostgresSourceConfig = Extract<SourceConfig, { driver: `postgres-${string}` }>
 /** A source that backs up a whole PostgreSQL cluster with its WAL. */
-export type ClusterSourceConfig = Extract<SourceConfig, { driver: 'postgres-physical' | 'postgres-basebackup' }>
-/** True for the drivers that back up a whole PostgreSQL cluster with its WAL. */
-export const isCluster = (source: SourceConfig): source is ClusterSourceConfig =>
-  source.driver === 'postgres-physical' || source.driver === 'postgres-basebackup'
+export type ClusterSourceConfig = Extract<SourceConfig, { driver: 'postgres-physical' }>
+/** True if the source backs up a whole PostgreSQL cluster with its WAL. */
+export const isCluster = (source: SourceConfig): source is ClusterSourceConfig => source.driver === 'postgres-physical'
 /** True for all `postgres-*` drivers. */
 export const isPostgres = (source: SourceConfig): source is PostgresSourceConfig => source.driver.startsWith('postgres-')
 export { logicalSource, type LogicalSourceConfig } from '../../drivers/postgres-logical/config.ts'
-export { physicalSource, type PhysicalSourceConfig } from '../../drivers/postgres-physical/config.ts'
+export { physicalSource, type PhysicalSourceConfig, usesPgbackrest } from '../../drivers/postgres-physical/config.ts'
 
 const member = z.union([
   name,

@@ -1,11 +1,12 @@
-/** Configuration schema of the postgres-physical driver. */
+/** Configuration schema of the postgres-physical driver. `engine` selects the program that takes the backups. */
 import { z } from 'zod'
 import { buildSchedulesSchema } from '../../config/schema/source-common.ts'
 import { command, duration, name, taskHost } from '../../config/schema/values.ts'
 import { postgresSourceFields } from '../../postgres/config.ts'
 
-/** Configuration fields shared by all drivers that back up a whole PostgreSQL cluster. */
-export const clusterConfigFields = {
+const clusterFields = {
+  driver: z.literal('postgres-physical'),
+  ...postgresSourceFields,
   dataDir: z
     .string()
     .regex(/^\/.*[^/]$/, 'write the full path, like /var/lib/postgresql/15/main')
@@ -13,8 +14,8 @@ export const clusterConfigFields = {
     .describe('data directory on that host. Needed to restore in place'),
   service: z
     .strictObject({
-      stop: command.describe('stops the server; does nothing if it does not run'),
-      start: command.describe('starts the server; does nothing if it runs'),
+      stop: command.describe('stops the server; does nothing if it is not running'),
+      start: command.describe('starts the server; does nothing if it is running'),
     })
     .optional()
     .describe('how a restore in place stops and starts the server. Without it, you do that by hand'),
@@ -24,17 +25,48 @@ export const clusterConfigFields = {
     .describe('take a short SHARE lock at each backup, so that a verification can compare the contents of tables'),
 }
 
-/** Schema of a source with `driver: postgres-physical`. */
-export const physicalSource = z.strictObject({
-  driver: z.literal('postgres-physical'),
-  ...postgresSourceFields,
+/** Schema of a source whose backups and WAL are in a pgBackRest repository. */
+export const pgbackrestSource = z.strictObject({
+  ...clusterFields,
+  engine: z.literal('pgbackrest').default('pgbackrest'),
   schedules: buildSchedulesSchema('full', 'incremental', 'differential', 'walSwitch'),
   host: taskHost,
-  engine: z.enum(['pgbackrest']).default('pgbackrest'),
   stanza: name.describe('name of the pgBackRest stanza'),
   pgbackrestConfig: z.string().describe('pgBackRest configuration on that host'),
   pitrWindow: duration.default('7d').describe('how far back any moment can be recovered, like 7d; older WAL is deleted'),
-  ...clusterConfigFields,
 })
+export type PgbackrestConfig = z.infer<typeof pgbackrestSource>
+
+/** Schema of a source that is backed up with pg_basebackup and archives its WAL with `holdfast wal-push`. */
+export const basebackupSource = z.strictObject({
+  ...clusterFields,
+  engine: z.literal('basebackup'),
+  schedules: buildSchedulesSchema('full', 'incremental', 'walSwitch'),
+  wal: z
+    .strictObject({
+      archive: name.describe('name of the archive in archives, which the server fills with archive_command and holdfast wal-push'),
+      earlier: z.array(name).default([]).describe('archives from before an upgrade of PostgreSQL'),
+    })
+    .describe('the WAL archive'),
+  pitrWindow: duration
+    .default('7d')
+    .describe('how far back any moment can be recovered, like 7d. Older WAL is deleted if the archive has keep'),
+  startFast: z
+    .boolean()
+    .default(false)
+    .describe('begin each backup with an immediate checkpoint: it starts sooner, but causes a burst of writes'),
+  compressionLevel: z.number().int().min(1).max(19).default(3).describe('compression level of zstd'),
+})
+export type BasebackupConfig = z.infer<typeof basebackupSource>
+
+/** Schema of a source with `driver: postgres-physical`. */
+export const physicalSource = z.discriminatedUnion('engine', [pgbackrestSource, basebackupSource])
 /** Parsed configuration of a postgres-physical source. */
 export type PhysicalSourceConfig = z.infer<typeof physicalSource>
+
+/**
+ * True if the source keeps its backups and WAL in a pgBackRest repository, so that its manifests have a `reference`. Also accepts a source
+ * that is not parsed yet.
+ */
+export const usesPgbackrest = (source: { driver?: unknown; engine?: unknown } | undefined): source is PgbackrestConfig =>
+  source?.driver === 'postgres-physical' && source.engine !== 'basebackup'

@@ -8,7 +8,7 @@ import { errors, type HoldfastError } from '../../core/errors.ts'
 import { processesIn } from '../../process/find-processes.ts'
 import { readJson, removeDurably, writeDurably } from '../../repository/stores/durable-files.ts'
 import { findBinDir, readDataDirVersion } from '../../postgres/programs.ts'
-import type { PhysicalSourceConfig } from './config.ts'
+import type { PgbackrestConfig } from './config.ts'
 import { type ControlFileFields, readControlData } from './recovery-settings.ts'
 
 export interface LiveCluster {
@@ -21,12 +21,12 @@ export interface LiveCluster {
 }
 
 /** Returns a hint on what to configure if the source cannot be restored in place, and undefined if it can. */
-export function explainNoInPlaceRestore({ dataDir, stanza }: PhysicalSourceConfig): string | undefined {
+export function explainNoInPlaceRestore({ dataDir, stanza }: PgbackrestConfig): string | undefined {
   if (dataDir !== undefined) return undefined
   return `restore to a new instance; or set dataDir of the source of ${stanza}, and service.stop and service.start, like [systemctl, stop, postgresql@15-main]`
 }
 
-type LiveClusterConfig = Pick<PhysicalSourceConfig, 'dataDir' | 'service' | 'binDir' | 'osUser'>
+type LiveClusterConfig = Pick<PgbackrestConfig, 'dataDir' | 'service' | 'binDir' | 'osUser'>
 
 /** Builds the description of the cluster to replace from a source's configuration. */
 export function describeLiveCluster(

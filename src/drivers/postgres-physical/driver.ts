@@ -1,7 +1,7 @@
 /** Physical PostgreSQL driver whose recovery points reference pgBackRest backups, with point-in-time recovery from archived WAL. */
 import type { Readable } from 'node:stream'
 import type { ArchiveExpiry } from '../../contract/results.ts'
-import type { PhysicalSourceConfig } from './config.ts'
+import type { PgbackrestConfig, PhysicalSourceConfig } from './config.ts'
 import { errors } from '../../core/errors.ts'
 import type { PitrChoice, RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { VerificationCheck, Manifest } from '../../core/records.ts'
@@ -30,6 +30,7 @@ import { createPgbackrest } from './pgbackrest/stanza.ts'
 import { writeRestoreConfig } from './pgbackrest/config.ts'
 import { preflightPhysical } from './preflight.ts'
 import { restorePhysical, type PhysicalRestoreOptions, type PhysicalRestoreSetup } from './restore.ts'
+import { createDriver as createBasebackupDriver } from './basebackup/driver.ts'
 
 export interface PhysicalOptions {
   /** Overrides the engine that is built from the source's configuration. */
@@ -69,9 +70,9 @@ export interface PhysicalDriver extends SourceDriver {
 const NO_PROGRESS_CONTEXT: DriverContext = { signal: new AbortController().signal, onProgress: () => {} }
 
 export const createDriver = async (config: PhysicalSourceConfig, wiring: DriverDependencies): Promise<SourceDriver> =>
-  createPostgresPhysical(config, await wiring.connection())
+  config.engine === 'basebackup' ? createBasebackupDriver(config, wiring) : createPostgresPhysical(config, await wiring.connection())
 
-export function createPostgresPhysical(config: PhysicalSourceConfig, connection: string, options: PhysicalOptions = {}): PhysicalDriver {
+export function createPostgresPhysical(config: PgbackrestConfig, connection: string, options: PhysicalOptions = {}): PhysicalDriver {
   const { binDir, osUser, stanza, barrier, scratchDir } = config
   const engine = options.engine ?? createPgbackrest({ configFile: config.pgbackrestConfig, stanza, osUser })
 

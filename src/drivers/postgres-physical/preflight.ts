@@ -1,6 +1,6 @@
 /** Read-only checks of a cluster before a physical backup. */
 import { parseDurationSeconds } from '../../core/format.ts'
-import type { PhysicalSourceConfig } from './config.ts'
+import type { PgbackrestConfig } from './config.ts'
 import type { PreflightResult } from '../job.ts'
 import { checkClusterExtensions, checkCollations } from '../../postgres/preflight.ts'
 import { type Client, withClient } from '../../postgres/client.ts'
@@ -10,7 +10,7 @@ import type { EngineInfo, PhysicalEngine } from './engine.ts'
 type PreflightCheck = PreflightResult['checks'][number]
 
 export async function preflightPhysical(
-  config: PhysicalSourceConfig,
+  config: PgbackrestConfig,
   connection: string,
   engine: PhysicalEngine,
   signal: AbortSignal,

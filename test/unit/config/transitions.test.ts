@@ -55,7 +55,7 @@ describe('storage class settings', () => {
     const physical =
       'driver: postgres-physical, connection: "host=db1 dbname=orders", stanza: orders, pgbackrestConfig: /etc/pgbackrest.conf'
     expect(problemsOf([`transitions: [${GLACIER}]`], physical)).toContainEqual(
-      expect.stringContaining('transitions: orders is postgres-physical'),
+      expect.stringContaining('transitions: orders uses pgBackRest'),
     )
   })
 

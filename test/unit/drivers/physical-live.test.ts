@@ -1,12 +1,12 @@
 /** Tests the preconditions and recovery settings for restoring a physical backup in place. */
 import { expect, it } from 'vitest'
-import { physicalSource } from '../../../src/config/schema.ts'
+import { pgbackrestSource } from '../../../src/drivers/postgres-physical/config.ts'
 import { createPostgresPhysical } from '../../../src/drivers/postgres-physical/driver.ts'
 import { buildStrictRestoreCommand, stripRecoverySettings } from '../../../src/drivers/postgres-physical/recovery-target.ts'
 import { run } from '../../../src/process/run.ts'
 
 const config = (more: object) =>
-  physicalSource.parse({
+  pgbackrestSource.parse({
     driver: 'postgres-physical',
     connection: 'unused',
     repository: 'hot',

@@ -17,7 +17,7 @@ import { buildRunName, terminateNamedSessions } from '../../postgres-logical/bac
 import { ARCHIVE_TIMEOUT_MS, switchWalAndAwaitArchive } from '../archiver.ts'
 import { readNextXid, createBackupRestorePoint, checkpointAfterPromotion } from '../restore-point.ts'
 import { listSegmentsToRestorePoint } from '../bundled-wal.ts'
-import type { BasebackupConfig } from './config.ts'
+import type { BasebackupConfig } from '../config.ts'
 import type { PushedWalArchive } from './wal-archive.ts'
 import { type PgBasebackupResult, backUpClusterFiles } from './pg-basebackup.ts'
 

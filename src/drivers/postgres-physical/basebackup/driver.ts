@@ -21,7 +21,7 @@ import { restorePhysical, type PhysicalRestoreSetup } from '../restore.ts'
 import { switchWalAndAwaitArchive } from '../archiver.ts'
 import { verifyPhysical } from '../verify.ts'
 import { takeBasebackup } from './backup.ts'
-import type { BasebackupConfig } from './config.ts'
+import type { BasebackupConfig } from '../config.ts'
 import { emptyWalArchive, openWalArchive, type PushedWalArchive } from './wal-archive.ts'
 import { selectBasesSince, getArchiveDetails, planWalPruning } from './prune-wal.ts'
 import { createArchiveEngine, createRestoreEngine } from './restore.ts'
@@ -61,7 +61,7 @@ export async function createDriver(config: BasebackupConfig, wiring: DriverDepen
   })
 
   return {
-    kind: 'postgres-basebackup',
+    kind: 'postgres-physical',
     capabilities: { pointInTime: true, incremental: true, hostBound: false, parts: false, sharesObjects: true, restoreOptions: ['to'] },
     mark: (_, label) => markWalPosition(connection, label),
     preflight: ({ signal }) => preflight(config, connection, signal),

@@ -6,7 +6,7 @@ import { type Client, withClient } from '../../../postgres/client.ts'
 import { parseMajorVersion } from '../../../postgres/programs.ts'
 import { checkArchiveHealth, readArchiveHealth } from '../archiver.ts'
 import { checkDataChecksums, readContentVersions, describeServer, checkFunctionPrivileges } from '../preflight.ts'
-import type { BasebackupConfig } from './config.ts'
+import type { BasebackupConfig } from '../config.ts'
 
 type PreflightCheck = PreflightResult['checks'][number]
 

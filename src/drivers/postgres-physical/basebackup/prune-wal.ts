@@ -9,7 +9,7 @@ import { parseSegmentName } from '../../../core/wal.ts'
 import { parseWalName } from '../../../repository/wal/layout.ts'
 import type { LogRetentionRequest, LogRetentionPlan } from '../../capabilities.ts'
 import { getPhysicalBackup } from '../pitr-plan.ts'
-import type { BasebackupConfig } from './config.ts'
+import type { BasebackupConfig } from '../config.ts'
 
 interface ArchiveDetails {
   archive?: string
