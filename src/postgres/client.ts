@@ -82,6 +82,28 @@ export async function withClient<T>(connection: string, options: ConnectOptions,
   }
 }
 
+/** An open session, or a connection string for which a session is opened and closed again. */
+type QueryTarget = Client | string
+
+const withSession = <T>(target: QueryTarget, use: (client: Client) => Promise<T>): Promise<T> =>
+  typeof target === 'string' ? withClient(target, {}, use) : use(target)
+
+/** Runs one statement with the parameters `values`, and returns its rows. */
+export const queryRows = <Row extends object>(target: QueryTarget, text: string, ...values: unknown[]): Promise<Row[]> =>
+  withSession(target, async (client) => (await client.query<Row>(text, values)).rows)
+
+/** Runs a query that always returns a row, and returns that row. */
+export const queryRow = async <Row extends object>(target: QueryTarget, text: string, ...values: unknown[]): Promise<Row> =>
+  (await queryRows<Row>(target, text, ...values))[0] as Row
+
+/** Runs a query and returns the first column of each row. */
+export const queryColumn = <T = string>(target: QueryTarget, text: string, ...values: unknown[]): Promise<T[]> =>
+  withSession(target, async (client) => (await client.query<[T]>({ text, values, rowMode: 'array' })).rows.map(([value]) => value))
+
+/** Runs a query that always returns a row, and returns its first value. */
+export const queryValue = async <T = string>(target: QueryTarget, text: string, ...values: unknown[]): Promise<T> =>
+  (await queryColumn<T>(target, text, ...values))[0] as T
+
 const CLOSE_TIMEOUT_MS = 2_000
 
 /** Closes the session gracefully, or destroys the socket if the server does not respond within two seconds. Never throws. */

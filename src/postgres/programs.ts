@@ -4,6 +4,7 @@ import { delimiter, join } from 'node:path'
 import { errors } from '../core/errors.ts'
 import { findProgram } from '../process/command.ts'
 import { run } from '../process/run.ts'
+import { queryValue } from './client.ts'
 
 /** A source or site configuration whose `binDir` has been resolved. */
 export type WithPrograms<C> = C & { binDir: string }
@@ -117,3 +118,15 @@ export async function readDataDirVersion(dataDir: string): Promise<string | unde
 export const parseMajorVersion = (version: string): number => Number.parseInt(version, 10)
 /** Returns 18 for `15.18`, and 0 if the version has no minor part. */
 export const parseMinorVersion = (version: string): number => Number(/^\d+\.(\d+)/.exec(version)?.[1] ?? 0)
+
+/** Returns the `server_version` setting, for example `15.18 (Debian …)`. */
+export const readServerVersion = (connection: string): Promise<string> => queryValue(connection, 'show server_version')
+
+/**
+ * Returns `config` with a `binDir` whose pg_dump supports the server.
+ *
+ * @throws VERSION_UNFIT if no such version is installed.
+ */
+export async function resolveDumpPrograms<C extends { binDir?: string }>(config: C, connection: string): Promise<WithPrograms<C>> {
+  return { ...config, binDir: config.binDir ?? (await findBinDir({ version: await readServerVersion(connection), newer: true })) }
+}

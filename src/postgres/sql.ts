@@ -11,3 +11,8 @@ export function appendIdentifierSuffix(name: string, suffix: string): string {
   while (Buffer.byteLength(beginning + suffix) > 63) beginning = beginning.slice(0, -1)
   return beginning + suffix
 }
+
+/** Returns `value` as an SQL string literal that is valid regardless of `standard_conforming_strings`. */
+export function quoteLiteral(value: string): string {
+  return value.includes('\\') ? ` E'${value.replaceAll('\\', '\\\\').replaceAll("'", "''")}'` : `'${value.replaceAll("'", "''")}'`
+}

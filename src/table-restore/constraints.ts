@@ -2,7 +2,8 @@
 import { messageOf } from '../core/errors.ts'
 import type { Client } from '../postgres/client.ts'
 import { runAsOwner } from './run-as-owner.ts'
-import { LIVE_LOCK_TIMEOUT, queryColumn, type TableRestoreSessions } from './sessions.ts'
+import { LIVE_LOCK_TIMEOUT, type TableRestoreSessions } from './sessions.ts'
+import { queryColumn } from '../postgres/client.ts'
 import type { TableInfo } from './table-info.ts'
 
 const UNVALIDATED_CHECKS_SQL = `select conrelid::regclass::text as table, quote_ident(conname) as name, pg_get_userbyid(relowner) as owner

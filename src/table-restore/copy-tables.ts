@@ -10,14 +10,8 @@ import { buildTableDdl, type SchemaDumpOptions } from './ddl.ts'
 import { compareRows, type NewTableNaming, planTableRestore, requireOwnerPrivileges, type TableRestorePlan } from './plan.ts'
 import { requireLiveDiskSpace, type RowsToCopy, selectRowsToCopy, type StagedRows, stageRows } from './stage-rows.ts'
 import { advanceSequences, requireNoReusedKeys } from './sequences.ts'
-import {
-  countRows,
-  queryColumn,
-  type TableRestoreSessions,
-  toSuperuserConnection,
-  withLiveSession,
-  withRestoredSession,
-} from './sessions.ts'
+import { countRows, type TableRestoreSessions, toSuperuserConnection, withLiveSession, withRestoredSession } from './sessions.ts'
+import { queryColumn } from '../postgres/client.ts'
 import { findTable, listUserTables, type TableInfo } from './table-info.ts'
 import { type CopiedTables, findCommittedResult, INTO_HINT, type PreparedTable, writeReceipt, writeTables } from './transaction.ts'
 

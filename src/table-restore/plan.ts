@@ -3,7 +3,8 @@ import { errors } from '../core/errors.ts'
 import type { Client } from '../postgres/client.ts'
 import { withTablesOnly } from '../postgres/session.ts'
 import { appendIdentifierSuffix } from '../postgres/sql.ts'
-import { buildRowTextSql, type TableRestoreSessions, transferRows, generateTempName, queryColumn } from './sessions.ts'
+import { buildRowTextSql, type TableRestoreSessions, transferRows, generateTempName } from './sessions.ts'
+import { queryColumn } from '../postgres/client.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 
 /** `table` describes the restored table. `target` is the name of the live table that receives the rows. */

@@ -7,7 +7,8 @@
 import type { Client } from '../postgres/client.ts'
 import { NO_EVENT_TRIGGERS, USER_SEARCH_PATH } from '../postgres/session.ts'
 import { quoteIdentifier } from '../postgres/sql.ts'
-import { generateTempName, queryColumn } from './sessions.ts'
+import { generateTempName } from './sessions.ts'
+import { queryColumn } from '../postgres/client.ts'
 
 /** Both options require a superuser. */
 export interface RunAsOwnerOptions {

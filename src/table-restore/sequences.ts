@@ -3,7 +3,8 @@ import { errors } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
 import type { Client } from '../postgres/client.ts'
 import type { TableRestorePlan } from './plan.ts'
-import { countRows, type TableRestoreSessions, queryColumn } from './sessions.ts'
+import { countRows, type TableRestoreSessions } from './sessions.ts'
+import { queryColumn } from '../postgres/client.ts'
 import type { TableInfo } from './table-info.ts'
 
 /** Selects the sequence of each column of the given tables and of their partitioned ancestors. */

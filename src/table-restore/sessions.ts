@@ -2,7 +2,7 @@
 import { randomBytes } from 'node:crypto'
 import { pipeline } from 'node:stream/promises'
 import { from as copyFrom, to as copyTo } from 'pg-copy-streams'
-import { type Client, formatConnection, parseConnection, withClient } from '../postgres/client.ts'
+import { type Client, formatConnection, parseConnection, queryColumn, withClient } from '../postgres/client.ts'
 import { NO_EVENT_TRIGGERS } from '../postgres/session.ts'
 
 export interface TableRestoreSessions {
@@ -58,11 +58,6 @@ export async function transferRows(from: Client, query: string, to: Client, tabl
 /** Returns SQL that formats columns of the row `t` as one text value. It avoids a cast, because a table's owner can redefine casts. */
 export const buildRowTextSql = (columns: readonly string[]): string =>
   `textin(record_out(row(${columns.map((name) => `t.${name}`).join(', ')})))`
-
-/** Runs a query and returns the first column of each row. */
-export async function queryColumn<T = string>(client: Client, text: string, ...values: unknown[]): Promise<T[]> {
-  return (await client.query<[T]>({ text, values, rowMode: 'array' })).rows.map(([value]) => value)
-}
 
 export const countRows = async (client: Client, from: string): Promise<number> =>
   Number(await queryColumn(client, `select count(*) from ${from}`))

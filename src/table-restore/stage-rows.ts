@@ -5,7 +5,8 @@ import { readTablespaceFreeSpace } from '../postgres/server-space.ts'
 import { quoteIdentifier } from '../postgres/sql.ts'
 import { compareRows, type TableRestorePlan } from './plan.ts'
 import { requireNoReusedKeys } from './sequences.ts'
-import { buildRowTextSql, generateTempName, queryColumn, type TableRestoreSessions, transferRows } from './sessions.ts'
+import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows } from './sessions.ts'
+import { queryColumn } from '../postgres/client.ts'
 import { type TableColumn, findTable, type TableInfo } from './table-info.ts'
 
 export interface StagedRows {

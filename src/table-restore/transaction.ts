@@ -8,7 +8,8 @@ import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from './
 import { revokeAllPrivileges, type TableDdl } from './ddl.ts'
 import { getTargetOwner, type TableRestorePlan } from './plan.ts'
 import type { StagedRows } from './stage-rows.ts'
-import { LIVE_LOCK_TIMEOUT, queryColumn } from './sessions.ts'
+import { LIVE_LOCK_TIMEOUT } from './sessions.ts'
+import { queryColumn } from '../postgres/client.ts'
 
 export type CopiedTables = Pick<CopyBackResult, 'tables' | 'warnings'>
 

@@ -8,7 +8,7 @@ import { type Cluster, createCluster, POSTGRES_BIN } from '../../scripts/toolbox
 import type { Manifest } from '../../src/core/records.ts'
 import { pgEnvironment } from '../../src/postgres/client.ts'
 import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
-import { createPostgresEvents } from '../../src/drivers/postgres-events/driver.ts'
+import { createPostgresEvents } from '../../src/drivers/postgres-logical/event-store/driver.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures, openRepository, type Repository } from '../conformance/driver.ts'

@@ -8,12 +8,12 @@ import { eventStoreContents, fillEventStore } from '../../scripts/sources/event-
 import { type Cluster, createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import { applicationSchema, projectionSchema } from '../../src/config/schema/applications.ts'
 import { sourceSchema } from '../../src/config/schema.ts'
-import { createPostgresEvents } from '../../src/drivers/postgres-events/driver.ts'
+import { createPostgresEvents } from '../../src/drivers/postgres-logical/event-store/driver.ts'
 import { run } from '../../src/process/run.ts'
 import { nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { eventsConfig } from '../support/events.ts'
 
-const readme = await readFile('src/drivers/postgres-events/README.md', 'utf8')
+const readme = await readFile('src/drivers/postgres-logical/event-store/README.md', 'utf8')
 const block = (language: string) => new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``).exec(readme)?.[1] ?? ''
 
 describe('the README of postgres-events', () => {

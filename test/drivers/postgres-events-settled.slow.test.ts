@@ -12,7 +12,7 @@ import { type Client, connect } from '../support/session.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { until } from '../../src/process/wait.ts'
 import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
-import { createPostgresEvents } from '../../src/drivers/postgres-events/driver.ts'
+import { createPostgresEvents } from '../../src/drivers/postgres-logical/event-store/driver.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { askSql, eventsConfig } from '../support/events.ts'
 

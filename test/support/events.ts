@@ -1,7 +1,7 @@
 /** Shared helpers for event store tests. */
 import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import { withClient } from './session.ts'
-import { eventsSource, type EventsSourceConfig } from '../../src/drivers/postgres-events/config.ts'
+import { eventsSource, type EventsSourceConfig } from '../../src/drivers/postgres-logical/event-store/config.ts'
 
 export const eventsConfig = (more: object = {}): EventsSourceConfig =>
   eventsSource.parse({ driver: 'postgres-events', connection: '${env:UNUSED}', repository: 'hot', binDir: POSTGRES_BIN, ...more })

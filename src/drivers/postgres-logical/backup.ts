@@ -2,35 +2,35 @@
  * Takes a consistent logical backup: exports a snapshot, runs every pg_dump on it, and starts over if a table is rewritten before it is
  * locked.
  */
-import { createHash } from 'node:crypto'
 import { mkdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
-import { createOmissions, excludedBy, type OmissionCollector } from '../../core/omissions.ts'
-import type { Artifact, Inventory } from '../../core/records.ts'
-import { asPolling } from '../../process/watchdog.ts'
-import { keepDirAlive, removeAbandonedDirs } from '../kit/scratch-dir.ts'
-import type { BackupOutput, BackupRequest } from '../job.ts'
-import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
+import { type HoldfastError, errors, messageOf } from '../../core/errors.ts'
+import { type OmissionCollector, createOmissions, excludedBy } from '../../core/omissions.ts'
 import type { DriverContext } from '../../core/progress.ts'
+import type { Artifact, Inventory } from '../../core/records.ts'
+import { buildRunName, terminateNamedSessions } from '../../postgres/backup-sessions.ts'
 import { type Client, describeConnection, withClient } from '../../postgres/client.ts'
-import { type SnapshotReaders, translateLockTimeout, withReaders } from '../../postgres/snapshot-readers.ts'
 import { recordUndumpedTables } from '../../postgres/relations.ts'
-import { findReusablePieces, type ReusablePieces, type SplitSizes } from './dump/split-archive.ts'
+import { type SnapshotReaders, translateLockTimeout, withReaders } from '../../postgres/snapshot-readers.ts'
+import { asPolling } from '../../process/watchdog.ts'
+import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
+import type { BackupOutput, BackupRequest } from '../job.ts'
+import { keepDirAlive, removeAbandonedDirs } from '../kit/scratch-dir.ts'
+import { type DatabaseInfo, type RecordedSource, readDatabaseInfo, toRecordedDatabase } from './database-info.ts'
+import { mergeDumpStats } from './dump-stats.ts'
 import {
   type DumpContext,
   type DumpPart,
-  globalsCommand,
-  parseDumpWarnings,
   type PgDumpOptions,
   type RunningDump,
+  globalsCommand,
+  parseDumpWarnings,
   startDirectoryDump,
   startDump,
 } from './dump/pg-dump.ts'
-import { type DatabaseInfo, readDatabaseInfo, toRecordedDatabase, type RecordedSource } from './database-info.ts'
-import { mergeDumpStats } from './dump-stats.ts'
+import { type ReusablePieces, type SplitSizes, findReusablePieces } from './dump/split-archive.ts'
 import type { ResolvedLogicalConfig } from './programs.ts'
 import { runAllOrStop } from '../../process/concurrency.ts'
 
@@ -111,17 +111,6 @@ export async function backUpDatabase(
     done()
     await rm(folder, { recursive: true, force: true })
   }
-}
-
-/**
- * Returns a name that is stable across the attempts of a run. It includes a hash of the source, because backups of two sources that start
- * in the same second have the same id.
- */
-export function buildRunName({ name, connection, config }: { name: string; connection: string; config: object }, id: string): string {
-  const source = createHash('sha256')
-    .update(JSON.stringify([name, connection, config]))
-    .digest('hex')
-  return `${id}-${source.slice(0, 8)}`
 }
 
 interface SnapshotBackupOptions {
@@ -300,22 +289,6 @@ function describeConsistency({ config, facts }: PgDumpOptions, { time, lsn, snap
     ...(facts.systemId ? { systemId: facts.systemId } : {}),
     ...(facts.timeline === null ? {} : { timeline: facts.timeline }),
   }
-}
-
-/**
- * Terminates every session whose `application_name` equals one of the names, or starts with one followed by a space. A role needs no
- * privilege to terminate its own sessions.
- */
-export async function terminateNamedSessions(connection: string, applicationNames: readonly string[]): Promise<void> {
-  if (applicationNames.length === 0) return
-  await withClient(connection, {}, async (client) => {
-    await client.query(
-      `select pg_catalog.pg_terminate_backend(a.pid) from pg_catalog.pg_stat_activity a
-       where a.pid <> pg_catalog.pg_backend_pid()
-         and exists (select from unnest($1::text[]) as name where pg_catalog.starts_with(a.application_name || ' ', name || ' '))`,
-      [applicationNames],
-    )
-  })
 }
 
 /**

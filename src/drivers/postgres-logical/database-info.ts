@@ -3,7 +3,7 @@ import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { Client } from '../../postgres/client.ts'
 import type { TableSelection } from '../../postgres/relations.ts'
-import { quoteIdentifier } from '../../postgres/sql.ts'
+import { quoteIdentifier, quoteLiteral } from '../../postgres/sql.ts'
 
 export interface DatabaseInfo {
   name: string
@@ -114,9 +114,4 @@ export function createDatabaseSql(name: string, database: RecordedDatabase, vers
   if (provider === 'c') return `${libc} locale_provider libc`
   if (provider === 'b') return `${libc} locale_provider builtin builtin_locale ${quoteLiteral(icuLocale ?? 'C')}`
   return `${libc} locale_provider icu icu_locale ${quoteLiteral(icuLocale ?? '')}${icuRules ? ` icu_rules ${quoteLiteral(icuRules)}` : ''}`
-}
-
-/** Returns `value` as an SQL string literal that is valid regardless of `standard_conforming_strings`. */
-export function quoteLiteral(value: string): string {
-  return value.includes('\\') ? ` E'${value.replaceAll('\\', '\\\\').replaceAll("'", "''")}'` : `'${value.replaceAll("'", "''")}'`
 }

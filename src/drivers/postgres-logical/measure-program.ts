@@ -15,7 +15,7 @@ import { messageOf } from '../../core/errors.ts'
 import { RowDigest } from '../../postgres/row-digest.ts'
 import { createArchiveReader, measureDirectoryDump, TruncatedArchiveError } from './dump/archive-reader.ts'
 import { createSplitter } from './dump/split-archive.ts'
-import type { TocEntry } from './dump/toc.ts'
+import type { TocEntry } from '../../postgres/dump-toc.ts'
 
 const CHUNK = 256 * 1024
 /** The answer that dump-stats.ts writes to let the dump continue. */

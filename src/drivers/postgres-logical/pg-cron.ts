@@ -2,7 +2,7 @@
 import { appendFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Manifest } from '../../core/records.ts'
-import type { TocEntry } from './dump/toc.ts'
+import type { TocEntry } from '../../postgres/dump-toc.ts'
 
 export const hasCron = ({ versions }: Manifest): boolean => versions['extension pg_cron'] !== undefined
 

@@ -1,22 +1,12 @@
 /** Selects the PostgreSQL programs for a dump or restore if the configuration has no `binDir`. */
 import type { Manifest } from '../../core/records.ts'
-import { withClient } from '../../postgres/client.ts'
-import { parseMajorVersion, findBinDir, type WithPrograms } from '../../postgres/programs.ts'
+import { type WithPrograms, findBinDir, parseMajorVersion, readServerVersion } from '../../postgres/programs.ts'
 import type { LogicalSourceConfig } from './config.ts'
 
 export type ResolvedLogicalConfig = WithPrograms<LogicalSourceConfig>
 
 interface OptionalBinDir {
   binDir?: string | undefined
-}
-
-/**
- * Returns `config` with a `binDir` whose pg_dump supports the server.
- *
- * @throws VERSION_UNFIT if no such version is installed.
- */
-export async function resolveDumpPrograms<C extends OptionalBinDir>(config: C, connection: string): Promise<WithPrograms<C>> {
-  return withBinDir(config, async () => findBinDir({ version: await readServerVersion(connection), newer: true }))
 }
 
 /**
@@ -58,12 +48,4 @@ async function withBinDir<C extends OptionalBinDir>(config: C, find: () => Promi
 /** An archive can be read only by the version that wrote it or a newer version. */
 function newestVersion(...versions: (string | undefined)[]): string | undefined {
   return versions.filter((version) => version !== undefined).toSorted((a, b) => parseMajorVersion(b) - parseMajorVersion(a))[0]
-}
-
-/** Returns the `server_version` setting, for example `15.18 (Debian …)`. */
-export async function readServerVersion(connection: string): Promise<string> {
-  return withClient(connection, {}, async (client) => {
-    const { rows } = await client.query<{ server_version: string }>('show server_version')
-    return rows[0]?.server_version ?? ''
-  })
 }

@@ -6,7 +6,7 @@ import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { RowDigest } from '../../../postgres/row-digest.ts'
 import { normaliseArrayCasts } from '../../../postgres/schema-hash.ts'
 import { blankAttverOptions } from '../../../postgres/attribute-options.ts'
-import { createTocParser, NUMBER_BYTES, parseCopyTarget, type TocEntry } from './toc.ts'
+import { createTocParser, NUMBER_BYTES, parseCopyTarget, type TocEntry } from '../../../postgres/dump-toc.ts'
 
 export interface DumpStats extends SchemaStats {
   /** Keyed by SQL name. `columns` is the SQL column list in the order of the dumped rows. */

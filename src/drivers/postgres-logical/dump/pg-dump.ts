@@ -13,7 +13,7 @@ import { selectionArguments, type TableSelection } from '../../../postgres/relat
 import { blankAttverOptions } from '../../../postgres/attribute-options.ts'
 import { programEnvironment, psqlEnvironment } from '../../../postgres/session.ts'
 import { databaseArgument } from '../../../postgres/conninfo.ts'
-import { patchArchiveFile } from './toc.ts'
+import { patchArchiveFile } from '../../../postgres/dump-toc.ts'
 import type { DumpStats } from './archive-reader.ts'
 import { pieceFolder, type ReusablePieces, type SplitSizes, storePieces } from './split-archive.ts'
 import type { DatabaseInfo } from '../database-info.ts'

@@ -17,7 +17,7 @@ import type { Command } from '../../../process/command.ts'
 import { mapConcurrently, mapOrdered } from '../../../process/concurrency.ts'
 import type { ArtifactSource } from '../../../repository/stream/artifact-source.ts'
 import type { ArtifactSink } from '../../../repository/stream/artifact-sink.ts'
-import { type TocEntry, type TocParser, type DataOffsetLookup, createTocParser } from './toc.ts'
+import { type TocEntry, type TocParser, type DataOffsetLookup, createTocParser } from '../../../postgres/dump-toc.ts'
 import type { ArchiveVisitor } from './archive-reader.ts'
 
 /** Size thresholds in bytes. */

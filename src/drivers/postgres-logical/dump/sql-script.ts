@@ -1,6 +1,6 @@
 /** Parses SQL scripts from pg_dump or pg_restore, to summarize their contents and to find statement boundaries. */
 import { createReadStream } from 'node:fs'
-import type { TocEntry } from './toc.ts'
+import type { TocEntry } from '../../../postgres/dump-toc.ts'
 
 export interface ScriptSummary {
   bytes: number

@@ -8,7 +8,14 @@ import type { ArtifactSource } from '../../../repository/stream/artifact-source.
 import { type Client, withDatabase } from '../../../postgres/client.ts'
 import { programEnvironment } from '../../../postgres/session.ts'
 import { databaseArgument } from '../../../postgres/conninfo.ts'
-import { type ArchiveSection, hasInserts, isLoadedDirectly, patchArchiveFile, qualifiedEntryName, type TocEntry } from '../dump/toc.ts'
+import {
+  type ArchiveSection,
+  hasInserts,
+  isLoadedDirectly,
+  patchArchiveFile,
+  qualifiedEntryName,
+  type TocEntry,
+} from '../../../postgres/dump-toc.ts'
 import { findSplitArchive, readTocEntries, sizesByEntry } from '../dump/split-archive.ts'
 import { type FreezableArchive, loadTableInParallel, selectLargeTables, selectTablesToSplit, withFreeze } from './large-tables.ts'
 import type { ResolvedLogicalConfig } from '../programs.ts'

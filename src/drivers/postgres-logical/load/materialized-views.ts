@@ -5,7 +5,7 @@
  */
 import { messageOf } from '../../../core/errors.ts'
 import type { Client } from '../../../postgres/client.ts'
-import { patchArchiveFile } from '../dump/toc.ts'
+import { patchArchiveFile } from '../../../postgres/dump-toc.ts'
 import { type ArchiveToc, type LoadTarget, withLoadSession } from './retry-failed.ts'
 import { blankAttverOptions } from '../../../postgres/attribute-options.ts'
 import { withUserSearchPath } from '../../../postgres/session.ts'

@@ -9,7 +9,7 @@ import type { Command } from '../../../process/command.ts'
 import { run } from '../../../process/run.ts'
 import type { Client } from '../../../postgres/client.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
-import { hasInserts, isLoadedDirectly, loadTargetName, qualifiedEntryName, type TocEntry } from '../dump/toc.ts'
+import { hasInserts, isLoadedDirectly, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
 import {
   deleteLoadedRows,
   hasNoLoadedRows,

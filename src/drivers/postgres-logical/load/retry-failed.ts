@@ -8,7 +8,7 @@ import { errors, messageOf } from '../../../core/errors.ts'
 import { type Client, withClient } from '../../../postgres/client.ts'
 import { NO_EVENT_TRIGGERS, withUserSearchPath } from '../../../postgres/session.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
-import { hasInserts, loadTargetName, qualifiedEntryName, type TocEntry } from '../dump/toc.ts'
+import { hasInserts, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
 
 export interface ArchiveToc {
   /** Path of the archive file, or of `toc.dat` for the directory format. */

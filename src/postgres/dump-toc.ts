@@ -5,7 +5,7 @@
  */
 import { isUtf8 } from 'node:buffer'
 import { open } from 'node:fs/promises'
-import { quoteIdentifier } from '../../../postgres/sql.ts'
+import { quoteIdentifier } from './sql.ts'
 
 export type ArchiveSection = 'pre-data' | 'data' | 'post-data'
 /** Sections by their numeric code in an archive. */

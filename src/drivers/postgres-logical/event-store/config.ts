@@ -3,11 +3,11 @@
  * log).
  */
 import { z } from 'zod'
-import { checkNameSchema, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
-import { command, duration, name } from '../../config/schema/values.ts'
-import type { WithPrograms } from '../../postgres/programs.ts'
-import { type LogicalSourceConfig, logicalSource } from '../postgres-logical/config.ts'
-import { postgresSourceFields } from '../../postgres/config.ts'
+import { checkNameSchema, buildSchedulesSchema, buildVerifySchema } from '../../../config/schema/source-common.ts'
+import { command, duration, name } from '../../../config/schema/values.ts'
+import type { WithPrograms } from '../../../postgres/programs.ts'
+import { type LogicalSourceConfig, logicalSource } from '../config.ts'
+import { postgresSourceFields } from '../../../postgres/config.ts'
 
 const IDENTIFIER = '[a-z_][a-z0-9_]*'
 const identifier = z.string().regex(new RegExp(`^${IDENTIFIER}$`), 'use lower case letters, digits and "_", like global_seq')

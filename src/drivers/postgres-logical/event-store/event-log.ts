@@ -1,8 +1,8 @@
 /** Determines how far the event log is complete and how far each projector has read it, and records both in the manifest. */
 import { setTimeout as delay } from 'node:timers/promises'
-import { errors } from '../../core/errors.ts'
-import type { Inventory, Manifest } from '../../core/records.ts'
-import { type Client, withClient } from '../../postgres/client.ts'
+import { errors } from '../../../core/errors.ts'
+import type { Inventory, Manifest } from '../../../core/records.ts'
+import { type Client, withClient } from '../../../postgres/client.ts'
 import type { EventsConfig } from './config.ts'
 import { columnAsText, quoteQualifiedName } from './sql.ts'
 

@@ -1,8 +1,8 @@
 /** Read-only checks that an event store can be backed up and matches its configuration. */
-import type { PreflightResult } from '../job.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import { type Client, withClient } from '../../postgres/client.ts'
-import { preflightDatabase as preflightLogical } from '../postgres-logical/preflight.ts'
+import type { PreflightResult } from '../../job.ts'
+import type { DriverContext } from '../../../core/progress.ts'
+import { type Client, withClient } from '../../../postgres/client.ts'
+import { preflightDatabase as preflightLogical } from '../preflight.ts'
 import { type EventsSourceConfig, toLogicalConfig, type ResolvedEventsConfig } from './config.ts'
 import { findEventSequence } from './event-log.ts'
 import { quoteQualifiedName } from './sql.ts'

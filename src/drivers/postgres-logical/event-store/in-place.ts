@@ -1,12 +1,12 @@
 /** Restores an event store in place: the whole database through a staging database, optionally up to an event, or individual lenses. */
-import { errors } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
-import type { InPlaceCommitResult } from '../driver.ts'
-import type { InPlaceCommitContext, InPlaceRestore } from '../legacy.ts'
-import type { DriverRestoreOptions } from '../job.ts'
-import { withClient } from '../../postgres/client.ts'
-import { createLogicalInPlaceRestore, requireConfirmedDatabase } from '../postgres-logical/in-place.ts'
-import { resolveLoadPrograms } from '../postgres-logical/programs.ts'
+import { errors } from '../../../core/errors.ts'
+import type { Manifest } from '../../../core/records.ts'
+import type { InPlaceCommitResult } from '../../driver.ts'
+import type { InPlaceCommitContext, InPlaceRestore } from '../../legacy.ts'
+import type { DriverRestoreOptions } from '../../job.ts'
+import { withClient } from '../../../postgres/client.ts'
+import { createLogicalInPlaceRestore, requireConfirmedDatabase } from '../in-place.ts'
+import { resolveLoadPrograms } from '../programs.ts'
 import { type EventsSourceConfig, type ResolvedEventsConfig, toLogicalConfig } from './config.ts'
 import {
   type LensLoadOptions,

@@ -2,14 +2,14 @@
 import { randomUUID } from 'node:crypto'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
-import { errors } from '../../core/errors.ts'
-import type { DatabaseContent } from '../../core/records.ts'
-import { startChain } from '../../process/chain.ts'
-import type { Command } from '../../process/command.ts'
-import { withClient } from '../../postgres/client.ts'
-import { digestSettingsSql } from '../../postgres/content.ts'
-import { RowDigest } from '../../postgres/row-digest.ts'
-import { longRunningEnvironment } from '../../postgres/session.ts'
+import { errors } from '../../../core/errors.ts'
+import type { DatabaseContent } from '../../../core/records.ts'
+import { startChain } from '../../../process/chain.ts'
+import type { Command } from '../../../process/command.ts'
+import { withClient } from '../../../postgres/client.ts'
+import { digestSettingsSql } from '../../../postgres/content.ts'
+import { RowDigest } from '../../../postgres/row-digest.ts'
+import { longRunningEnvironment } from '../../../postgres/session.ts'
 
 /** Controls how the rows and sequences of a dump are loaded. Each method returns SQL. */
 export interface CopyHooks {
