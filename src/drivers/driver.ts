@@ -84,8 +84,10 @@ export interface InPlace<C, Staged> {
   identify(job: Job<C>, options: DriverRestoreOptions): Promise<LiveTarget>
   /** Checks the preconditions, such as free space, without changing anything. The core then checks the confirmation. */
   check?(job: Omit<ConfirmedJob<C>, 'dir'>): Promise<void>
-  /** Returns the changes that the restore would make, without changing anything. */
+  /** Returns the changes that the restore would make, without changing anything. The core adds them to a request for confirmation. */
   diff?(job: Omit<RestoreJob<C>, 'dir'>): Promise<RestoreDiff>
+  /** True if `diff` is too slow or costly to run for every request for confirmation. */
+  isDiffExpensive?: boolean
   /** Stages and checks the restored data, after removing the leftovers of an earlier attempt. It does not change the live data. */
   stage(job: RestoreJob<C>): Promise<StageResult<Staged>>
   /**

@@ -3,7 +3,7 @@
  * unsupported options, confirmation of a restore in place, and free space for downloads.
  */
 import { dirname } from 'node:path'
-import { errors, HoldfastError } from '../core/errors.ts'
+import { amendError, errors, HoldfastError, messageOf } from '../core/errors.ts'
 import { createSilentContext, type DriverContext } from '../core/progress.ts'
 import type { Manifest } from '../core/records.ts'
 import { stopProcessesIn } from '../process/find-processes.ts'
@@ -11,7 +11,7 @@ import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { ConfirmedJob, Driver, DriverDefinition, InPlace, RestoreOption } from './driver.ts'
 import type { BackupRequest, DriverRestoreOptions, Job, ReplayStopTarget, RestoredInstance, SourceContext, VerifyJob } from './job.ts'
-import { requireConfirmed } from './kit/confirm.ts'
+import { requireConfirmed, withDiff } from './kit/confirm.ts'
 import { requireFreeSpace } from './kit/free-space.ts'
 import { createMarkedDir, ensureMarkedDir, removeMarkedDir, requireMarkedDir } from './kit/scratch-dir.ts'
 
@@ -73,7 +73,10 @@ export function openSource<C extends { driver: string }>(definition: DriverDefin
       await createMarkedDir(dir)
       const restore = { manifest, artifacts: withSpaceCheck(artifacts), dir, options, stopAt: to, promote }
       return runJob(context, (job) => driver.restore({ ...job, ...restore })).catch(async (error: unknown) => {
-        await destroy({ dir })
+        await destroy({ dir }).catch((cleanupError: unknown) => {
+          if (!(error instanceof HoldfastError)) throw cleanupError
+          throw amendError(error, { message: `${error.message}; and ${dir} could not be removed: ${messageOf(cleanupError)}` })
+        })
         throw error
       })
     },
@@ -118,7 +121,9 @@ function openInPlace<C extends { driver: string }>(source: SourceContext<C>, dri
       runStep({ ...request, dir: '' }, confirm, async (job) => {
         refuseUnsupportedOptions(source, driver, job.options, true)
         await inPlace.check?.(job)
-        await job.requireConfirmed()
+        await job.requireConfirmed().catch(async (error: unknown) => {
+          throw diff && !inPlace.isDiffExpensive ? await withDiff(error, () => diff(job)) : error
+        })
       }),
     diff: diff && ((request: Omit<InPlaceRequest, 'dir'>) => runStep({ ...request, dir: '' }, '', diff)),
     async stage(request: InPlaceRequest) {

@@ -1,6 +1,6 @@
 /** The confirmation of a restore in place: the operator must repeat the fingerprint of the live target before it is replaced. */
 import { formatDuration } from '../../core/format.ts'
-import { errors, HoldfastError } from '../../core/errors.ts'
+import { amendError, errors, hasErrorCode, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
 import { formatInPlaceCommand } from '../../core/shell.ts'
@@ -14,9 +14,9 @@ export function confirmMismatch(
   confirm: string,
   { fingerprint, name, meaning }: LiveTarget,
 ): HoldfastError {
-  const why = confirm ? `The confirmation ${confirm} is wrong` : 'Nothing was changed yet. This restore in place needs a confirmation'
+  const reason = confirm ? `The confirmation ${confirm} is wrong` : 'Nothing was changed yet. This restore in place needs a confirmation'
   const age = `The recovery point ${id} is ${formatDuration((Date.now() - Date.parse(createdAt)) / 1000)} old`
-  return errors.confirmMismatch(`${why}: ${name} has the fingerprint ${fingerprint}. ${age}`, {
+  return errors.confirmMismatch(`${reason}: ${name} has the fingerprint ${fingerprint}. ${age}`, {
     object: fingerprint,
     next: `if ${meaning}: ${formatInPlaceCommand({ source, recoveryPoint: id, confirm: fingerprint })}`,
     details: { fingerprint, confirms: { recoveryPoint: id, meaning } },
@@ -34,11 +34,30 @@ export function requireConfirmed(manifest: Manifest, confirm: string, target: Li
 
 /** Appends the omissions of the recovery point to a request for confirmation, one per line. Returns any other error unchanged. */
 export function withOmissions(error: unknown, { omissions = [] }: Pick<Manifest, 'omissions'>): unknown {
-  if (!(error instanceof HoldfastError) || error.code !== 'CONFIRM_MISMATCH' || omissions.length === 0) return error
+  if (!hasErrorCode(error, 'CONFIRM_MISMATCH') || omissions.length === 0) return error
   const lines = omissionLines(omissions.map(({ next: _, ...omission }) => omission))
   const message = [error.message, 'The backup left out the following, so the restore cannot bring it back:', ...lines].join('\n')
-  const { object, next, details } = error
-  return new HoldfastError(error.code, message, { ...(object !== undefined && { object }), next, details })
+  return amendError(error, { message, cause: undefined })
+}
+
+/** Appends the changes that the restore would make to a request for confirmation. Returns any other error unchanged. */
+export async function withDiff(error: unknown, getDiff: () => Promise<RestoreDiff>): Promise<unknown> {
+  if (!hasErrorCode(error, 'CONFIRM_MISMATCH')) return error
+  const append = (text: string, details = error.details) =>
+    amendError(error, { message: `${error.message}. ${text}`, details, cause: undefined })
+  const difference = await getDiff().catch(messageOf)
+  if (typeof difference === 'string') return append(`Holdfast cannot tell what it would change: ${difference}`)
+  const { added, changed, removed, same } = difference
+  const totals = `The restore would add ${added}, change ${changed}, remove ${removed} and leave ${same}`
+  return append(`${totals}: ${formatChangeLines(difference).join(', ') || 'nothing'}`, { ...error.details, difference })
+}
+
+const MAX_LISTED_CHANGES = 20
+
+/** Counts one compared item in `diff`. The first changes are also listed by name. */
+export function recordChange(diff: RestoreDiff, change: 'added' | 'changed' | 'removed' | 'same', name: string, why?: string): void {
+  diff[change] += 1
+  if (change !== 'same' && diff.changes.length < MAX_LISTED_CHANGES) diff.changes.push({ change, name, why })
 }
 
 const SIGNS = { added: '+', changed: '~', removed: '-' } as const

@@ -17,6 +17,18 @@ export function requireManifestPart(manifest: Manifest, part: string): Artifact 
 }
 
 /**
+ * Returns the first artifact with this role.
+ *
+ * @throws INTEGRITY if the manifest has none.
+ */
+export function requireArtifactByRole(manifest: Manifest, role: string): Artifact {
+  const found = manifest.artifacts.find((artifact) => artifact.role === role)
+  const object = `${manifest.source}/${manifest.id}`
+  if (!found) throw errors.integrity(`the manifest of ${object} lists no ${role}`, { object })
+  return found
+}
+
+/**
  * Reads a whole part into memory as UTF-8 text.
  *
  * @throws INTEGRITY if the part is missing or corrupt.
