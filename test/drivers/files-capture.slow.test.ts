@@ -4,6 +4,7 @@ import { randomBytes } from 'node:crypto'
 import { appendFileSync, createReadStream, rmSync, truncateSync } from 'node:fs'
 import { chmod, link, readFile, rm, utimes, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { Readable } from 'node:stream'
 import { blake3 } from '@napi-rs/blake-hash'
 import { beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
@@ -12,7 +13,7 @@ import { type TreeEntry, readEntries } from '../../src/drivers/files/tree-index.
 import { toText, toAbsoluteBytes } from '../../src/drivers/files/paths.ts'
 import { getIndexPath, getTreePath } from '../../src/drivers/files/extract.ts'
 import { SELECT_ALL, walkTree } from '../../src/drivers/files/selection.ts'
-import { parseTarMessages } from '../../src/drivers/files/archive.ts'
+import { archiveTree, parseTarMessages } from '../../src/drivers/files/archive.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { dir, driverOf, put, repository, root, useFolder } from '../support/files/live.ts'
@@ -276,4 +277,13 @@ it('writes the index as JSON lines with the path, type, mode, size and digest of
     // The known BLAKE3 digest of `abc`.
     { path: 'a b', type: 'file', mode: '0644', size: 3, blake3: '6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85' },
   ])
+})
+
+it('reports only the vanished path if it is the 4096th of the list', async () => {
+  const paths = Array.from({ length: 4100 }, (_, number) => `f${number}`)
+  for (const path of paths.toSpliced(4095, 1)) await writeFile(join(root, path), '')
+  const list = Readable.from(paths.map((path) => ({ path, type: 'file' })))
+  const outcome = {}
+  await Array.fromAsync(archiveTree({ root, list, onEntry: () => {} }, outcome))
+  expect(outcome).toMatchObject({ archived: { vanished: ['f4095'] } })
 })

@@ -121,8 +121,7 @@ class PendingPaths {
       const next = this.#paths[this.#at] as BytePath
       if (next === path) {
         this.#at += 1
-        if (this.#at >= QUEUE_TRIM_SIZE) this.#paths.splice(0, this.#at)
-        this.#at %= QUEUE_TRIM_SIZE
+        if (this.#at >= QUEUE_TRIM_SIZE) this.#at -= this.#paths.splice(0, this.#at).length
         return
       }
       this.#miss(next)
