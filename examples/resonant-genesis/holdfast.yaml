@@ -146,12 +146,12 @@ sources:
     osUser: elasticsearch
     env: { ES_AUTH: "${file:/run/secrets/elastic}" }
     commands:
-      capture: [/etc/holdfast/es, capture]
+      backup: [/etc/holdfast/es, backup]
       restore: [/etc/holdfast/es, restore]
       verify: [/etc/holdfast/es, verify]
       counts: [/etc/holdfast/es, counts]
       fingerprint: [/etc/holdfast/es, fingerprint]
-      destroy: [/etc/holdfast/es, destroy]
+      cleanup: [/etc/holdfast/es, cleanup]
     repository: primary
     schedules:
       scheduled: { calendar: "daily 01:00", retention: 30d } # choose when

@@ -55,7 +55,7 @@ const VERBS: Readonly<Record<string, () => void>> = {
     requireToken()
     process.stdout.write(`version ledger 1.0\nbytes ${readEntryTexts(liveDir).join('').length}\n`)
   },
-  capture() {
+  backup() {
     requireToken()
     const texts = readEntryTexts(liveDir)
     process.stdout.write(`${[...texts, JSON.stringify({ end: texts.length })].join('\n')}\n`)
@@ -84,7 +84,7 @@ const VERBS: Readonly<Record<string, () => void>> = {
   },
   fingerprint: () => void process.stdout.write(`ledger ${readFileSync(join(root, 'id'), 'utf8')}\n`),
   // Removes the staging directory of a restore. A successful restore leaves none.
-  destroy: () => rmSync(`${targetDir}.new`, { recursive: true, force: true }),
+  cleanup: () => rmSync(`${targetDir}.new`, { recursive: true, force: true }),
   lose: () => rmSync(liveDir, { recursive: true, force: true }),
 }
 

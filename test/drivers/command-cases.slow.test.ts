@@ -10,9 +10,9 @@ import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from
 import { runLedger, ledgerCommands, ledgerContents, TOKEN } from '../../scripts/sources/command.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { commandSource } from '../../src/drivers/command/config.ts'
-import { createCommandDriver } from '../../src/drivers/command/driver.ts'
+import { driver as commandDriver } from '../../src/drivers/command/driver.ts'
 import { parseTapOutput, parseCounts } from '../../src/drivers/command/runner.ts'
-import type { InPlaceRestore, SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import type { RestoredInstance } from '../../src/drivers/job.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { createMemoryStore } from '../../src/repository/stores/memory.ts'
@@ -23,6 +23,7 @@ import {
   failures,
   nextRequest,
   openRepository,
+  openTestSource,
   type Repository,
   takePoint,
 } from '../conformance/driver.ts'
@@ -54,8 +55,9 @@ afterEach(() => rm(dir, { recursive: true, force: true }))
 const SLEEP = `sleep 1000.${process.pid}1`
 const sleeping = async () => (await commandLines()).filter((line) => line.includes(SLEEP))
 const sh = (script: string): string[] => ['sh', '-c', script]
-const driverOf = (commands: Record<string, string[] | undefined> = {}, more: object = {}, token = TOKEN): SourceDriver =>
-  createCommandDriver(
+const driverOf = (commands: Record<string, string[] | undefined> = {}, more: object = {}, token = TOKEN): Source =>
+  openTestSource(
+    commandDriver,
     commandSource.parse({
       driver: 'command',
       repository: 'hot',
@@ -68,7 +70,7 @@ const driverOf = (commands: Record<string, string[] | undefined> = {}, more: obj
 const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 const take = (driver = driverOf()) => takePoint(driver, repository, nextRequest())
 const scratch = () => join(dir, 'scratch')
-const restore = (driver: SourceDriver, manifest: Manifest) => driver.restore(contextFor(), manifest, source(), { dir: scratch() })
+const restore = (driver: Source, manifest: Manifest) => driver.restore(contextFor(), manifest, source(), { dir: scratch() })
 const exists = (path: string) =>
   stat(path).then(
     () => true,
@@ -82,7 +84,7 @@ async function stored(): Promise<string[]> {
   return keys
 }
 
-describe('the capture command', () => {
+describe('the backup command', () => {
   beforeEach(() => {
     repository = { ...keys, store: createMemoryStore() }
   })
@@ -91,25 +93,25 @@ describe('the capture command', () => {
     ['fails at its end', 'echo much; echo it broke >&2; exit 3', 'exited with 3: it broke'],
     ['is killed', 'echo much; kill -9 $$', 'SIGKILL'],
     ['is not there', '/no/such/program', 'not found'],
-  ])('stores nothing if it %s', async (_, script, said) => {
-    await expect(take(driverOf({ capture: sh(script) }))).rejects.toThrow(said)
+  ])('stores nothing if it %s', async (_, script, reason) => {
+    await expect(take(driverOf({ backup: sh(script) }))).rejects.toThrow(reason)
     expect(await stored()).toEqual([])
   })
 
   it('is stopped with its child processes on timeout, and stores nothing', async () => {
-    const hanging = driverOf({ capture: sh(`${SLEEP} & ${SLEEP}`), check: undefined, counts: undefined }, { timeout: '1s' })
+    const hanging = driverOf({ backup: sh(`${SLEEP} & ${SLEEP}`), check: undefined, counts: undefined }, { timeout: '1s' })
     await expect(take(hanging)).rejects.toMatchObject({ code: 'PROCESS_TIMEOUT' })
     expect(await sleeping()).toEqual([])
     expect(await stored()).toEqual([])
   })
 
   it('causes a warning if it prints nothing', async () => {
-    const manifest = await take(driverOf({ capture: ['true'], counts: undefined }))
-    expect(manifest.warnings).toEqual(['the capture command printed nothing'])
+    const manifest = await take(driverOf({ backup: ['true'], counts: undefined }))
+    expect(manifest.warnings).toEqual(['the backup command printed nothing'])
   })
 
   it('receives the source, recovery point ID and target in environment variables', async () => {
-    const manifest = await take(driverOf({ capture: sh('echo "$HOLDFAST_SOURCE $HOLDFAST_POINT $HOLDFAST_TARGET"') }))
+    const manifest = await take(driverOf({ backup: sh('echo "$HOLDFAST_SOURCE $HOLDFAST_POINT $HOLDFAST_TARGET"') }))
     const [artifact] = manifest.artifacts
     const chunks: Buffer[] = []
     if (artifact) for await (const chunk of await source().read(artifact)) chunks.push(chunk)
@@ -136,7 +138,7 @@ describe('a secret in env', () => {
   })
 
   it('is rejected by the configuration schema if it is used as an argument', () => {
-    const commands = { ...ledgerCommands(root), capture: ['dump', '--password=${env:PASSWORD}'] }
+    const commands = { ...ledgerCommands(root), backup: ['dump', '--password=${env:PASSWORD}'] }
     const { success, error } = commandSource.safeParse({ driver: 'command', repository: 'hot', commands })
     expect(success).toBe(false)
     expect(error?.message).toContain('put secrets into env')
@@ -144,7 +146,7 @@ describe('a secret in env', () => {
 
   it('does not appear in the process list', async () => {
     const list = join(dir, 'processes')
-    await take(driverOf({ capture: sh(`cat /proc/[0-9]*/cmdline > ${list} 2>/dev/null; echo x`), counts: undefined }))
+    await take(driverOf({ backup: sh(`cat /proc/[0-9]*/cmdline > ${list} 2>/dev/null; echo x`), counts: undefined }))
     const seen = await readFile(list, 'utf8')
     expect([seen.includes(list), seen.includes(TOKEN)]).toEqual([true, false])
   })
@@ -170,7 +172,7 @@ describe('counts', () => {
     const counter = join(dir, 'counter')
     await writeFile(counter, '5')
     const counts = (value: string) =>
-      driverOf({ counts: sh(value), capture: sh(`echo 9 > ${counter}; echo data`), restore: sh('cat >/dev/null'), verify: ['true'] })
+      driverOf({ counts: sh(value), backup: sh(`echo 9 > ${counter}; echo data`), restore: sh('cat >/dev/null'), verify: ['true'] })
     const manifest = await take(counts(`echo rows $(cat ${counter}); echo fixed 1`))
     expect(manifest.warnings).toEqual(['these numbers changed during the backup, and are compared as a range: rows'])
     for (const [rows, ok] of [
@@ -218,8 +220,13 @@ describe('a restore', () => {
     expect(await exists(scratch())).toBe(false)
   })
 
+  it('reports both errors if the restore command and the cleanup command fail', async () => {
+    const driver = driverOf({ restore: sh('cat >/dev/null; echo no room >&2; exit 1'), cleanup: sh('echo busy >&2; exit 1') })
+    await expect(restore(driver, point)).rejects.toThrow(/no room.*could not be removed.*busy/s)
+  })
+
   it('fails if the restore command reads only part of its input', async () => {
-    const manifest = await take(driverOf({ capture: sh('head -c 4000000 /dev/urandom'), counts: undefined }))
+    const manifest = await take(driverOf({ backup: sh('head -c 4000000 /dev/urandom'), counts: undefined }))
     await expect(restore(driverOf({ restore: sh('head -c 10 >/dev/null') }), manifest)).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
   })
 
@@ -233,9 +240,9 @@ describe('a restore', () => {
     expect(await exists(target.dir)).toBe(false)
   })
 
-  it('keeps its directory if the destroy command fails, so that destroy can be retried', async () => {
+  it('keeps its directory if the cleanup command fails, so that destroy can be retried', async () => {
     const { target } = await restore(driverOf(), point)
-    await expect(driverOf({ destroy: ['false'] }).destroy(target)).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
+    await expect(driverOf({ cleanup: ['false'] }).destroy(target)).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
     expect(await exists(target.dir)).toBe(true)
     await driverOf().destroy(target)
     expect(await exists(target.dir)).toBe(false)
@@ -264,47 +271,46 @@ describe('a restore', () => {
 })
 
 describe('a restore in place', () => {
-  const live = (driver = driverOf()) => driver.inPlace as InPlaceRestore
-  const filling = () => ({ context: contextFor(), source: source(), dir: scratch(), choice: {} })
-  const place = () => ({ dir: scratch(), choice: {} })
+  const live = (driver = driverOf()) => driver.inPlace as NonNullable<Source['inPlace']>
+  const request = () => ({ context: contextFor(), manifest: point, artifacts: source(), dir: scratch() })
 
   it('requires a fingerprint command and a matching confirmation', async () => {
     expect(driverOf({ fingerprint: undefined }).inPlace).toBeUndefined()
-    const fingerprint = await live().fingerprint()
+    const fingerprint = await live().fingerprint(contextFor())
     expect(fingerprint).toMatch(/^ledger [0-9a-f-]{36}$/)
-    await expect(live().check(point, '')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH', details: { fingerprint } })
-    await expect(live().commit(point, 'another', undefined, filling())).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
-    await live().check(point, fingerprint)
-    await expect(live(driverOf({ fingerprint: ['true'] })).fingerprint()).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
+    await expect(live().check(request(), '')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH', details: { fingerprint } })
+    await expect(live().commit(request(), 'another', undefined)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+    await live().check(request(), fingerprint)
+    await expect(live(driverOf({ fingerprint: ['true'] })).fingerprint(contextFor())).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
   })
 
   it('is staged without changing the live store, and commits idempotently', async () => {
     const before = await ledgerContents(root)
     await runLedger('add', root)
-    const confirm = await live().fingerprint()
-    await live().stage(contextFor(), point, source(), place())
-    expect(await exists(scratch())).toBe(false)
+    const confirm = await live().fingerprint(contextFor())
+    await live().stage(request())
+    expect(await readdir(scratch())).toEqual(['.holdfast-scratch'])
     expect(await ledgerContents(root)).not.toBe(before)
     for (let round = 1; round <= 2; round += 1) {
-      await live().commit(point, confirm, undefined, filling())
+      await live().commit(request(), confirm, undefined)
       expect(await ledgerContents(root)).toBe(before)
     }
-    await live().rollback(point, place())
+    await live().rollback(request())
   })
 
   it('fails during staging if the scratch instance fails verification', async () => {
     const unusable = driverOf({ verify: sh('echo "not ok sums: 3 are off"') })
-    await expect(live(unusable).stage(contextFor(), point, source(), place())).rejects.toMatchObject({
+    await expect(live(unusable).stage(request())).rejects.toMatchObject({
       code: 'VERIFY_FAILED',
       message: expect.stringContaining('3 are off'),
     })
-    expect(await exists(scratch())).toBe(false)
+    expect(await readdir(scratch())).toEqual(['.holdfast-scratch'])
   })
 
   it('fails if the live store fails verification after the commit', async () => {
     const unusable = driverOf({ verify: sh('test "$HOLDFAST_TARGET" = scratch') })
-    const confirm = await live().fingerprint()
-    await expect(live(unusable).commit(point, confirm, undefined, filling())).rejects.toMatchObject({ code: 'VERIFY_FAILED' })
+    const confirm = await live().fingerprint(contextFor())
+    await expect(live(unusable).commit(request(), confirm, undefined)).rejects.toMatchObject({ code: 'VERIFY_FAILED' })
   })
 })
 
@@ -330,7 +336,7 @@ async function openHarness(): Promise<DriverHarness> {
   }
   const undo = async (file: string) => writeFile(file, kept.get(file) ?? '')
   return {
-    driver: createCommandDriver(config, { source: 'ledger', secret: async () => TOKEN }),
+    driver: openTestSource(commandDriver, config, { source: 'ledger', secret: async () => TOKEN }),
     scratchRoot,
     state: () => ledgerContents(root),
     leftovers: async () => (await readdir(root)).filter((name) => !['entries', 'id', 'token'].includes(name)),

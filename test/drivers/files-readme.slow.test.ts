@@ -9,13 +9,13 @@ import { listManualSteps } from '../../src/cli/offline/files.ts'
 import { sourceSchema } from '../../src/config/schema.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { commandSource } from '../../src/drivers/command/config.ts'
-import { createCommandDriver } from '../../src/drivers/command/driver.ts'
+import { driver as commandDriver } from '../../src/drivers/command/driver.ts'
 import { filesSource } from '../../src/drivers/files/config.ts'
 import { createFilesDriver } from '../../src/drivers/files/driver.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { run } from '../../src/process/run.ts'
 import { quoteShellArg } from '../../src/core/shell.ts'
-import { nextRequest, takePoint } from '../conformance/driver.ts'
+import { nextRequest, openTestSource, takePoint } from '../conformance/driver.ts'
 import { dir, repository, root, useFolder } from '../support/files/live.ts'
 import { describeTree, fillTree } from '../support/files/tree.ts'
 
@@ -99,7 +99,8 @@ it.runIf(lookUpProgram('gpg') !== undefined)('the documented commands restore a 
 it('the documented commands pipe a command backup into the restore program of the store', async () => {
   await runLedger('init', root)
   const commands = ledgerCommands(root)
-  const driver = createCommandDriver(
+  const driver = openTestSource(
+    commandDriver,
     commandSource.parse({ driver: 'command', repository: 'hot', commands, env: { LEDGER_WORD: 'word' } }),
     {
       source: 'ledger',

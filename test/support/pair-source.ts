@@ -153,7 +153,7 @@ async function writeConfig({ dir, pair, scratchDir, address, backrest, slowUntil
     repository: 'hot',
     scratchDir,
     commands: {
-      capture: ['sh', '-c', `until [ -e ${slowUntil} ]; do sleep 0.5; done; echo rows`],
+      backup: ['sh', '-c', `until [ -e ${slowUntil} ]; do sleep 0.5; done; echo rows`],
       restore: ['sh', '-c', 'cat > $HOLDFAST_DIR/rows'],
       verify: ['true'],
     },

@@ -1,118 +1,78 @@
-/**
- * Runs the preflight and the backup of a `command` source. The backup streams the standard output of `capture`, and succeeds only on exit
- * code 0.
- */
+/** Runs the preflight and the backup of a `command` source. The output of the `backup` command is stored only if it exits with code 0. */
 import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import { requireProgram } from '../../process/command.ts'
-import { orCancelled } from '../kit/cancelled.ts'
-import type { BackupOutput, BackupRequest, PreflightResult } from '../job.ts'
-import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import { type CommandRunner, parseCheckOutput, parseCounts } from './runner.ts'
-
-export async function backUpWithCommand(
-  runner: CommandRunner,
-  context: DriverContext,
-  { id }: BackupRequest,
-  sink: ArtifactSink,
-): Promise<BackupOutput> {
-  const { signal } = context
-  const variables = { target: 'live', point: id } as const
-  const counts = async () => {
-    context.onProgress({ phase: 'counts' })
-    return parseCounts((await runner.call('counts', variables, { signal }))?.stdout ?? '')
-  }
-  try {
-    const before = await counts()
-    const time = new Date().toISOString()
-    context.onProgress({ phase: 'capture' })
-    const artifact = await runner.withinTime('capture', signal, (limited) => storeOutput(runner, limited, id, sink))
-    const bytes = artifact.plainBytes ?? 0
-    const { facts, moved } = toCountRanges(before, await counts())
-    return {
-      artifacts: [artifact],
-      consistency: { time },
-      inventory: { data: { bytes, digest: artifact.contentBlake3 ?? '' }, ...facts },
-      counts: Object.fromEntries(Object.entries(before).flatMap(([name, value]) => (/^\d+$/.test(value) ? [[name, Number(value)]] : []))),
-      sizeBytes: bytes,
-      fileCount: 1,
-      warnings: [
-        ...(bytes === 0 ? ['the capture command printed nothing'] : []),
-        ...(moved.length > 0 ? [`these numbers changed during the backup, and are compared as a range: ${moved.join(', ')}`] : []),
-      ],
-    }
-  } catch (error) {
-    throw orCancelled(error, signal, `the capture of ${runner.source}`, runner.source)
-  }
-}
-
-async function storeOutput(runner: CommandRunner, signal: AbortSignal, id: string, sink: ArtifactSink): Promise<Artifact> {
-  const command = await runner.command('capture', { target: 'live', point: id })
-  if (!command) throw errors.configInvalid(`Cannot back up ${runner.source}: it has no capture command`, { object: runner.source })
-  const chain = startChain([command], { signal })
-  try {
-    return await sink.storeStream({ part: 'data', role: 'data', required: true, stream: chain.stdout })
-  } catch (error) {
-    // Prefer the command's error to the upload's error, regardless of which side failed first.
-    await chain.stop()
-    throw (
-      (await chain.done.then(
-        () => undefined,
-        (failed: unknown) => failed,
-      )) ?? error
-    )
-  } finally {
-    await chain.stop()
-  }
-}
-
-/**
- * Records the counts from before and after the backup. A count that changed becomes a range, because the backup may contain any value in
- * between.
- */
-function toCountRanges(before: Record<string, string>, after: Record<string, string>): { facts: Inventory; moved: string[] } {
-  const names = Object.keys({ ...before, ...after })
-  if (names.length === 0) return { facts: {}, moved: [] }
-  const moved = names.filter((name) => before[name] !== after[name])
-  const counts = Object.fromEntries(names.map((name) => [name, before[name] ?? after[name] ?? '']))
-  const until = Object.fromEntries(moved.map((name) => [name, after[name] ?? before[name] ?? '']))
-  return { facts: { counts, ...(moved.length > 0 && { 'counts until': until }) }, moved }
-}
+import type { BackupJob, BackupOutput, PreflightResult } from '../job.ts'
+import { requiredCheck } from '../kit/checks.ts'
+import type { CommandSourceConfig } from './config.ts'
+import { ANY_EXIT_CODE, type CommandJob, parseCounts, runCommand, withStreamingCommand } from './runner.ts'
 
 /** `EX_TEMPFAIL` from sysexits.h: a temporary failure that is worth retrying. */
 const EX_TEMPFAIL = 75
 
 /** Checks that all configured programs exist, and runs the source's `check` command, if any. */
-export async function preflight(runner: CommandRunner, context: DriverContext): Promise<PreflightResult> {
-  context.onProgress({ phase: 'preflight' })
-  const { commands } = runner.config
-  const programs = Object.entries(commands).flatMap(([step, words]) => (words?.[0] === undefined ? [] : [[step, words[0]] as const]))
-  for (const [, program] of programs) requireProgram({ program })
-  const checked = await runner.call(
-    'check',
-    { target: 'live' },
-    { signal: context.signal, accept: Array.from({ length: 256 }, (_, code) => code) },
-  )
-  const output = checked && `${checked.stderr}${checked.stdout}`.trim().slice(-1000)
-  if (checked?.exitCode === EX_TEMPFAIL)
-    throw errors.sourceUnreachable(`Cannot back up ${runner.source} now: ${output}`, { object: runner.source })
-  const { versions, bytes } = parseCheckOutput(checked?.stdout ?? '')
-  const ok = checked === undefined || checked.exitCode === 0
+export async function preflight(job: CommandJob): Promise<PreflightResult> {
+  job.onProgress({ phase: 'preflight' })
+  const { commands } = job.config
+  for (const [program] of Object.values(commands).filter((argv) => argv !== undefined)) requireProgram({ program: program ?? '' })
+  const versions: Record<string, string> = { backup: requireProgram({ program: commands.backup[0] ?? '' }) }
+  if (!commands.check) return { versions, estimateBytes: 0, checks: [] }
+
+  const { exitCode, stdout, stderr } = await runCommand(job, commands.check, { target: 'live' }, ANY_EXIT_CODE)
+  const output = `${stderr}${stdout}`.trim().slice(-1000)
+  if (exitCode === EX_TEMPFAIL) throw errors.sourceUnreachable(`Cannot back up ${job.source} now: ${output}`, { object: job.source })
+  const lines = stdout.replace(/^\s+|\s+$/gm, '')
+  for (const [, name = '', value = ''] of lines.matchAll(/^version (\S+) (.+)$/gm)) versions[name] = value
+  const detail = exitCode === 0 ? 'exits with 0' : `exits with ${exitCode}: ${output}`
   return {
-    versions: { capture: requireProgram({ program: commands.capture[0] ?? '' }), ...versions },
-    estimateBytes: bytes ?? 0,
-    checks: checked
-      ? [
-          {
-            name: 'check',
-            ok,
-            required: true,
-            detail: ok ? 'exits with 0' : `exits with ${checked.exitCode}: ${output}`,
-            next: 'repair what the check command reports',
-          },
-        ]
-      : [],
+    versions,
+    estimateBytes: Number(/^bytes (\d+)$/m.exec(lines)?.[1] ?? 0),
+    checks: [requiredCheck('check', exitCode === 0, detail, 'repair what the check command reports')],
   }
+}
+
+/** Stores the output of the `backup` command, and records the counts from before and after it. */
+export async function backup(job: BackupJob<CommandSourceConfig>): Promise<BackupOutput> {
+  const before = await readCounts(job)
+  const time = new Date().toISOString()
+  job.onProgress({ phase: 'backup' })
+  const artifact = await storeOutput(job)
+  const after = await readCounts(job)
+  const bytes = artifact.plainBytes ?? 0
+  const inventory: Inventory = { data: { bytes, digest: artifact.contentBlake3 ?? '' } }
+  const warnings = bytes === 0 ? ['the backup command printed nothing'] : []
+
+  const names = Object.keys({ ...before, ...after })
+  if (names.length > 0) inventory['counts'] = Object.fromEntries(names.map((name) => [name, before[name] ?? after[name] ?? '']))
+  // A count that changed becomes a range, because the backup may contain any value in between.
+  const changed = names.filter((name) => before[name] !== after[name])
+  if (changed.length > 0) {
+    inventory['counts until'] = Object.fromEntries(changed.map((name) => [name, after[name] ?? before[name] ?? '']))
+    warnings.push(`these numbers changed during the backup, and are compared as a range: ${changed.join(', ')}`)
+  }
+  const counts = Object.fromEntries(Object.entries(before).flatMap(([name, value]) => (/^\d+$/.test(value) ? [[name, Number(value)]] : [])))
+  return { artifacts: [artifact], consistency: { time }, inventory, counts, sizeBytes: bytes, fileCount: 1, warnings }
+}
+
+async function readCounts(job: BackupJob<CommandSourceConfig>): Promise<Record<string, string>> {
+  job.onProgress({ phase: 'counts' })
+  const { counts } = job.config.commands
+  return counts ? parseCounts((await runCommand(job, counts, { target: 'live', point: job.request.id })).stdout) : {}
+}
+
+function storeOutput(job: BackupJob<CommandSourceConfig>): Promise<Artifact> {
+  return withStreamingCommand(job, 'backup', { target: 'live', point: job.request.id }, async (command, signal) => {
+    const chain = startChain([command], { signal })
+    try {
+      return await job.sink.storeStream({ part: 'data', role: 'data', required: true, stream: chain.stdout })
+    } catch (error) {
+      // Prefer the command's error to the upload's error, regardless of which side failed first.
+      await chain.stop()
+      await chain.done
+      throw error
+    } finally {
+      await chain.stop()
+    }
+  })
 }

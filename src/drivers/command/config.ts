@@ -26,7 +26,7 @@ export const commandSource = z.strictObject({
   ),
   commands: z
     .strictObject({
-      capture: program.describe('writes the data to standard output; stored only with exit code 0'),
+      backup: program.describe('writes the data to standard output; stored only with exit code 0'),
       restore: program.describe(
         'reads the data from standard input, and restores it to HOLDFAST_DIR, or in place if HOLDFAST_TARGET is live',
       ),
@@ -40,7 +40,7 @@ export const commandSource = z.strictObject({
         ),
       counts: program.optional().describe('prints lines "name value", which are compared between the source and the restored data'),
       fingerprint: program.optional().describe('prints one line that identifies the live store. Needed to restore in place'),
-      destroy: program.optional().describe('removes what restore created outside HOLDFAST_DIR; may run twice'),
+      cleanup: program.optional().describe('removes what restore created outside HOLDFAST_DIR; may run twice'),
     })
     .describe(
       'your commands. They get the environment variables HOLDFAST_SOURCE, HOLDFAST_POINT, HOLDFAST_TARGET, HOLDFAST_DIR and HOLDFAST_DEPTH',

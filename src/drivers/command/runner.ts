@@ -1,13 +1,13 @@
 /** Runs the commands of a `command` source with its environment and timeout, redacts secrets, and parses their output. */
-import { parseDurationSeconds } from '../../core/format.ts'
 import { errors, HoldfastError } from '../../core/errors.ts'
+import { parseDurationSeconds } from '../../core/format.ts'
 import type { VerificationCheck } from '../../core/records.ts'
 import type { Command } from '../../process/command.ts'
 import { run, type RunResult } from '../../process/run.ts'
-import type { DriverDependencies } from '../legacy.ts'
+import type { Job } from '../job.ts'
 import type { CommandSourceConfig } from './config.ts'
 
-export type CommandStep = keyof CommandSourceConfig['commands']
+export type CommandJob = Job<CommandSourceConfig>
 
 /** Values that a command receives as `HOLDFAST_*` environment variables. */
 export interface CommandVariables {
@@ -17,107 +17,68 @@ export interface CommandVariables {
   depth?: 'restore' | 'full'
 }
 
-export interface CommandRunner {
-  readonly config: CommandSourceConfig
-  readonly source: string
-  /** Builds the command for a configured step or an explicit argument list. Returns undefined if the step is not configured. */
-  command(step: CommandStep | readonly string[], variables: CommandVariables): Promise<Command | undefined>
-  /**
-   * Runs a command to completion. Returns undefined if the step is not configured. Throws on a non-zero exit code, unless `accept` lists
-   * it.
-   */
-  call(
-    step: CommandStep | readonly string[],
-    variables: CommandVariables,
-    options: { signal?: AbortSignal; accept?: number[] },
-  ): Promise<RunResult | undefined>
-  /** Runs `act` with a signal that also aborts after the source's `timeout`, and then throws PROCESS_TIMEOUT. */
-  withinTime<T>(step: CommandStep, signal: AbortSignal, act: (signal: AbortSignal) => Promise<T>): Promise<T>
-  /** Returns the error with the values of `env` redacted. */
-  clean(error: unknown): Promise<unknown>
+export const ANY_EXIT_CODE = Array.from({ length: 256 }, (_, code) => code)
+
+/** Runs a command to completion, and returns its redacted output. Throws on a non-zero exit code, unless `accept` lists it. */
+export async function runCommand(
+  job: CommandJob,
+  argv: readonly string[],
+  variables: CommandVariables,
+  accept?: number[],
+): Promise<RunResult> {
+  const { command, timeoutMs, redact } = await prepareCommand(job, argv, variables)
+  try {
+    const result = await run(command, { signal: job.signal, accept, timeoutMs, mustProgress: true, maxOutputBytes: 4 * 1024 * 1024 })
+    return { ...result, stdout: redact(result.stdout), stderr: redact(result.stderr) }
+  } catch (error) {
+    throw redactError(error, redact)
+  }
 }
 
-export function createCommandRunner(
-  config: CommandSourceConfig,
-  { source, secret }: Pick<DriverDependencies, 'source' | 'secret'>,
-): CommandRunner {
-  const secrets = async () =>
-    Object.fromEntries(await Promise.all(Object.entries(config.env).map(async ([name, ref]) => [name, await secret(ref)] as const)))
-  const command: CommandRunner['command'] = async (step, variables) => {
-    const [program, ...args] = (typeof step === 'string' ? config.commands[step] : step) ?? []
-    if (program === undefined) return undefined
-    const { target, dir, point, depth } = variables
-    const env = {
-      ...(await secrets()),
-      HOLDFAST_SOURCE: source,
-      HOLDFAST_TARGET: target,
-      ...(dir !== undefined && { HOLDFAST_DIR: dir }),
-      ...(point !== undefined && { HOLDFAST_POINT: point }),
-      ...(depth && { HOLDFAST_DEPTH: depth }),
-    }
-    return { program, args, env, ...(config.osUser !== undefined && { user: config.osUser }) }
+/** Lets `stream` run the command of a step, with a signal that also aborts after the source's `timeout`. Then throws PROCESS_TIMEOUT. */
+export async function withStreamingCommand<T>(
+  job: CommandJob,
+  step: 'backup' | 'restore',
+  variables: CommandVariables,
+  stream: (command: Command, signal: AbortSignal) => Promise<T>,
+): Promise<T> {
+  const { config, source, signal } = job
+  const { command, timeoutMs, redact } = await prepareCommand(job, config.commands[step], variables)
+  const timeout = AbortSignal.timeout(timeoutMs)
+  try {
+    return await stream(command, AbortSignal.any([signal, timeout]))
+  } catch (error) {
+    if (signal.aborted || !timeout.aborted) throw redactError(error, redact)
+    throw errors.processTimeout(`${step} of ${source} did not finish within ${config.timeout}`, {
+      object: source,
+      next: 'find out what it waited for, or raise timeout of the source',
+    })
   }
-  const clean = async (error: unknown) => redactError(error, Object.values(await secrets().catch(() => ({}))))
+}
+
+async function prepareCommand(
+  { config, source, secret }: CommandJob,
+  [program = '', ...args]: readonly string[],
+  variables: CommandVariables,
+) {
+  const env: Record<string, string> = {}
+  for (const [name, reference] of Object.entries(config.env)) env[name] = await secret(reference)
+  // Commands may echo a secret, for example in an error about a wrong password. Very short values would match unrelated text.
+  const secrets = Object.values(env).filter((value) => value.length > 3)
+  for (const [name, value] of Object.entries({ source, ...variables })) env[`HOLDFAST_${name.toUpperCase()}`] = value
   return {
-    config,
-    source,
-    command,
-    clean,
-    async call(step, variables, { signal, accept }) {
-      const resolved = await command(step, variables)
-      if (!resolved) return undefined
-      const timeoutMs = parseDurationSeconds(config.timeout) * 1000
-      try {
-        const result = await run(resolved, {
-          timeoutMs,
-          mustProgress: true,
-          maxOutputBytes: 4 * 1024 * 1024,
-          ...(signal && { signal }),
-          ...(accept && { accept }),
-        })
-        const hide = createRedactor(Object.values(await secrets()))
-        return { ...result, stdout: hide(result.stdout), stderr: hide(result.stderr) }
-      } catch (error) {
-        throw await clean(error)
-      }
-    },
-    async withinTime(step, signal, act) {
-      const timeout = AbortSignal.timeout(parseDurationSeconds(config.timeout) * 1000)
-      return act(AbortSignal.any([signal, timeout])).catch(async (error: unknown) => {
-        if (!signal.aborted && timeout.aborted)
-          throw errors.processTimeout(`${step} of ${source} did not finish within ${config.timeout}`, {
-            object: source,
-            next: 'find out what it waited for, or raise timeout of the source',
-          })
-        throw await clean(error)
-      })
-    },
+    command: { program, args, env, user: config.osUser },
+    timeoutMs: parseDurationSeconds(config.timeout) * 1000,
+    redact: (text: string) => secrets.reduce((rest, value) => rest.replaceAll(value, '***'), text),
   }
 }
 
-/**
- * Replaces secret values, which commands may echo, for example in an error about a wrong password. Values of up to 3 characters are not
- * replaced.
- */
-const createRedactor =
-  (values: readonly string[]) =>
-  (text: string): string =>
-    values.filter((value) => value.length > 3).reduce((rest, value) => rest.replaceAll(value, '***'), text)
-
-function redactError(error: unknown, values: readonly string[]): unknown {
-  if (!(error instanceof HoldfastError) || values.length === 0) return error
-  const hide = createRedactor(values)
-  const details = JSON.parse(JSON.stringify(error.details), (_, value: unknown) =>
-    typeof value === 'string' ? hide(value) : value,
-  ) as Record<string, unknown>
-  const { code, next, retryable, object } = error
-  // Omit `cause`, because it contains the unredacted text.
-  return new HoldfastError(code, hide(error.message), {
-    next: hide(next),
-    retryable,
-    details,
-    ...(object !== undefined && { object: hide(object) }),
-  })
+/** The result has no `cause`, because that contains the unredacted text. */
+function redactError(error: unknown, redact: (text: string) => string): unknown {
+  if (!(error instanceof HoldfastError)) return error
+  const details = JSON.parse(JSON.stringify(error.details), (_, value: unknown) => (typeof value === 'string' ? redact(value) : value))
+  const { code, message, next, retryable, object } = error
+  return new HoldfastError(code, redact(message), { object: object && redact(object), next: redact(next), retryable, details })
 }
 
 /** Parses `name value` lines, where the value is the last word. Ignores other lines and `#` comments. */
@@ -127,17 +88,6 @@ export function parseCounts(text: string): Record<string, string> {
     return name !== undefined && value !== undefined && !name.startsWith('#') ? [[name, value] as const] : []
   })
   return Object.fromEntries(found)
-}
-
-/** Parses the `version name value` and `bytes number` lines of the `check` command. */
-export function parseCheckOutput(text: string): { versions: Record<string, string>; bytes: number | undefined } {
-  const lines = text.split('\n')
-  const versions = lines.flatMap((line) => {
-    const [, name, value] = /^version (\S+) (.+)$/.exec(line.trim()) ?? []
-    return name !== undefined && value !== undefined ? [[name, value] as const] : []
-  })
-  const bytes = lines.map((line) => /^bytes (\d+)$/.exec(line.trim())?.[1]).find((found) => found !== undefined)
-  return { versions: Object.fromEntries(versions), bytes: bytes === undefined ? undefined : Number(bytes) }
 }
 
 /**
