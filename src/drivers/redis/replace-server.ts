@@ -51,7 +51,7 @@ import {
   RESTORE_PASSWORD_PREFIX,
   startReplication,
   stopReplication,
-} from './replication.ts'
+} from './sentinel.ts'
 import { compareInventories } from './manifest.ts'
 import { destroyScratch, downloadRdb, getDatabaseCount, makeScratch, rdbPath, startScratch, withScratch } from './restore.ts'
 import { getExpectedInventory, verify } from './verify.ts'
