@@ -6,7 +6,7 @@ import { startFalkorDB } from '../../scripts/toolbox/falkordb.ts'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import type { RedisServer } from '../../scripts/toolbox/redis.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { InPlaceRestore, SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import type { DriverRestoreOptions, RestoredInstance } from '../../src/drivers/job.ts'
 import { checkRdb } from '../../src/drivers/redis/rdb.ts'
 import { processesIn } from '../../src/process/find-processes.ts'
@@ -21,6 +21,7 @@ import {
   type Repository,
   takePoint,
 } from '../conformance/driver.ts'
+import { bindInPlace } from '../support/bound-in-place.ts'
 import { FALKOR_PROGRAMS, falkorConfig, fillGraphs, graphContents } from '../support/falkordb.ts'
 import { ask, leftIn, REDIS_PROGRAMS, redisDriver, withRedis } from '../support/redis.ts'
 
@@ -40,7 +41,7 @@ async function openHarness(): Promise<DriverHarness> {
   await fillGraphs(server.url)
   const scratchRoot = await mkdtemp(join(tmpdir(), 'hfg-'))
   return {
-    driver: await redisDriver(falkorConfig(server.url, scratchRoot)),
+    driver: redisDriver(falkorConfig(server.url, scratchRoot)),
     scratchRoot,
     state: () => graphContents(server.url),
     leftovers: () => leftIn(scratchRoot),
@@ -94,7 +95,7 @@ describe.skipIf(!isInstalled)('FalkorDB', () => {
     let repository: Repository
     let scratchDir: string
     let server: RedisServer
-    let driver: SourceDriver
+    let driver: Source
     let manifest: Manifest
     let before: string
     beforeAll(async () => {
@@ -102,7 +103,7 @@ describe.skipIf(!isInstalled)('FalkorDB', () => {
       scratchDir = await mkdtemp(join(tmpdir(), 'hfg-'))
       server = await startFalkorDB({ args: ['--repl-diskless-sync-delay', '0'] })
       await fillGraphs(server.url)
-      driver = await redisDriver(falkorConfig(server.url, scratchDir))
+      driver = redisDriver(falkorConfig(server.url, scratchDir))
       manifest = await takePoint(driver, repository, nextRequest())
       before = await graphContents(server.url)
     })
@@ -111,14 +112,14 @@ describe.skipIf(!isInstalled)('FalkorDB', () => {
       await rm(repository.dir, { recursive: true, force: true })
       await rm(scratchDir, { recursive: true, force: true })
     })
-    const live = (): InPlaceRestore => driver.inPlace as InPlaceRestore
+    const live = () => bindInPlace(driver, repository, place().dir)
     const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-    const place = (choice: DriverRestoreOptions = {}) => ({ dir: join(scratchDir, 'restore-1'), choice })
-    const restoreLive = async (choice: DriverRestoreOptions = {}) => {
+    const place = (options: DriverRestoreOptions = {}) => ({ dir: join(scratchDir, 'restore-1'), options })
+    const restoreLive = async (options: DriverRestoreOptions = {}) => {
       const confirm = await live().fingerprint()
-      await live().check(manifest, confirm, choice)
-      const { stagedId } = await live().stage(contextFor(), manifest, artifacts(), place(choice))
-      const swapped = () => live().commit(manifest, confirm, stagedId, { context: contextFor(), source: artifacts(), ...place(choice) })
+      await live().check(manifest, confirm, options)
+      const { staged } = await live().stage(manifest, options)
+      const swapped = () => live().commit(manifest, confirm, staged, { options })
       await swapped()
       return swapped()
     }
@@ -163,23 +164,23 @@ describe.skipIf(!isInstalled)('FalkorDB', () => {
     })
 
     it('do not replace a graph that was created after staging', async () => {
-      const choice = { parts: ['social'], into: 'new' }
+      const options = { parts: ['social'], into: 'new' }
       const confirm = await live().fingerprint()
-      await live().check(manifest, confirm, choice)
-      await live().stage(contextFor(), manifest, artifacts(), place(choice))
+      await live().check(manifest, confirm, options)
+      await live().stage(manifest, options)
       await ask(server.url, 'GRAPH.QUERY', 'new', 'CREATE (:Mine)')
-      const swap = live().commit(manifest, confirm, undefined, { context: contextFor(), source: artifacts(), ...place(choice) })
+      const swap = live().commit(manifest, confirm, null, { options })
       await expect(swap).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
-      await live().rollback(manifest, place(choice))
+      await live().rollback(manifest, options)
       expect(await graphs()).toEqual(['new', 'odd name "\'', 'social'])
       await ask(server.url, 'GRAPH.DELETE', 'new')
     })
 
     it('leave nothing on the live server if the restore is rolled back', async () => {
-      const choice = { parts: ['social'], into: 'other' }
-      await live().stage(contextFor(), manifest, artifacts(), place(choice))
-      await live().rollback(manifest, place(choice))
-      await live().rollback(manifest, place(choice))
+      const options = { parts: ['social'], into: 'other' }
+      await live().stage(manifest, options)
+      await live().rollback(manifest, options)
+      await live().rollback(manifest, options)
       expect(await graphs()).toEqual(['odd name "\'', 'social'])
     })
 
@@ -193,13 +194,13 @@ describe.skipIf(!isInstalled)('FalkorDB', () => {
       const readme = await readFile('src/drivers/redis/README.md', 'utf8')
       const rights = [...readme.matchAll(/ACL SETUSER holdfast ([^`\n]*)/g)].flatMap(([, words]) => words?.split(' ') ?? [])
       await ask(server.url, 'ACL', 'SETUSER', 'holdfast', ...rights)
-      const limited = await redisDriver(falkorConfig(server.url, scratchDir, { username: 'holdfast', password: 'password' }))
+      const limited = redisDriver(falkorConfig(server.url, scratchDir, { username: 'holdfast', password: 'password' }))
       const point = await takePoint(limited, repository, nextRequest())
       expect(point.inventory?.['graph social']).toEqual(manifest.inventory?.['graph social'])
     })
 
     it('fail the backup if the RDB file cannot be loaded', async () => {
-      const without = await redisDriver({ ...falkorConfig(server.url, scratchDir), modules: [] })
+      const without = redisDriver({ ...falkorConfig(server.url, scratchDir), modules: [] })
       await expect(takePoint(without, repository, nextRequest())).rejects.toMatchObject({
         code: 'INTEGRITY',
         message: expect.stringContaining('Cannot load the RDB file'),
@@ -209,14 +210,14 @@ describe.skipIf(!isInstalled)('FalkorDB', () => {
 
     it('are not checked with a redis-check-rdb that is older than the server', async () => {
       const { checkRdb: old } = REDIS_PROGRAMS()
-      const older = await redisDriver(falkorConfig(server.url, scratchDir, { programs: { ...FALKOR_PROGRAMS(), checkRdb: old } }))
+      const older = redisDriver(falkorConfig(server.url, scratchDir, { programs: { ...FALKOR_PROGRAMS(), checkRdb: old } }))
       await expect(older.preflight(contextFor())).rejects.toMatchObject({ code: 'VERSION_UNFIT', object: 'redis-check-rdb' })
       await ask(server.url, 'SAVE')
       await expect(checkRdb(old, join(server.dir, 'dump.rdb'))).rejects.toMatchObject({ code: 'VERSION_UNFIT' })
     })
 
     it('fail preflight and verification if the module is not configured', async () => {
-      const without = await redisDriver({ ...falkorConfig(server.url, scratchDir), modules: [] })
+      const without = redisDriver({ ...falkorConfig(server.url, scratchDir), modules: [] })
       const { checks } = await without.preflight(contextFor())
       expect(checks.find(({ name }) => name === 'modules')).toMatchObject({ ok: false, required: true })
       const { target } = await without.restore(contextFor(), manifest, artifacts(), place())

@@ -4,7 +4,7 @@ import { lstat, rm, symlink } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterEach, beforeEach, expect, it, onTestFinished } from 'vitest'
 import { POSTGRES_BIN, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
-import { shortPath } from '../../src/drivers/kit/scratch-dir.ts'
+import { createMarkedDir, shortPath } from '../../src/drivers/kit/scratch-dir.ts'
 import { withClient } from '../../src/postgres/client.ts'
 import {
   destroyInstance,
@@ -14,7 +14,7 @@ import {
   startInstance,
   stopInstance,
 } from '../../src/postgres/instance.ts'
-import { makeScratch, resumeScratch, startScratch, withScratch } from '../../src/drivers/redis/restore.ts'
+import { ensureScratch, startScratch, withScratch } from '../../src/drivers/redis/restore.ts'
 import { run } from '../../src/process/run.ts'
 import { REDIS_PROGRAMS } from '../support/redis.ts'
 
@@ -28,7 +28,7 @@ afterEach(async () => {
   await destroyInstance(dir)
   await rm(root, { recursive: true })
 })
-const redis = () => ({ programs: REDIS_PROGRAMS(), modules: [] })
+const redis = () => ({ dir, config: { programs: REDIS_PROGRAMS(), modules: [] } })
 
 it('PostgreSQL is reachable under a long path after /tmp is cleaned, and destroy removes the symlink', async () => {
   const instance = { dataDir: join(dir, 'data'), binDir: POSTGRES_BIN }
@@ -52,17 +52,17 @@ it('PostgreSQL is reachable under a long path after /tmp is cleaned, and destroy
 })
 
 it('Redis is reachable under a long path after /tmp is cleaned', async () => {
-  await makeScratch(dir)
-  await startScratch({ config: redis(), dir, databases: 1 })
+  await createMarkedDir(dir)
+  await startScratch(redis(), { databases: 1 })
   await rm(shortPath(dir))
-  await resumeScratch(redis(), dir)
+  await ensureScratch(redis())
   expect(await withScratch(dir, (client) => client.ping())).toBe('PONG')
 })
 
 it('a short-path symlink with an unexpected target is neither followed nor deleted', async () => {
   await symlink(root, shortPath(dir))
   onTestFinished(() => rm(shortPath(dir)))
-  await makeScratch(dir)
-  await expect(startScratch({ config: redis(), dir, databases: 1 })).rejects.toMatchObject({ code: 'CONFIG_INVALID' })
+  await createMarkedDir(dir)
+  await expect(startScratch(redis(), { databases: 1 })).rejects.toMatchObject({ code: 'CONFIG_INVALID' })
   expect(existsSync(shortPath(dir))).toBe(true)
 })

@@ -7,13 +7,14 @@ import { createCertificate } from '../../scripts/toolbox/certificate.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type RedisServer, startRedis } from '../../scripts/toolbox/redis.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import { readCounters, requireRdbMatchesServer } from '../../src/drivers/redis/backup.ts'
 import { checkRdb } from '../../src/drivers/redis/rdb.ts'
 import { withServer } from '../../src/drivers/redis/client.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { until } from '../../src/process/wait.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { bindInPlace } from '../support/bound-in-place.ts'
 import { ask, fillRedis, leftIn, REDIS_PROGRAMS, redisConfig, redisDriver, withRedis } from '../support/redis.ts'
 
 describe('redis', () => {
@@ -33,10 +34,10 @@ describe('redis', () => {
   })
   const over = (more: Record<string, unknown> = {}) => redisDriver(redisConfig(server.url, dir, more))
   const fromFolder = () => over({ fetch: 'folder', host: 'here', dataDir: join(dir, 'data') })
-  const take = (driver: SourceDriver) => takePoint(driver, repository, nextRequest())
+  const take = (driver: Source) => takePoint(driver, repository, nextRequest())
   const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   /** Restores and verifies the recovery point. Returns the failed checks. */
-  const restoreAndVerify = async (driver: SourceDriver, manifest: Manifest, command?: string[], equals = '') => {
+  const restoreAndVerify = async (driver: Source, manifest: Manifest, command?: string[], equals = '') => {
     const place = join(dir, 'verification')
     const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir: place })
     const checks = command ? [{ name: 'asked', command, equals }] : []
@@ -58,7 +59,7 @@ describe('redis', () => {
       await slowly()
       await ask(server.url, 'BGSAVE')
       await ask(server.url, 'SET', 'after', 'the other began')
-      const driver = await fromFolder()
+      const driver = fromFolder()
       expect(await restoreAndVerify(driver, await take(driver), ['GET', 'after'], 'the other began')).toEqual([])
     })
 
@@ -70,27 +71,27 @@ describe('redis', () => {
       const replies = await withRedis(server.url, (client) => client.pipeline().bgrewriteaof().info('persistence').exec())
       expect(replies?.[1]?.[1]).toContain('aof_rewrite_in_progress:1')
       await ask(server.url, 'SET', 'after', 'the rewrite began')
-      const driver = await fromFolder()
+      const driver = fromFolder()
       expect(await restoreAndVerify(driver, await take(driver), ['GET', 'after'], 'the rewrite began')).toEqual([])
     })
 
     it('keeps a snapshot file that later saves do not change, and removes it idempotently', async () => {
       await ask(server.url, 'SET', 'when', 'before')
-      const driver = await fromFolder()
+      const driver = fromFolder()
       const request = nextRequest()
-      const snapshot = await driver.snapshot?.(contextFor(), request)
+      const snapshot = await driver.snapshots?.create(contextFor(), request)
       await ask(server.url, 'SET', 'when', 'later')
       await ask(server.url, 'SAVE')
       expect(await leftIn(dir)).toHaveLength(1)
       expect(await readFile(String(snapshot?.['file']), 'latin1')).toContain('before')
-      await driver.removeSnapshot?.(contextFor(), request.id)
-      await driver.removeSnapshot?.(contextFor(), request.id)
+      await driver.snapshots?.remove(contextFor(), request.id)
+      await driver.snapshots?.remove(contextFor(), request.id)
       expect(await leftIn(dir)).toEqual([])
       expect(await ask(server.url, 'CONFIG', 'GET', 'dbfilename')).toEqual(['dbfilename', 'dump.rdb'])
     })
 
     it('rejects a directory that the server does not save to', async () => {
-      const driver = await over({ fetch: 'folder', host: 'here', dataDir: dir })
+      const driver = over({ fetch: 'folder', host: 'here', dataDir: dir })
       await expect(take(driver)).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
       await writeFile(join(dir, 'dump.rdb'), 'old')
       await utimes(join(dir, 'dump.rdb'), 1, 1)
@@ -98,7 +99,7 @@ describe('redis', () => {
     })
 
     it('reports that the server could not save', async () => {
-      const driver = await fromFolder()
+      const driver = fromFolder()
       await rm(join(dir, 'data'), { recursive: true })
       await expect(take(driver)).rejects.toMatchObject({ code: 'PROCESS_FAILED', message: expect.stringContaining('could not save') })
     })
@@ -111,7 +112,7 @@ describe('redis', () => {
     // With active expiry off, the key remains until it is read, so it is in the RDB even if the backup starts late.
     await ask(server.url, 'DEBUG', 'SET-ACTIVE-EXPIRE', '0')
     await ask(server.url, 'SET', 'soon', 'gone', 'PX', '1500')
-    const driver = await over()
+    const driver = over()
     const manifest = await take(driver)
     await until(async () => (await ask(server.url, 'EXISTS', 'soon')) === 0, { timeoutMs: 60_000, what: 'the key to end' })
     expect(manifest.inventory?.['db 0']).toMatchObject({ expires: 2 })
@@ -120,7 +121,7 @@ describe('redis', () => {
 
   it('a backup taken during concurrent writes passes verification', async () => {
     await fillRedis(server.url)
-    const driver = await over()
+    const driver = over()
     let writing = true
     const writer = withRedis(server.url, async (client) => {
       for (let i = 0; writing; i += 1) {
@@ -146,7 +147,7 @@ describe('redis', () => {
 
   it('verifies a backup taken with load disabled against its own RDB', async () => {
     await fillRedis(server.url)
-    const driver = await over({ load: false })
+    const driver = over({ load: false })
     const manifest = await take(driver)
     expect(Object.keys(manifest.inventory ?? {})).toEqual(['rdb'])
     expect(await restoreAndVerify(driver, manifest, ['LLEN', 'jobs'], '300')).toEqual([])
@@ -162,7 +163,7 @@ describe('redis', () => {
 
   it('recomputes the digest from the RDB if it was recorded by another Redis version', async () => {
     await fillRedis(server.url)
-    const driver = await over()
+    const driver = over()
     const manifest = await take(driver)
     const other = { ...manifest, inventory: { ...manifest.inventory, content: { digest: 'of another algorithm', engine: '6.9.9' } } }
     expect(await restoreAndVerify(driver, other)).toEqual([])
@@ -186,7 +187,7 @@ describe('redis', () => {
 
   it('a truncated RDB fails verification and fails a restore with promote', async () => {
     await fillRedis(server.url)
-    const driver = await over()
+    const driver = over()
     const manifest = await take(driver)
     const place = join(dir, 'verification')
     const source = artifacts()
@@ -208,7 +209,7 @@ describe('redis', () => {
   })
 
   it('retries an unreachable server but not a rejected password, and keeps the password out of errors', async () => {
-    const nowhere = await redisDriver(redisConfig(`redis://:geheim@127.0.0.1:${await freePort()}`, dir))
+    const nowhere = redisDriver(redisConfig(`redis://:geheim@127.0.0.1:${await freePort()}`, dir))
     await expect(nowhere.preflight(contextFor())).rejects.toMatchObject({
       code: 'SOURCE_UNREACHABLE',
       retryable: true,
@@ -216,7 +217,7 @@ describe('redis', () => {
     })
     await ask(server.url, 'CONFIG', 'SET', 'requirepass', 'sesame')
     for (const password of ['geheim', undefined]) {
-      const refused = await over(password === undefined ? {} : { password })
+      const refused = over(password === undefined ? {} : { password })
       await expect(refused.preflight(contextFor())).rejects.toMatchObject({
         code: 'SOURCE_UNREACHABLE',
         retryable: false,
@@ -244,9 +245,9 @@ describe('redis', () => {
     server = await startRedis({ args: ['--repl-diskless-sync-delay', '0', ...tls] })
     await fillRedis(server.url)
     const secured = (more: Record<string, unknown>) => redisDriver(redisConfig(`rediss://127.0.0.1:${port}`, dir, more))
-    const driver = await secured({ tls: { caFile } })
+    const driver = secured({ tls: { caFile } })
     expect(await restoreAndVerify(driver, await take(driver))).toEqual([])
-    await expect((await secured({})).preflight(contextFor())).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE' })
+    await expect(secured({}).preflight(contextFor())).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE' })
   })
 
   it('does not put the password in redis-cli arguments or the manifest', async () => {
@@ -255,7 +256,7 @@ describe('redis', () => {
     await writeFile(script, `#!/bin/sh\necho "$@" >> ${seen}\nexec ${REDIS_PROGRAMS().cli} "$@"\n`)
     await chmod(script, 0o755)
     await ask(server.url, 'ACL', 'SETUSER', 'backup', 'on', '>offen sesam', '~*', '&*', '+@all')
-    const driver = await over({ username: 'backup', password: 'offen sesam', programs: { cli: script } })
+    const driver = over({ username: 'backup', password: 'offen sesam', programs: { cli: script } })
     const manifest = await take(driver)
     expect(await readFile(seen, 'utf8')).toContain('--user backup')
     expect(await readFile(seen, 'utf8')).not.toContain('sesam')
@@ -266,7 +267,7 @@ describe('redis', () => {
     await fillRedis(server.url)
     const rights = /^ACL SETUSER holdfast (.*)$/m.exec(await readFile('src/drivers/redis/README.md', 'utf8'))?.[1]?.split(' ') ?? []
     await ask(server.url, 'ACL', 'SETUSER', 'holdfast', ...rights.map((right) => (right.startsWith('>') ? '>sesame' : right)))
-    const driver = await over({ username: 'holdfast', password: 'sesame' })
+    const driver = over({ username: 'holdfast', password: 'sesame' })
     expect((await driver.preflight(contextFor())).checks.filter(({ ok }) => !ok)).toEqual([])
     expect(await restoreAndVerify(driver, await take(driver))).toEqual([])
     await ask(server.url, 'ACL', 'SETUSER', 'holdfast', '-acl|list', '-info')
@@ -275,14 +276,14 @@ describe('redis', () => {
 
   it('backs up ACL users with password hashes and restores them on request', async () => {
     await ask(server.url, 'ACL', 'SETUSER', 'reader', 'on', '>offen sesam', '~read:*', '+@read', '(~more:* +get)')
-    const driver = await over()
+    const driver = over()
     const manifest = await take(driver)
     await ask(server.url, 'ACL', 'DELUSER', 'reader')
-    const place = { dir: join(dir, 'restore-1'), choice: { parts: ['acl'] } }
-    const confirm = (await driver.inPlace?.fingerprint()) ?? ''
-    await driver.inPlace?.check(manifest, confirm, place.choice)
-    await driver.inPlace?.stage(contextFor(), manifest, artifacts(), place)
-    const swapped = await driver.inPlace?.commit(manifest, confirm, undefined, { context: contextFor(), source: artifacts(), ...place })
+    const options = { parts: ['acl'] }
+    const live = bindInPlace(driver, repository, join(dir, 'restore-1'))
+    const confirm = await live.fingerprint()
+    await live.check(manifest, confirm, options)
+    const swapped = await live.commit(manifest, confirm, (await live.stage(manifest, options)).staged, { options })
     expect(swapped?.notes?.join()).toContain('default, reader')
     expect(String(await ask(server.url, 'ACL', 'LIST'))).toMatch(/user reader on .*#[0-9a-f]{64} ~read:\* .*\+@read \(~more:\* .*\+get\)/)
     await withRedis(`redis://reader:offen%20sesam@127.0.0.1:${server.port}`, async (client) => {
@@ -293,16 +294,16 @@ describe('redis', () => {
 
   it('preflight rejects a disconnected replica, outdated programs and cluster mode', async () => {
     await ask(server.url, 'REPLICAOF', '127.0.0.1', '1')
-    const red = async (driver: SourceDriver) =>
+    const red = async (driver: Source) =>
       (await driver.preflight(contextFor())).checks.filter(({ ok, required }) => required && !ok).map(({ name }) => name)
-    expect(await red(await over())).toEqual(['replica'])
+    expect(await red(over())).toEqual(['replica'])
     await ask(server.url, 'REPLICAOF', 'NO', 'ONE')
     const script = join(dir, 'old')
     await writeFile(script, '#!/bin/sh\necho "redis-check-rdb 6.2.1"\n')
     await chmod(script, 0o755)
-    await expect((await over({ programs: { checkRdb: script } })).preflight(contextFor())).rejects.toMatchObject({ code: 'VERSION_UNFIT' })
+    await expect(over({ programs: { checkRdb: script } }).preflight(contextFor())).rejects.toMatchObject({ code: 'VERSION_UNFIT' })
     await server.stop()
     server = await startRedis({ args: ['--cluster-enabled', 'yes'] })
-    expect(await red(await over())).toEqual(['cluster'])
+    expect(await red(over())).toEqual(['cluster'])
   })
 })

@@ -5,19 +5,19 @@ import { join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { type RedisServer, startRedis } from '../../scripts/toolbox/redis.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { InPlaceRestore, SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
 import type { DriverContext } from '../../src/core/progress.ts'
-import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { processesIn } from '../../src/process/find-processes.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { bindInPlace } from '../support/bound-in-place.ts'
 import { ask, contentsOf, fillRedis, REDIS_PROGRAMS, redisConfig, redisDriver } from '../support/redis.ts'
 
 describe('restoring Redis in place', () => {
   let repository: Repository
   let scratchDir: string
   let server: RedisServer
-  let driver: SourceDriver
+  let driver: Source
   let manifest: Manifest
   let before: string
   const start = (dir: string) => startRedis({ dir, appendonly: true, password: 'sesame', args: ['--repl-diskless-sync-delay', '0'] })
@@ -27,7 +27,7 @@ describe('restoring Redis in place', () => {
     const original = await start(join(repository.dir, 'original'))
     try {
       await fillRedis(original.url)
-      manifest = await takePoint(await redisDriver(redisConfig(original.url, repository.dir)), repository, nextRequest())
+      manifest = await takePoint(redisDriver(redisConfig(original.url, repository.dir)), repository, nextRequest())
       before = await contentsOf(original.url)
     } finally {
       await original.stop()
@@ -38,21 +38,19 @@ describe('restoring Redis in place', () => {
     scratchDir = await mkdtemp(join(tmpdir(), 'hfr-'))
     await mkdir(join(scratchDir, 'server'))
     server = await start(join(scratchDir, 'server'))
-    driver = await redisDriver(redisConfig(server.url, scratchDir))
+    driver = redisDriver(redisConfig(server.url, scratchDir))
     await ask(server.url, 'SET', 'later', 'goes')
   })
   afterEach(async () => {
-    await driver?.destroy(place())
+    await driver?.destroy({ dir: restoreDir() })
     await server?.stop()
     await rm(scratchDir, { recursive: true, force: true })
   })
 
-  const live = (): InPlaceRestore => driver.inPlace as InPlaceRestore
-  const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-  const place = (choice: DriverRestoreOptions = {}) => ({ dir: join(scratchDir, 'restore-1'), choice })
-  const aside = async () => (await live().stage(contextFor(), manifest, artifacts(), place())).stagedId ?? ''
-  const swap = (confirm: string, stagedId: string, context: DriverContext = contextFor()) =>
-    live().commit(manifest, confirm, stagedId, { context, source: artifacts(), ...place() })
+  const restoreDir = () => join(scratchDir, 'restore-1')
+  const live = (source = driver) => bindInPlace(source, repository, restoreDir())
+  const stage = async () => (await live().stage(manifest)).staged
+  const commit = (confirm: string, staged: unknown, context?: DriverContext) => live().commit(manifest, confirm, staged, { context })
   const replication = async () => String(await ask(server.url, 'INFO', 'replication'))
   const setting = async (name: string) => ((await ask(server.url, 'CONFIG', 'GET', name)) as string[])[1]
   const running = async () => (await processesIn(scratchDir)).filter(({ cwd }) => !cwd.endsWith('/server'))
@@ -74,9 +72,9 @@ describe('restoring Redis in place', () => {
   it('restores all data without a restart, and the data survives a restart through the append-only file', async () => {
     const confirm = await live().fingerprint()
     await live().check(manifest, confirm)
-    const stagedId = await aside()
+    const staged = await stage()
     expect(await ask(server.url, 'GET', 'later')).toBe('goes')
-    expect(await swap(confirm, stagedId)).toMatchObject({ database: `127.0.0.1:${server.port}` })
+    expect(await commit(confirm, staged)).toMatchObject({ database: `127.0.0.1:${server.port}` })
     expect(await contentsOf(server.url)).toBe(before)
     expect(await ask(server.url, 'FUNCTION', 'LIST')).toHaveLength(1)
     expect(await setting('masterauth')).toBe('')
@@ -88,18 +86,18 @@ describe('restoring Redis in place', () => {
 
   it('keeps later writes if the commit is repeated', async () => {
     const confirm = await live().fingerprint()
-    const stagedId = await aside()
-    await swap(confirm, stagedId)
+    const staged = await stage()
+    await commit(confirm, staged)
     await ask(server.url, 'SET', 'after', 'stays')
-    await swap(confirm, stagedId)
-    await live().rollback(manifest, place())
+    await commit(confirm, staged)
+    await live().rollback(manifest)
     expect(await ask(server.url, 'GET', 'after')).toBe('stays')
     expect(await replication()).toContain('role:master')
   })
 
   it('rejects writes until the restored data has been compared', async () => {
     const { context, output } = atCompare('cli SET meanwhile 1')
-    await swap(await live().fingerprint(), await aside(), context)
+    await commit(await live().fingerprint(), await stage(), context)
     expect(output[0]).toMatch(/READONLY/)
     expect(await ask(server.url, 'SET', 'meanwhile', '1')).toBe('OK')
   })
@@ -107,7 +105,7 @@ describe('restoring Redis in place', () => {
   it('waits for the rewrite of the append-only file to finish', async () => {
     const idle = `until [ "$(cli INFO persistence | grep -cE '^aof_rewrite_(in_progress|scheduled):0')" = 2 ]; do sleep 0.1; done`
     const { context, output } = atCompare(`${idle}; cli CONFIG SET rdb-key-save-delay 5000; cli BGREWRITEAOF`)
-    await swap(await live().fingerprint(), await aside(), context)
+    await commit(await live().fingerprint(), await stage(), context)
     // Redis only schedules the rewrite while another child process, such as a background save, is running.
     expect(output[0]).toMatch(/rewriting (started|scheduled)/)
     const info = String(await ask(server.url, 'INFO', 'persistence'))
@@ -119,27 +117,27 @@ describe('restoring Redis in place', () => {
     for (const phase of ['replicate', 'fetch', 'compare']) {
       await ask(server.url, 'SET', 'later', phase)
       const confirm = await live().fingerprint()
-      const stagedId = await aside()
+      const staged = await stage()
       await expect(
-        swap(
+        commit(
           confirm,
-          stagedId,
+          staged,
           contextFor((progress) => progress.phase === phase),
         ),
         phase,
       ).rejects.toMatchObject({ code: 'CANCELLED' })
-      await swap(confirm, stagedId)
+      await commit(confirm, staged)
       expect(await contentsOf(server.url), phase).toBe(before)
     }
   })
 
   it('makes the server writable again and clears masterauth on rollback', async () => {
-    const stagedId = await aside()
+    const staged = await stage()
     const context = contextFor(({ phase }) => phase === 'replicate')
-    await expect(swap(await live().fingerprint(), stagedId, context)).rejects.toMatchObject({ code: 'CANCELLED' })
+    await expect(commit(await live().fingerprint(), staged, context)).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await replication()).toContain('role:slave')
-    await live().rollback(manifest, place())
-    await live().rollback(manifest, place())
+    await live().rollback(manifest)
+    await live().rollback(manifest)
     expect(await ask(server.url, 'SET', 'open', '1')).toBe('OK')
     expect(await setting('masterauth')).toBe('')
     expect(await running()).toEqual([])
@@ -147,26 +145,24 @@ describe('restoring Redis in place', () => {
 
   it('leaves the server read-only if its data differs from the manifest', async () => {
     const confirm = await live().fingerprint()
-    const stagedId = await aside()
+    const staged = await stage()
     const wrong = {
       ...manifest,
       inventory: { ...manifest.inventory, content: { digest: '0'.repeat(40), engine: manifest.versions['redis'] ?? '' } },
     }
-    const filling = { context: contextFor(), source: artifacts(), ...place() }
-    await expect(live().commit(wrong, confirm, stagedId, filling)).rejects.toMatchObject({ code: 'VERIFY_FAILED' })
-    await live().rollback(manifest, place())
+    await expect(live().commit(wrong, confirm, staged)).rejects.toMatchObject({ code: 'VERIFY_FAILED' })
+    await live().rollback(manifest)
     await expect(ask(server.url, 'SET', 'x', '1')).rejects.toThrow(/READONLY/)
     // A later restore can still overwrite the read-only server.
     const again = await live().fingerprint()
     await live().check(manifest, again)
-    await swap(again, await aside())
+    await commit(again, await stage())
     expect(await contentsOf(server.url)).toBe(before)
   })
 
   it('warns and makes the server writable if the data cannot be compared', async () => {
-    const without = await redisDriver(redisConfig(server.url, scratchDir, { programs: { cli: '/bin/false' } }))
-    const filling = { context: contextFor(), source: artifacts(), ...place() }
-    const swapped = await without.inPlace?.commit(manifest, await live().fingerprint(), await aside(), filling)
+    const without = redisDriver(redisConfig(server.url, scratchDir, { programs: { cli: '/bin/false' } }))
+    const swapped = await live(without).commit(manifest, await live().fingerprint(), await stage())
     expect(swapped?.warnings).toEqual([
       expect.stringContaining(`holds recovery point ${manifest.id} and accepts writes, but could not be compared`),
     ])
@@ -177,16 +173,16 @@ describe('restoring Redis in place', () => {
   it('uses and preserves an existing masterauth setting', async () => {
     await ask(server.url, 'CONFIG', 'SET', 'masterauth', 'of its own')
     await ask(server.url, 'CONFIG', 'SET', 'masteruser', 'replicator')
-    await swap(await live().fingerprint(), await aside())
+    await commit(await live().fingerprint(), await stage())
     expect(await contentsOf(server.url)).toBe(before)
     expect(await setting('masterauth')).toBe('of its own')
   })
 
   it('does not commit staged data that another attempt has recreated', async () => {
     const confirm = await live().fingerprint()
-    const stagedId = await aside()
-    await aside()
-    await expect(swap(confirm, stagedId)).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
+    const staged = await stage()
+    await stage()
+    await expect(commit(confirm, staged)).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
     expect(await ask(server.url, 'GET', 'later')).toBe('goes')
   })
 

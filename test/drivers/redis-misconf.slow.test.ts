@@ -7,9 +7,8 @@ import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { findProgram, lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { type RedisServer, startRedis } from '../../scripts/toolbox/redis.ts'
 import { startValkey } from '../../scripts/toolbox/valkey.ts'
-import type { InPlaceRestore } from '../../src/drivers/legacy.ts'
-import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { bindInPlace } from '../support/bound-in-place.ts'
 import { ask, redisConfig, redisDriver } from '../support/redis.ts'
 
 const REFUSES_WRITES = {
@@ -41,15 +40,15 @@ describe.each((['redis-server', 'valkey-8'] as const).filter(lookUpProgram))('%s
   })
   const driver = (more: object = {}) =>
     redisDriver(redisConfig(server.url, dir, { ...more, ...(program === 'valkey-8' && { programs: valkey }) }))
-  const backUp = async (more?: object) => takePoint(await driver(more), repository, nextRequest())
-  const problems = async () => (await (await driver()).preflight(contextFor())).checks.filter(({ ok }) => !ok)
+  const backUp = async (more?: object) => takePoint(driver(more), repository, nextRequest())
+  const problems = async () => (await driver().preflight(contextFor())).checks.filter(({ ok }) => !ok)
 
   it('reports that the server rejects writes after a failed BGSAVE, and still backs it up by diskless replication', async () => {
     await expect(backUp({ fetch: 'folder', host: 'here', dataDir: dir })).rejects.toMatchObject(REFUSES_WRITES)
     expect(await problems()).toMatchObject([{ required: false, detail: REFUSES_WRITES.message }])
     const manifest = await backUp()
     expect(manifest.inventory?.['db 0']).toMatchObject({ keys: 1 })
-    const live = (await driver()).inPlace as InPlaceRestore
+    const live = bindInPlace(driver(), repository, join(dir, 'restore-1'))
     await expect(live.check(manifest, await live.fingerprint())).rejects.toMatchObject(REFUSES_WRITES)
     await ask(server.url, 'CONFIG', 'SET', 'stop-writes-on-bgsave-error', 'no')
     expect(await ask(server.url, 'SET', 'b', '2')).toBe('OK')
@@ -66,16 +65,13 @@ describe.each((['redis-server', 'valkey-8'] as const).filter(lookUpProgram))('%s
     'accepts writes after a default backup, and after a restore in place that fails to load',
     async () => {
       const manifest = await backUp()
-      const live = (await driver()).inPlace as InPlaceRestore
-      const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-      const place = { dir: join(dir, 'restore-1'), choice: {} }
+      const live = bindInPlace(driver(), repository, join(dir, 'restore-1'))
       const confirm = await live.fingerprint()
-      const { stagedId } = await live.stage(contextFor(), manifest, source, place)
+      const { staged } = await live.stage(manifest)
       try {
-        const filling = { context: contextFor(), source, ...place }
-        await expect(live.commit(manifest, confirm, stagedId, filling)).rejects.toThrow(/failed 3 times to load/)
+        await expect(live.commit(manifest, confirm, staged)).rejects.toThrow(/failed 3 times to load/)
       } finally {
-        await live.rollback(manifest, place)
+        await live.rollback(manifest)
       }
       expect(await ask(server.url, 'SET', 'b', '2')).toBe('OK')
     },

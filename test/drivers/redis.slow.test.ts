@@ -11,12 +11,11 @@ import { type Server, startServer } from '../../scripts/toolbox/server.ts'
 import { sourceSchema } from '../../src/config/schema.ts'
 import type { HoldfastError } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { InPlaceRestore } from '../../src/drivers/legacy.ts'
-import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { stopProcessesIn } from '../../src/process/find-processes.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
-import { contextFor, describeDriver, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { describeDriver, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { bindInPlace } from '../support/bound-in-place.ts'
 import { falkorConfig, fillGraphs, graphContents } from '../support/falkordb.ts'
 import { openHarness } from '../support/redis-harness.ts'
 import { ask, contentsOf, fillRedis, REDIS_PROGRAMS, redisConfig, redisDriver } from '../support/redis.ts'
@@ -67,7 +66,7 @@ describe('the README of redis', () => {
     server = await startRedis({ dir: join(dir, 'data'), appendonly: true, args: ['--repl-diskless-sync-delay', '0'] })
     await fillRedis(server.url)
     const before = await contentsOf(server.url)
-    const manifest = await takePoint(await redisDriver(redisConfig(server.url, dir)), repository, nextRequest())
+    const manifest = await takePoint(redisDriver(redisConfig(server.url, dir)), repository, nextRequest())
     await fetchTo(manifest, 'dump.rdb', 'dump.rdb.zst.age')
     await ask(server.url, 'FLUSHALL')
     await server.stop()
@@ -96,7 +95,7 @@ describe('the README of redis', () => {
     server = await startFalkorDB({ dir: join(dir, 'data'), args: ['--repl-diskless-sync-delay', '0'] })
     await fillGraphs(server.url)
     const before = await graphContents(server.url, 'social')
-    const manifest = await takePoint(await redisDriver(falkorConfig(server.url, dir)), repository, nextRequest())
+    const manifest = await takePoint(redisDriver(falkorConfig(server.url, dir)), repository, nextRequest())
     await fetchTo(manifest, 'graphs/0/social', 'social.zst.age')
     await ask(server.url, 'GRAPH.DELETE', 'social')
     await shell(graphByHand, { PORT: String(server.port), PATH: `${join(REDIS_PROGRAMS().cli, '..')}:${process.env['PATH']}` })
@@ -151,11 +150,11 @@ describe('a Redis server monitored by Sentinel', () => {
 
   it('is restored in place after the printed command pauses Sentinel, and remains the only master', async () => {
     await fillRedis(master.url)
-    const driver = await redisDriver(redisConfig(master.url, dir))
+    const driver = redisDriver(redisConfig(master.url, dir))
     const manifest = await takePoint(driver, repository, nextRequest())
     const before = await contentsOf(master.url)
     await ask(master.url, 'FLUSHALL')
-    const live = driver.inPlace as InPlaceRestore
+    const live = bindInPlace(driver, repository, join(dir, 'restore-1'))
     const confirm = await live.fingerprint()
     const refusal = await live.check(manifest, confirm).catch((error: unknown) => error as HoldfastError)
     expect(refusal).toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('Sentinel watches the live server as shop') })
@@ -163,10 +162,7 @@ describe('a Redis server monitored by Sentinel', () => {
     await run({ program: 'sh', args: ['-c', command] })
 
     await live.check(manifest, confirm)
-    const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-    const place = { dir: join(dir, 'restore-1'), choice: {} }
-    const { stagedId } = await live.stage(contextFor(), manifest, source, place)
-    const swapped = await live.commit(manifest, confirm, stagedId, { context: contextFor(), source, ...place })
+    const swapped = await live.commit(manifest, confirm, (await live.stage(manifest)).staged)
     expect(swapped.notes?.join()).toContain('Sentinel is still paused')
     expect(await roles()).toEqual(['master', 'slave'])
     await expect.poll(() => contentsOf(replica.url), { timeout: 120_000, interval: 500 }).toBe(before)

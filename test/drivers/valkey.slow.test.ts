@@ -9,9 +9,9 @@ import { startValkey } from '../../scripts/toolbox/valkey.ts'
 import { createDoctorRecorder } from '../../src/cli/doctor/checks.ts'
 import { checkTools } from '../../src/cli/doctor/tools.ts'
 import type { Config } from '../../src/config/schema.ts'
-import type { InPlaceRestore } from '../../src/drivers/legacy.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, describeDriver, failures, nextRequest, openRepository, takePoint } from '../conformance/driver.ts'
+import { bindInPlace } from '../support/bound-in-place.ts'
 import { openHarness } from '../support/redis-harness.ts'
 import { ask, contentsOf, fillRedis, redisConfig, redisDriver } from '../support/redis.ts'
 
@@ -45,26 +45,24 @@ describe.each(PROGRAMS)('%s', (program) => {
     try {
       await fillRedis(server.url)
       const before = await contentsOf(server.url)
-      const driver = await redisDriver(redisConfig(server.url, dir, { programs }))
+      const driver = redisDriver(redisConfig(server.url, dir, { programs }))
       const manifest = await takePoint(driver, repository, nextRequest())
       expect(manifest.versions).toMatchObject({ valkey: expect.stringMatching(/^(8\.1|9\.)/) })
       await ask(server.url, 'FLUSHALL')
-      const live = driver.inPlace as InPlaceRestore
+      const live = bindInPlace(driver, repository, join(dir, 'restore-1'))
       const confirm = await live.fingerprint()
-      const redis = await redisDriver(redisConfig(server.url, dir))
-      await expect(redis.inPlace?.check(manifest, confirm)).rejects.toThrow(/the live server is valkey .* is redis/)
+      const redis = redisDriver(redisConfig(server.url, dir))
+      await expect(bindInPlace(redis, repository, dir).check(manifest, confirm)).rejects.toThrow(/the live server is valkey .* is redis/)
       await live.check(manifest, confirm)
-      const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-      const place = { dir: join(dir, 'restore-1'), choice: {} }
-      const { stagedId } = await live.stage(contextFor(), manifest, source, place)
-      const swapped = await live.commit(manifest, confirm, stagedId, { context: contextFor(), source, ...place })
+      const swapped = await live.commit(manifest, confirm, (await live.stage(manifest)).staged)
       expect(swapped.warnings).toBeUndefined()
       expect(await contentsOf(server.url)).toBe(before)
       if (program === 'valkey-8') return
       // Only the newer version has hash field expiry, and its client cannot read it in a dump.
       await ask(server.url, 'HEXPIRE', 'big hash', '86400', 'FIELDS', '1', 'field 7')
       await expect(takePoint(driver, repository, nextRequest())).rejects.toMatchObject({ next: expect.stringContaining('fetch: folder') })
-      const fromFolder = await redisDriver(redisConfig(server.url, dir, { programs, fetch: 'folder', host: 'here', dataDir: server.dir }))
+      const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
+      const fromFolder = redisDriver(redisConfig(server.url, dir, { programs, fetch: 'folder', host: 'here', dataDir: server.dir }))
       const whole = await takePoint(fromFolder, repository, nextRequest())
       const { target } = await fromFolder.restore(contextFor(), whole, source, { dir: join(dir, 'aside') })
       expect(failures(await fromFolder.verify(contextFor(), whole, target, { depth: 'full', checks: [] }))).toEqual([])

@@ -29,7 +29,7 @@ export async function openHarness({ start, programs }: Engine): Promise<DriverHa
   await fillRedis(server.url)
   const scratchRoot = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
   return {
-    driver: await redisDriver(redisConfig(server.url, scratchRoot, { programs })),
+    driver: redisDriver(redisConfig(server.url, scratchRoot, { programs })),
     scratchRoot,
     state: () => contentsOf(server.url),
     leftovers: async () => [

@@ -3,8 +3,9 @@ import { readdir } from 'node:fs/promises'
 import { Redis } from 'ioredis'
 import { findProgram } from '../../scripts/toolbox/find.ts'
 import { redisSource, type RedisSourceConfig } from '../../src/drivers/redis/config.ts'
-import { createDriver } from '../../src/drivers/redis/driver.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import { driver } from '../../src/drivers/redis/driver.ts'
+import type { Source } from '../../src/drivers/source.ts'
+import { openTestSource } from '../conformance/driver.ts'
 
 export const REDIS_PROGRAMS = () => ({
   server: findProgram('redis-server'),
@@ -23,8 +24,8 @@ export function redisConfig(url: string, scratchDir: string, more: Record<string
   })
 }
 
-export const redisDriver = (config: RedisSourceConfig): Promise<SourceDriver> =>
-  createDriver(config, { source: 'cache', secret: async (reference) => reference })
+export const redisDriver = (config: RedisSourceConfig): Source =>
+  openTestSource(driver, config, { source: 'cache', secret: async (reference) => reference })
 
 /** Runs `use` with a client for a server URL or a scratch server's `unix://` socket. */
 export async function withRedis<T>(at: string, use: (client: Redis) => Promise<T>): Promise<T> {

@@ -1,6 +1,6 @@
 /** Builds the checks of a preflight and of a verification. */
-import { messageOf } from '../../core/errors.ts'
-import type { VerificationCheck } from '../../core/records.ts'
+import { errors, messageOf } from '../../core/errors.ts'
+import type { Manifest, VerificationCheck } from '../../core/records.ts'
 import type { SourcePreflightCheck } from '../job.ts'
 
 const preflightCheck =
@@ -32,4 +32,17 @@ export async function runCheck(
     if (signal.aborted) throw error
     return { name, ok: false, expected: String(expected), actual: messageOf(error) }
   }
+}
+
+/**
+ * Checks the verification of staged data.
+ *
+ * @param next - Replaces the default advice.
+ * @throws VERIFY_FAILED with the first five failures if any check failed.
+ */
+export function requireChecksPassed({ source, id }: Manifest, checks: readonly VerificationCheck[], next?: string): void {
+  const failures = checks.filter(({ ok }) => !ok).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
+  if (failures.length === 0) return
+  const message = `the restored data differs from the manifest: ${failures.slice(0, 5).join('; ')}`
+  throw errors.verifyFailed(message, { object: `${source}/${id}`, next })
 }

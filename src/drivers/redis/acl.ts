@@ -11,19 +11,13 @@ export async function dumpUsers(client: RedisClient): Promise<string> {
 
 /** Applies the users in `ACL LIST` output and returns their names. Leaves other users unchanged. Idempotent. */
 export async function setUsers(client: RedisClient, text: string): Promise<string[]> {
-  const users = text.trimEnd().split('\n').map(parseUserLine)
+  const users = parseUsers(text)
   for (const { name, rules } of users) {
     await client.call('ACL', 'SETUSER', name, 'reset', ...rules).catch((error: unknown) => {
       throw errors.processFailed(`Cannot restore the user ${name}: ${messageOf(error)}`, { object: name })
     })
   }
-  const actual = new Map(
-    (await dumpUsers(client))
-      .trimEnd()
-      .split('\n')
-      .map(parseUserLine)
-      .map(({ name, rules }) => [name, getLoginRules(rules)]),
-  )
+  const actual = new Map(parseUsers(await dumpUsers(client)).map(({ name, rules }) => [name, getLoginRules(rules)]))
   const wrong = users.filter(({ name, rules }) => actual.get(name) !== getLoginRules(rules)).map(({ name }) => name)
   if (wrong.length > 0)
     throw errors.verifyFailed(`the server accepted the users ${wrong.join(', ')}, but ACL LIST does not show them as restored`, {
@@ -39,6 +33,8 @@ const getLoginRules = (rules: readonly string[]): string =>
     .filter((rule) => /^(on|off|nopass|#.*)$/.test(rule))
     .sort()
     .join(' ')
+
+const parseUsers = (text: string) => text.trimEnd().split('\n').map(parseUserLine)
 
 /** Parses `user <name> <rule> …`. A rule may be a selector: several words in parentheses. */
 function parseUserLine(line: string): { name: string; rules: string[] } {

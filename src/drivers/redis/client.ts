@@ -1,16 +1,21 @@
 /** Connects to a Redis server and reads its state, identity and version. Errors name the address and never include the password. */
 import { readFile } from 'node:fs/promises'
-import { tmpdir } from 'node:os'
-import { join } from 'node:path'
+import { isIP } from 'node:net'
 import { Redis, type RedisOptions } from 'ioredis'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
-import { currentWatchdog, watchRequest } from '../../process/watchdog.ts'
-import { requireConfirmed } from '../kit/confirm.ts'
+import { currentWatchdog } from '../../process/watchdog.ts'
+import type { LiveTarget } from '../driver.ts'
+import type { Job } from '../job.ts'
 import type { RedisSourceConfig } from './config.ts'
 
 export type RedisClient = Redis
+export type RedisJob = Job<RedisSourceConfig>
+/** Fields of `INFO` by name. */
+export type RedisInfo = Record<string, string>
+
+/** Time limit for a server to save, load or replicate all of its data. */
+export const TRANSFER_TIMEOUT_MS = 6 * 3_600_000
 
 /** A server's address and credentials. It is resolved for each use, because it holds the password. */
 export interface RedisEndpoint {
@@ -18,49 +23,40 @@ export interface RedisEndpoint {
   port: number
   username?: string
   password?: string
-  tls?: { caFile?: string | undefined; certFile?: string | undefined; keyFile?: string | undefined }
+  tls?: RedisSourceConfig['tls']
 }
 
-async function resolveEndpoint(config: RedisSourceConfig, secret: (reference: string) => Promise<string>): Promise<RedisEndpoint> {
-  const url = parseUrl(await secret(config.url))
-  const username = config.username ? await secret(config.username) : decodeURIComponent(url.username)
-  const password = config.password ? await secret(config.password) : decodeURIComponent(url.password)
+export async function resolveEndpoint({ config, secret }: RedisJob): Promise<RedisEndpoint> {
+  const url = URL.parse(await secret(config.url))
+  if (!url || !['redis:', 'rediss:'].includes(url.protocol) || url.hostname === '' || !['', '/'].includes(url.pathname))
+    throw errors.configInvalid('url of the source is not an address like redis://host:6379', {
+      object: 'url',
+      next: 'write redis://host:port or rediss://host:port, without the number of a database: all of them are backed up',
+    })
   return {
     host: url.hostname.replace(/^\[(.*)\]$/, '$1'),
     port: Number(url.port || 6379),
-    ...(username && { username }),
-    ...(password && { password }),
-    ...(url.protocol === 'rediss:' && { tls: config.tls }),
+    username: (config.username ? await secret(config.username) : decodeURIComponent(url.username)) || undefined,
+    password: (config.password ? await secret(config.password) : decodeURIComponent(url.password)) || undefined,
+    tls: url.protocol === 'rediss:' ? config.tls : undefined,
   }
-}
-
-function parseUrl(text: string): URL {
-  const url = URL.canParse(text) ? new URL(text) : undefined
-  if (url && ['redis:', 'rediss:'].includes(url.protocol) && url.hostname !== '' && ['', '/'].includes(url.pathname)) return url
-  throw errors.configInvalid('url of the source is not an address like redis://host:6379', {
-    object: 'url',
-    next: 'write redis://host:port or rediss://host:port, without the number of a database: all of them are backed up',
-  })
 }
 
 export const formatAddress = ({ host, port }: RedisEndpoint): string => `${host}:${port}`
 
+/** Receives an open connection, and the server's address for messages. */
+type UseClient<T> = (client: RedisClient, address: string) => Promise<T>
+
+/** Runs `use` with a new connection to the source's server. */
+export const withLiveServer = async <T>(job: RedisJob, use: UseClient<T>): Promise<T> => withServer(await resolveEndpoint(job), use)
+
+/** Runs `use` with a new TCP connection. */
+export async function withServer<T>(server: RedisEndpoint, use: UseClient<T>, options: RedisOptions = {}): Promise<T> {
+  return withClient({ ...options, ...server, tls: server.tls && (await loadTlsOptions(server)) }, formatAddress(server), use)
+}
+
 /** Runs `use` with a new connection and always closes it afterwards. */
-export async function withServer<T>(
-  server: RedisEndpoint,
-  use: (client: RedisClient) => Promise<T>,
-  options: RedisOptions = {},
-): Promise<T> {
-  const { tls, ...rest } = server
-  return withClient({ ...options, ...rest, ...(tls && { tls: await loadTlsOptions(server) }) }, formatAddress(server), use)
-}
-
-/** Like `withServer`, over a Unix socket. */
-export async function withSocket<T>(path: string, password: string | undefined, use: (client: RedisClient) => Promise<T>): Promise<T> {
-  return withClient({ path, ...(password !== undefined && { password }) }, path, use)
-}
-
-async function withClient<T>(options: RedisOptions, address: string, use: (client: RedisClient) => Promise<T>): Promise<T> {
+export async function withClient<T>(options: RedisOptions, address: string, use: UseClient<T>): Promise<T> {
   const client = new Redis({
     ...options,
     // Return numbers as strings, to preserve 64-bit integers.
@@ -71,18 +67,18 @@ async function withClient<T>(options: RedisOptions, address: string, use: (clien
     maxRetriesPerRequest: 0,
     retryStrategy: () => null,
   })
-  let lost: unknown
+  let connectionError: unknown
   client.on('error', (error: unknown) => {
-    lost ??= error
+    connectionError ??= error
   })
   const unwatch = watchClient(client, address)
   try {
     await client.connect()
     // Test the connection, but tolerate MISCONF: a server that refuses writes can still be backed up.
     await getWriteRefusal(client)
-    return await use(client)
+    return await use(client, address)
   } catch (error) {
-    throw toRedisError(address, error, lost)
+    throw toRedisError(address, error, connectionError)
   } finally {
     unwatch?.()
     client.disconnect()
@@ -107,22 +103,10 @@ function watchClient(client: RedisClient, address: string): (() => void) | undef
   })
 }
 
-const PROBE_MS = 15_000
-
-/** Counts a running save as progress of `request`, because a replica receives nothing until the RDB is written. */
-export function watchSave<T>(server: RedisEndpoint, request: Promise<T>): Promise<T> {
-  const isSaving = async (client: RedisClient) => {
-    const info = await readInfo(client, 'persistence')
-    return info['rdb_bgsave_in_progress'] === '1' || info['aof_rewrite_in_progress'] === '1'
-  }
-  return watchRequest({ isWorking: () => withServer(server, isSaving, { commandTimeout: PROBE_MS }) }, request)
-}
-
 async function loadTlsOptions({ host, tls = {} }: RedisEndpoint): Promise<NonNullable<RedisOptions['tls']>> {
   const file = async (path: string | undefined) => (path ? await readFile(path) : undefined)
   const [ca, cert, key] = await Promise.all([file(tls.caFile), file(tls.certFile), file(tls.keyFile)])
-  const named = /^[\d.]+$|:/.test(host) ? {} : { servername: host }
-  return { ...named, ...(ca && { ca }), ...(cert && { cert }), ...(key && { key }) }
+  return { ca, cert, key, ...(!isIP(host) && { servername: host }) }
 }
 
 /**
@@ -162,11 +146,11 @@ const CONNECTION_ERROR =
 
 /**
  * Converts a client error to a `HoldfastError`. After a rejected connection the client reports only "Connection is closed", so the first
- * connection error (`lost`) is used instead.
+ * connection error (`connectionError`) is used instead.
  */
-function toRedisError(address: string, error: unknown, lost: unknown): unknown {
+function toRedisError(address: string, error: unknown, connectionError: unknown): unknown {
   if (error instanceof HoldfastError) return error
-  const cause = /Connection is closed|max retries/i.test(messageOf(error)) && lost !== undefined ? lost : error
+  const cause = /Connection is closed|max retries/i.test(messageOf(error)) && connectionError !== undefined ? connectionError : error
   const message = messageOf(cause)
   if (AUTH_ERROR.test(message))
     return errors.sourceUnreachable(`${address} rejects the user or the password: ${message}`, {
@@ -192,7 +176,7 @@ function toRedisError(address: string, error: unknown, lost: unknown): unknown {
 }
 
 /** Returns the fields of the given `INFO` sections by name. */
-export async function readInfo(client: RedisClient, ...sections: string[]): Promise<Record<string, string>> {
+export async function readInfo(client: RedisClient, ...sections: string[]): Promise<RedisInfo> {
   // Request one section per call, because older servers accept only one.
   const texts = await Promise.all(sections.map((section) => client.info(section)))
   const lines = texts.join('\r\n').split(/\r?\n/)
@@ -210,12 +194,8 @@ export async function readSetting(client: RedisClient, name: string): Promise<st
   return (reply as string[])[1]
 }
 
-/** Key counts of the non-empty databases. */
-export interface Keyspace {
-  [db: string]: { keys: number; expires: number }
-}
-
-export async function readKeyspace(client: RedisClient): Promise<Keyspace> {
+/** Returns the key counts of the non-empty databases, by database number. */
+export async function readKeyspace(client: RedisClient): Promise<Record<string, { keys: number; expires: number }>> {
   const info = await readInfo(client, 'keyspace')
   const counted = Object.entries(info).map(([name, text]) => {
     const field = (key: string) => Number(new RegExp(`(?:^|,)${key}=(\\d+)`).exec(text)?.[1])
@@ -224,40 +204,19 @@ export async function readKeyspace(client: RedisClient): Promise<Keyspace> {
   return Object.fromEntries(counted)
 }
 
-/** Returns the connection arguments for `redis-cli`. The password is passed in the environment. */
-export function buildCliOptions({ host, port, username, password, tls }: RedisEndpoint): { args: string[]; env: Record<string, string> } {
-  const option = (name: string, value: string | undefined) => (value ? [name, value] : [])
-  const secure = tls ? ['--tls', ...option('--cacert', tls.caFile), ...option('--cert', tls.certFile), ...option('--key', tls.keyFile)] : []
-  return {
-    args: ['-h', host, '-p', String(port), ...option('--user', username), ...secure],
-    env: password ? { REDISCLI_AUTH: password } : {},
-  }
-}
-
-export interface ConfirmedRedisRestore {
-  manifest: Manifest
-  confirm: string
+/** Runs `use` with the database `db` selected, and then selects database 0 again. */
+export async function inDatabase<T>(client: RedisClient, db: number, use: () => Promise<T>): Promise<T> {
+  await client.select(db)
+  return use().finally(() => client.select(0))
 }
 
 /**
- * Returns `<host:port>/<run_id>`. A restart changes it and needs a new confirmation, because the server may have loaded other data. The
- * data itself is not included, because it changes constantly.
+ * The fingerprint is `<host:port>/<run_id>`. A restart changes it and needs a new confirmation, because the server may have loaded other
+ * data. The data itself is not included, because it changes constantly.
  */
-export async function computeFingerprint(client: RedisClient, address: string): Promise<string> {
-  return `${address}/${(await readInfo(client, 'server'))['run_id']}`
-}
-
-export async function requireConfirmedServer(
-  client: RedisClient,
-  address: string,
-  { manifest, confirm }: ConfirmedRedisRestore,
-): Promise<void> {
-  const target = `the live server ${address}`
-  requireConfirmed(manifest, confirm, {
-    fingerprint: await computeFingerprint(client, address),
-    name: target,
-    meaning: 'this is the server to restore over',
-  })
+export async function identifyServer(client: RedisClient, address: string): Promise<LiveTarget> {
+  const fingerprint = `${address}/${(await readInfo(client, 'server'))['run_id']}`
+  return { fingerprint, name: `the live server ${address}`, meaning: 'this is the server to restore over' }
 }
 
 /** Name of the FalkorDB module in `MODULE LIST`. */
@@ -272,14 +231,8 @@ export interface RedisEngine {
  * Identifies the engine from `INFO` fields. Valkey always reports `redis_version:7.2.4` for old clients, and its real version in
  * `valkey_version`.
  */
-export const parseEngine = ({ valkey_version: valkey, redis_version: redis = '' }: Record<string, string>): RedisEngine =>
+export const parseEngine = ({ valkey_version: valkey, redis_version: redis = '' }: RedisInfo): RedisEngine =>
   valkey === undefined ? { name: 'redis', version: redis } : { name: 'valkey', version: valkey }
-
-/** Returns a label such as `7.0.15` or `valkey 8.1.1`. Content digests are comparable if the labels are equal. */
-export async function readEngineLabel(client: RedisClient): Promise<string> {
-  const { name, version } = parseEngine(await readInfo(client, 'server'))
-  return name === 'redis' ? version : `${name} ${version}`
-}
 
 /** Identifies a program's engine and version from its `--version` output. */
 export async function programEngine(program: string, signal?: AbortSignal): Promise<RedisEngine> {
@@ -296,24 +249,11 @@ export async function programEngine(program: string, signal?: AbortSignal): Prom
  */
 export async function checkProgramVersion(program: string, signal?: AbortSignal): Promise<Record<string, string>> {
   const { stdout } = await run({ program, args: ['--version'] }, { signal, accept: [0, 1] })
-  return /Checking RDB file/.test(stdout) ? {} : { 'redis-check-rdb': await programVersion(program, signal) }
+  return /Checking RDB file/.test(stdout) ? {} : { 'redis-check-rdb': (await programEngine(program, signal)).version }
 }
 
-export const programVersion = async (program: string, signal?: AbortSignal): Promise<string> =>
-  (await programEngine(program, signal)).version
-
-/** Compares two versions. The result is negative if `a` is older. */
-export function compareVersions(a: string, b: string): number {
-  const [left, right] = [a, b].map((text) => text.split('.').map(Number))
-  for (let index = 0; index < 3; index += 1) {
-    const difference = (left?.[index] ?? 0) - (right?.[index] ?? 0)
-    if (difference !== 0) return difference
-  }
-  return 0
-}
-
-/** Returns the release series, such as `7.0` for `7.0.15`. Versions in one series use the same file format. */
-export const getReleaseSeries = (version: string): string => version.split('.').slice(0, 2).join('.')
+/** Compares two versions such as `7.0.15`. The result is negative if `a` is older. */
+export const compareVersions = (a: string, b: string): number => a.localeCompare(b, 'en', { numeric: true })
 
 /** Returns the versions of the loaded modules by name, excluding built-in modules. */
 export async function listModules(client: RedisClient): Promise<Record<string, string>> {
@@ -323,30 +263,3 @@ export async function listModules(client: RedisClient): Promise<Record<string, s
   })
   return Object.fromEntries(rows.filter(({ name, path }) => path !== '' && path !== name).map(({ name, version }) => [name, version]))
 }
-
-export interface RedisContext {
-  config: RedisSourceConfig
-  /** The name of the source. */
-  source: string
-  server(): Promise<RedisEndpoint>
-}
-
-export function createRedisContext(
-  config: RedisSourceConfig,
-  wiring: { source: string; secret(reference: string): Promise<string> },
-): RedisContext {
-  return { config, source: wiring.source, server: () => resolveEndpoint(config, wiring.secret) }
-}
-
-const scratchRoot = ({ config }: RedisContext): string => config.scratchDir ?? tmpdir()
-
-/** Returns the directory in which one backup attempt inspects its RDB file. */
-export const inspectionDir = (work: RedisContext, id: string, attempt: number): string =>
-  join(scratchRoot(work), `holdfast-look-${work.source}-${id}-${attempt}`)
-
-/** Returns the path at which a recovery point's saved RDB file is kept until the upload. */
-export const savedRdbPath = (work: RedisContext, id: string): string => join(scratchRoot(work), `holdfast-saved-${work.source}-${id}.rdb`)
-
-/** Returns the default directory for a restore in place. */
-export const defaultRestoreDir = (work: RedisContext, id: string): string =>
-  join(scratchRoot(work), `holdfast-restore-${work.source}-${id}`)

@@ -16,7 +16,7 @@ const userCheckSchema = z.union([
     name: checkNameSchema,
     db,
     graph: z.string().describe('name of a graph'),
-    cypher: z.string().describe('query that returns true if all is well'),
+    cypher: z.string().describe('query that returns true if the data is correct'),
   }),
 ])
 
@@ -30,7 +30,7 @@ const shape = z.strictObject({
   password: secret.optional().describe('a secret reference'),
   tls: z
     .strictObject({
-      caFile: z.string().optional().describe('certificate of the authority that signed the one of the server, in PEM format'),
+      caFile: z.string().optional().describe('CA certificate for verifying the server, in PEM format'),
       certFile: z.string().optional().describe('client certificate, if the server needs one, in PEM format'),
       keyFile: z.string().optional().describe('its private key, in PEM format'),
     })

@@ -4,7 +4,7 @@
  * Isolated and unlabeled nodes, self-loops and parallel edges are included.
  */
 import { errors } from '../../core/errors.ts'
-import type { RedisClient } from './client.ts'
+import { inDatabase, type RedisClient } from './client.ts'
 import type { GraphName } from './manifest.ts'
 
 export interface GraphNode {
@@ -25,46 +25,38 @@ export type GraphPage = { nodes: GraphNode[] } | { edges: GraphEdge[] }
 const PAGE_SIZE = 2_000
 
 export async function countGraph(client: RedisClient, graph: GraphName): Promise<{ nodes: number; edges: number }> {
-  const count = async (query: string) => Number((await queryRows(client, graph, query))[0]?.[0]?.[1])
+  const count = async (query: string) => Number((await queryColumn(client, graph, query))[0])
   return { nodes: await count('MATCH (n) RETURN count(n)'), edges: await count('MATCH ()-[e]->() RETURN count(e)') }
 }
 
 export async function* readGraph(client: RedisClient, graph: GraphName, signal?: AbortSignal): AsyncGenerator<GraphPage> {
-  const last = Number((await queryRows(client, graph, 'MATCH (n) RETURN max(id(n))'))[0]?.[0]?.[1] ?? -1)
-  const column = async (query: string) => (await queryRows(client, graph, query)).map(([cell]) => String(cell?.[1]))
-  const labels = await column('CALL db.labels()')
-  const types = await column('CALL db.relationshipTypes()')
-  const names = await column('CALL db.propertyKeys()')
-  const properties = (given: unknown): string =>
-    (given as [string, string, unknown][])
+  const last = Number((await queryColumn(client, graph, 'MATCH (n) RETURN max(id(n))'))[0] ?? -1)
+  const labels = await queryColumn<string>(client, graph, 'CALL db.labels()')
+  const types = await queryColumn<string>(client, graph, 'CALL db.relationshipTypes()')
+  const names = await queryColumn<string>(client, graph, 'CALL db.propertyKeys()')
+  const formatProperties = (properties: unknown): string =>
+    (properties as [string, string, unknown][])
       .map(([name, type, value]) => [quoteName(names[Number(name)] ?? ''), toCypherLiteral([type, value])] as const)
       .sort(byName)
       .map(([name, value]) => `${name}: ${value}`)
       .join(', ')
-  const pages = async function* (buildQuery: (range: string) => string): AsyncGenerator<unknown[][]> {
-    for (let from = 0; from <= last; from += PAGE_SIZE) {
-      signal?.throwIfAborted()
-      const rows = await queryRows(client, graph, buildQuery(`id(n) >= ${from} AND id(n) < ${from + PAGE_SIZE}`))
-      yield rows.map(([cell]) => cell?.[1] as unknown[])
-    }
+  const toNode = ([id, labelIds, properties]: unknown[]): GraphNode => ({
+    id: Number(id),
+    labels: (labelIds as string[]).map((label) => labels[Number(label)] ?? '').sort(),
+    properties: formatProperties(properties),
+  })
+  const toEdge = ([, type, from, to, properties]: unknown[]): GraphEdge => ({
+    type: types[Number(type)] ?? '',
+    from: Number(from),
+    to: Number(to),
+    properties: formatProperties(properties),
+  })
+  const readPage = (from: number, clause: string) => {
+    signal?.throwIfAborted()
+    return queryColumn<unknown[]>(client, graph, `MATCH (n) WHERE id(n) >= ${from} AND id(n) < ${from + PAGE_SIZE} ${clause}`)
   }
-  for await (const page of pages((range) => `MATCH (n) WHERE ${range} RETURN n`))
-    yield {
-      nodes: page.map(([id, labelled, given]) => ({
-        id: Number(id),
-        labels: (labelled as string[]).map((label) => labels[Number(label)] ?? '').sort(),
-        properties: properties(given),
-      })),
-    }
-  for await (const page of pages((range) => `MATCH (n) WHERE ${range} MATCH (n)-[e]->() RETURN e`))
-    yield {
-      edges: page.map(([, type, from, to, given]) => ({
-        type: types[Number(type)] ?? '',
-        from: Number(from),
-        to: Number(to),
-        properties: properties(given),
-      })),
-    }
+  for (let from = 0; from <= last; from += PAGE_SIZE) yield { nodes: (await readPage(from, 'RETURN n')).map(toNode) }
+  for (let from = 0; from <= last; from += PAGE_SIZE) yield { edges: (await readPage(from, 'MATCH (n)-[e]->() RETURN e')).map(toEdge) }
 }
 
 export interface GraphIndex {
@@ -85,9 +77,7 @@ export interface GraphConstraint {
 }
 
 export async function listIndexes(client: RedisClient, graph: GraphName): Promise<GraphIndex[]> {
-  const query =
-    'CALL db.indexes() YIELD label, types, options, language, stopwords, entitytype, info RETURN label, types, options, language, stopwords, entitytype, info'
-  const rows = (await queryRows(client, graph, query)).map((row) => row.map(toPlainValue))
+  const rows = await callProcedure(client, graph, 'indexes', 'label, types, options, language, stopwords, entitytype, info')
   return rows.flatMap(([label, types, options, language, stopwords, entity, info]) =>
     Object.entries(types as Record<string, string[]>).flatMap(([property, kinds]) =>
       kinds.map((type) => ({
@@ -104,16 +94,13 @@ export async function listIndexes(client: RedisClient, graph: GraphName): Promis
 }
 
 function getTextWeight(info: unknown, property: string): string {
-  const fields = ((info as { fields?: { name: string; textWeight: string }[] } | undefined)?.fields ?? []).find(
-    ({ name }) => name === property,
-  )
-  return fields?.textWeight ?? '1'
+  const { fields = [] } = (info ?? {}) as { fields?: { name: string; textWeight: string }[] }
+  return fields.find(({ name }) => name === property)?.textWeight ?? '1'
 }
 
 /** Lists a graph's constraints. Omits constraints with status `FAILED`, which are not enforced. */
 export async function listConstraints(client: RedisClient, graph: GraphName): Promise<GraphConstraint[]> {
-  const query = 'CALL db.constraints() YIELD type, label, properties, entitytype, status RETURN type, label, properties, entitytype, status'
-  const rows = (await queryRows(client, graph, query)).map((row) => row.map(toPlainValue))
+  const rows = await callProcedure(client, graph, 'constraints', 'type, label, properties, entitytype, status')
   return rows
     .filter(([, , , , status]) => status !== 'FAILED')
     .map(([type, label, properties, entity]) => ({
@@ -126,14 +113,16 @@ export async function listConstraints(client: RedisClient, graph: GraphName): Pr
 
 /** Runs a read-only query and returns its rows. */
 export async function queryRows(client: RedisClient, { db, name }: GraphName, query: string): Promise<GraphReplyCell[][]> {
-  await client.select(db)
-  try {
-    const reply = (await client.call('GRAPH.RO_QUERY', name, query, '--compact')) as [unknown, GraphReplyCell[][]?]
-    return reply[1] ?? []
-  } finally {
-    await client.select(0)
-  }
+  const reply = await inDatabase(client, db, () => client.call('GRAPH.RO_QUERY', name, query, '--compact'))
+  return (reply as [unknown, GraphReplyCell[][]?])[1] ?? []
 }
+
+/** Runs a read-only query and returns the values of its first column. */
+export const queryColumn = async <T>(client: RedisClient, graph: GraphName, query: string): Promise<T[]> =>
+  (await queryRows(client, graph, query)).map(([cell]) => cell?.[1] as T)
+
+const callProcedure = async (client: RedisClient, graph: GraphName, procedure: string, columns: string): Promise<unknown[][]> =>
+  (await queryRows(client, graph, `CALL db.${procedure}() YIELD ${columns} RETURN ${columns}`)).map((row) => row.map(toPlainValue))
 
 /** A value in a compact FalkorDB reply: its type code and its data. */
 export type GraphReplyCell = readonly [type: string, value: unknown]
@@ -174,23 +163,20 @@ const WRITERS: Readonly<Record<string, (value: unknown) => string>> = {
 }
 
 /** Returns the entries of a map in a reply, sorted by name. */
-export function getMapEntries(value: unknown): [string, GraphReplyCell][] {
+function getMapEntries(value: unknown): [string, GraphReplyCell][] {
   const flat = value as unknown[]
   return flat
     .flatMap((name, index) => (index % 2 === 0 ? [[String(name), flat[index + 1] as GraphReplyCell] as [string, GraphReplyCell]] : []))
     .sort(byName)
 }
 
-const byName = ([a]: readonly [string, unknown], [b]: readonly [string, unknown]): number => (a < b ? -1 : a > b ? 1 : 0)
+const byName = ([a]: readonly [string, unknown], [b]: readonly [string, unknown]): number => (a < b ? -1 : 1)
 
 /** Converts a reply value to plain JavaScript values, without type codes. */
 function toPlainValue([type, value]: GraphReplyCell): unknown {
   if (type === '6') return (value as GraphReplyCell[]).map(toPlainValue)
-  return type === MAP
-    ? Object.fromEntries(getMapEntries(value).map(([name, cell]) => [name, toPlainValue(cell)]))
-    : type === NULL
-      ? undefined
-      : value
+  if (type === MAP) return Object.fromEntries(getMapEntries(value).map(([name, cell]) => [name, toPlainValue(cell)]))
+  return type === NULL ? undefined : value
 }
 
 export const quoteString = (text: string): string =>

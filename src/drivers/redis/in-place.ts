@@ -1,227 +1,136 @@
 /** Restore in place for Redis: restores selected graphs and ACL users, or delegates to `replace-server.ts` for the whole server. */
 import { basename } from 'node:path'
-import { errors, type HoldfastError } from '../../core/errors.ts'
-import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
-import type { InPlaceCommitResult } from '../driver.ts'
-import type { InPlaceRestore } from '../legacy.ts'
-import type { DriverRestoreOptions } from '../job.ts'
-import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import { setUsers } from './acl.ts'
-import {
-  computeFingerprint,
-  type ConfirmedRedisRestore,
-  defaultRestoreDir,
-  formatAddress,
-  GRAPH_MODULE,
-  listModules,
-  type RedisClient,
-  type RedisContext,
-  requireConfirmedServer,
-  withServer,
-} from './client.ts'
+import { errors } from '../../core/errors.ts'
+import type { ConfirmedJob, InPlace, InPlaceCommitResult } from '../driver.ts'
+import { compareFacts } from '../kit/inventory.ts'
+import { readPart } from '../kit/manifest.ts'
+import { ACL_PART, setUsers } from './acl.ts'
+import { GRAPH_MODULE, identifyServer, inDatabase, listModules, type RedisClient, withLiveServer } from './client.ts'
+import type { RedisSourceConfig } from './config.ts'
 import { graphDigest, importGraph } from './graph-export.ts'
 import { countGraph } from './graph-read.ts'
-import { createServerRestore, type StagedRedisRestore } from './replace-server.ts'
-import { graphInventoryKey, type GraphName, type SelectedGraph, selectGraphs, selectUsersArtifact } from './manifest.ts'
+import { graphInventoryKey, type GraphName, hasUsers, type SelectedGraph, selectGraphs } from './manifest.ts'
+import { checkServer, commitServer, rollBackServer, stageServer } from './replace-server.ts'
+import type { RedisRestoreJob } from './restore.ts'
 
-export function createInPlaceRestore(work: RedisContext): InPlaceRestore {
-  const selectStrategy = (choice: DriverRestoreOptions) =>
-    choice.parts ? createPartsRestore(work, choice) : createServerRestore(work, choice)
-  return {
-    fingerprint: async () => {
-      const server = await work.server()
-      return withServer(server, (client) => computeFingerprint(client, formatAddress(server)))
-    },
-    async check(manifest, confirm, choice = {}) {
-      requireValidOptions(manifest, choice)
-      const server = await work.server()
-      await withServer(server, async (client) => {
-        await requireConfirmedServer(client, formatAddress(server), { manifest, confirm })
-        await selectStrategy(choice).check(client, manifest)
+/** `Staged` is the replication ID of the scratch server, or null for a restore of parts. */
+export const inPlace: InPlace<RedisSourceConfig, string | null> = {
+  restoreOptions: ['parts', 'into', 'mode'],
+  identify: (job) => withLiveServer(job, identifyServer),
+  async check(job) {
+    if (job.options.mode === 'upsert')
+      throw errors.inputInvalid('Cannot use --mode upsert: a graph or a server is always replaced as a whole', {
+        object: 'mode',
+        next: 'use --mode empty or --mode replace',
       })
-    },
-    stage: (context, manifest, source, place) =>
-      selectStrategy(place?.choice ?? {}).stage(context, manifest, source, place?.dir ?? defaultRestoreDir(work, manifest.id)),
-    commit: (manifest, confirm, stagedId, filling) =>
-      selectStrategy(filling?.choice ?? {}).swap(
-        filling?.context ?? { signal: new AbortController().signal, onProgress: () => {} },
-        { manifest, confirm },
-        { stagedId, dir: filling?.dir ?? defaultRestoreDir(work, manifest.id) },
-        filling?.source,
-      ),
-    rollback: (manifest, place) =>
-      selectStrategy(place?.choice ?? {}).rollback(manifest, place?.dir ?? defaultRestoreDir(work, manifest.id)),
-  }
+    const graphs = selectGraphs(job.manifest, job.options)
+    if (!job.options.parts) return checkServer(job)
+    if (graphs.length > 0) await withLiveServer(job, (client) => checkGraphs(client, graphs, job.options.mode === 'replace'))
+  },
+  stage: (job) => (job.options.parts ? stageParts(job) : stageServer(job)),
+  commit: (job, staged) => (job.options.parts ? commitParts(job) : commitServer(job, staged)),
+  rollback: (job) => (job.options.parts ? rollBackParts(job) : rollBackServer(job)),
 }
 
-function requireValidOptions(manifest: Manifest, choice: DriverRestoreOptions): void {
-  if (choice.mode === 'upsert')
-    throw errors.inputInvalid('Cannot use --mode upsert: a graph or a server is always replaced as a whole', {
-      object: 'mode',
-      next: 'use --mode empty or --mode replace',
+async function checkGraphs(client: RedisClient, graphs: SelectedGraph[], canReplace: boolean): Promise<void> {
+  if (!(GRAPH_MODULE in (await listModules(client))))
+    throw errors.versionUnfit('Cannot restore a graph: the live server does not have the FalkorDB module', {
+      object: GRAPH_MODULE,
+      next: 'load the module into the server',
     })
-  if (choice.parts || choice.into !== undefined) selectGraphs(manifest, choice)
+  for (const { into } of graphs) if (!canReplace && (await graphExists(client, into))) throw graphExistsError(into)
 }
 
-/** Returns the steps that restore selected graphs and ACL users. Graphs are imported under staging names and then renamed. */
-function createPartsRestore(work: RedisContext, choice: DriverRestoreOptions) {
-  const selectedGraphs = (manifest: Manifest) => selectGraphs(manifest, choice)
-  return {
-    async check(client: RedisClient, manifest: Manifest): Promise<void> {
-      const wanted = selectedGraphs(manifest)
-      if (wanted.length === 0) return
-      if (!(GRAPH_MODULE in (await listModules(client))))
-        throw errors.versionUnfit('Cannot restore a graph: the live server does not have the FalkorDB module', {
-          object: GRAPH_MODULE,
-          next: 'load the module into the server',
-        })
-      for (const { into } of wanted) if (choice.mode !== 'replace' && (await graphExists(client, into))) throw graphExistsError(into)
-    },
-
-    /** Imports each graph under a staging name and verifies it. */
-    async stage(context: DriverContext, manifest: Manifest, source: ArtifactSource): Promise<{ database: string; bytes: number }> {
-      const server = await work.server()
-      const wanted = selectedGraphs(manifest)
-      const users = selectUsersArtifact(manifest, choice)
-      // Users are applied only in the commit. Read the artifact now to detect damage early.
-      if (users) await readArtifactText(source, users)
-      await withServer(server, async (client) => {
-        for (const graph of wanted) {
-          const aside = stagingGraphName(manifest, graph)
-          await removeGraph(client, aside)
-          context.onProgress({ phase: graphInventoryKey(graph.into) })
-          await importGraph(client, aside, await source.read(graph.artifact), context.signal)
-          await requireGraphMatches(client, manifest.inventory, graph, aside)
-        }
-      })
-      return { database: formatAddress(server), bytes: wanted.reduce((sum, { artifact }) => sum + (artifact.plainBytes ?? 0), 0) }
-    },
-
-    async swap(
-      context: DriverContext,
-      confirmed: ConfirmedRedisRestore,
-      { dir }: StagedRedisRestore,
-      source?: ArtifactSource,
-    ): Promise<InPlaceCommitResult> {
-      const server = await work.server()
-      const { manifest } = confirmed
-      const kept: string[] = []
-      const notes: string[] = []
-      await withServer(server, async (client) => {
-        await requireConfirmedServer(client, formatAddress(server), confirmed)
-        for (const graph of selectedGraphs(manifest)) {
-          context.onProgress({ phase: graphInventoryKey(graph.into) })
-          // Verify again, because a stale attempt may have started to import the graph again.
-          if (await graphExists(client, stagingGraphName(manifest, graph)))
-            await requireGraphMatches(client, manifest.inventory, graph, stagingGraphName(manifest, graph))
-          const old = await commitGraph(client, {
-            aside: stagingGraphName(manifest, graph),
-            into: graph.into,
-            old: replacedGraphName(graph, dir),
-            replace: choice.mode === 'replace',
-          })
-          if (old) kept.push(old.name)
-        }
-        const users = selectUsersArtifact(manifest, choice)
-        if (users && source) notes.push(await restoreUsers(client, source, users))
-      })
-      notes.push(...kept.map((name) => `when nobody needs the old graph: GRAPH.DELETE ${name}`))
-      return { database: formatAddress(server), ...(kept.length > 0 && { keptAs: kept.join(', ') }), notes }
-    },
-
-    async rollback(manifest: Manifest): Promise<void> {
-      await withServer(await work.server(), async (client) => {
-        for (const graph of selectedGraphs(manifest)) await removeGraph(client, stagingGraphName(manifest, graph))
-      })
-    },
-  }
+/** Imports each graph under its staging name and verifies it. */
+async function stageParts(job: RedisRestoreJob) {
+  const graphs = selectGraphs(job.manifest, job.options)
+  // Users are applied only in the commit. Read the artifact now to detect damage early.
+  await readSelectedUsers(job)
+  return withLiveServer(job, async (client, address) => {
+    for (const graph of graphs) {
+      await removeGraph(client, graph.staging)
+      job.onProgress({ phase: graphInventoryKey(graph.into) })
+      await importGraph(client, graph.staging, await job.artifacts.read(graph.artifact), job.signal)
+      await verifyStagedGraph(job, client, graph)
+    }
+    return { database: address, bytes: graphs.reduce((sum, { artifact }) => sum + (artifact.plainBytes ?? 0), 0), staged: null }
+  })
 }
 
-const stagingGraphName = ({ id }: Manifest, { into }: SelectedGraph): GraphName => ({
-  db: into.db,
-  name: `holdfast_restore_${id}_${into.name}`,
-})
+const commitParts = (job: ConfirmedJob<RedisSourceConfig>): Promise<InPlaceCommitResult> =>
+  withLiveServer(job, async (client, address) => {
+    await job.requireConfirmed(await identifyServer(client, address))
+    const kept: string[] = []
+    for (const graph of selectGraphs(job.manifest, job.options)) {
+      job.onProgress({ phase: graphInventoryKey(graph.into) })
+      const keptName = await commitGraph(job, client, graph)
+      if (keptName) kept.push(keptName)
+    }
+    const notes = kept.map((name) => `when nobody needs the old graph: GRAPH.DELETE ${name}`)
+    const users = await readSelectedUsers(job)
+    if (users !== undefined) {
+      const names = await setUsers(client, users)
+      notes.unshift(`set the users ${names.join(', ')}, until the server starts again: ACL SAVE or CONFIG REWRITE keeps them`)
+    }
+    return { database: address, keptAs: kept.join(', ') || undefined, notes }
+  })
 
-/** Returns the name under which the replaced graph is kept. It is the same for all attempts of a run and differs between runs. */
-const replacedGraphName = ({ into }: SelectedGraph, dir: string): GraphName => ({
-  db: into.db,
-  name: `${into.name}_pre_restore_${basename(dir).replace(/^restore-/, '')}`,
-})
+const rollBackParts = (job: RedisRestoreJob): Promise<void> =>
+  withLiveServer(job, async (client) => {
+    for (const { staging } of selectGraphs(job.manifest, job.options)) await removeGraph(client, staging)
+  })
 
-async function inDb<T>(client: RedisClient, db: number, use: () => Promise<T>): Promise<T> {
-  await client.select(db)
-  return use().finally(() => client.select(0))
-}
+const readSelectedUsers = async ({ manifest, artifacts, options }: RedisRestoreJob): Promise<string | undefined> =>
+  options.parts?.includes(ACL_PART) && hasUsers(manifest) ? readPart(manifest, artifacts, ACL_PART) : undefined
 
 const graphExists = (client: RedisClient, { db, name }: GraphName): Promise<boolean> =>
-  inDb(client, db, async () => Number(await client.exists(name)) === 1)
+  inDatabase(client, db, async () => Number(await client.exists(name)) === 1)
 
 /** Deletes a graph and the query telemetry key that the module keeps for it. */
 const removeGraph = (client: RedisClient, { db, name }: GraphName): Promise<unknown> =>
-  inDb(client, db, () => client.del(name, `telemetry{${name}}`))
+  inDatabase(client, db, () => client.del(name, `telemetry{${name}}`))
 
-async function requireGraphMatches(
-  client: RedisClient,
-  inventory: Inventory = {},
-  { graph }: SelectedGraph,
-  staged: GraphName,
-): Promise<void> {
-  const { nodes, edges, digest } = inventory[graphInventoryKey(graph)] ?? {}
-  const found = { ...(await countGraph(client, staged)), digest: await graphDigest(client, staged) }
-  if (found.nodes === nodes && found.edges === edges && found.digest === digest) return
-  await removeGraph(client, staged)
-  throw errors.verifyFailed(
-    `${graphInventoryKey(graph)} differs from the manifest: expected ${nodes} nodes, ${edges} edges, ${digest}; found ${found.nodes}, ${found.edges}, ${found.digest}`,
-    { object: graph.name },
-  )
-}
-
-interface GraphRenameOptions {
-  aside: GraphName
-  into: GraphName
-  old: GraphName
-  replace: boolean
+/** Removes the staged graph and throws VERIFY_FAILED if it differs from the manifest. */
+async function verifyStagedGraph({ manifest }: RedisRestoreJob, client: RedisClient, { graph, staging }: SelectedGraph): Promise<void> {
+  const name = graphInventoryKey(graph)
+  const facts = { ...(await countGraph(client, staging)), digest: await graphDigest(client, staging) }
+  const { ok, expected, actual } = compareFacts(name, manifest.inventory?.[name], facts, ['db'])
+  if (ok) return
+  await removeGraph(client, staging)
+  throw errors.verifyFailed(`${name} differs from the manifest: expected ${expected}; found ${actual}`, { object: graph.name })
 }
 
 /** Atomically renames the staged graph to its final name. Returns the new name of the replaced graph, if any. */
-async function commitGraph(client: RedisClient, { aside, into, old, replace }: GraphRenameOptions): Promise<GraphName | undefined> {
-  if (!(await graphExists(client, aside))) {
+async function commitGraph(job: RedisRestoreJob, client: RedisClient, graph: SelectedGraph): Promise<string | undefined> {
+  const { staging, into } = graph
+  // The name is the same for all attempts of a run, and differs between runs.
+  const keptName = `${into.name}_pre_restore_${basename(job.dir).replace(/^restore-/, '')}`
+  if (!(await graphExists(client, staging))) {
     // An earlier attempt may already have renamed it.
-    if (await graphExists(client, into)) return (await graphExists(client, old)) ? old : undefined
-    throw errors.notFound(`Cannot put the restored graph in place: ${aside.name} is missing`, {
-      object: aside.name,
+    if (await graphExists(client, into)) return (await graphExists(client, { db: into.db, name: keptName })) ? keptName : undefined
+    throw errors.notFound(`Cannot put the restored graph in place: ${staging.name} is missing`, {
+      object: staging.name,
       next: 'start the restore again',
     })
   }
-  const present = await graphExists(client, into)
-  if (present && !replace) throw graphExistsError(into)
-  await inDb(client, into.db, async () => {
-    const steps = client.multi()
-    if (present) steps.rename(into.name, old.name)
-    steps.renamenx(aside.name, into.name).del(`telemetry{${aside.name}}`)
-    const replies = (await steps.exec()) ?? []
-    const failed = replies.find(([error]) => error)?.[0]
-    if (failed) throw failed
-    if (Number(replies[present ? 1 : 0]?.[1]) !== 1) throw graphExistsError(into)
+  // Verify again, because a stale attempt may have started to import the graph again.
+  await verifyStagedGraph(job, client, graph)
+  const isReplacing = await graphExists(client, into)
+  if (isReplacing && job.options.mode !== 'replace') throw graphExistsError(into)
+  await inDatabase(client, into.db, async () => {
+    const transaction = client.multi()
+    if (isReplacing) transaction.rename(into.name, keptName)
+    transaction.renamenx(staging.name, into.name).del(`telemetry{${staging.name}}`)
+    const replies = (await transaction.exec()) ?? []
+    const failure = replies.find(([error]) => error)?.[0]
+    if (failure) throw failure
+    if (Number(replies[isReplacing ? 1 : 0]?.[1]) !== 1) throw graphExistsError(into)
   })
-  return present ? old : undefined
+  return isReplacing ? keptName : undefined
 }
 
-function graphExistsError({ name }: GraphName): HoldfastError {
-  return errors.sourceUnfit(`Cannot restore the graph ${name}: the live server already has it`, {
+const graphExistsError = ({ name }: GraphName) =>
+  errors.sourceUnfit(`Cannot restore the graph ${name}: the live server already has it`, {
     object: name,
     next: 'use --mode replace, which keeps the old graph under another name, or choose a new name with --into',
   })
-}
-
-async function readArtifactText(source: ArtifactSource, artifact: Artifact): Promise<string> {
-  const chunks: Buffer[] = []
-  for await (const chunk of await source.read(artifact)) chunks.push(Buffer.from(chunk as Buffer))
-  return Buffer.concat(chunks).toString('utf8')
-}
-
-async function restoreUsers(client: RedisClient, source: ArtifactSource, users: Artifact): Promise<string> {
-  const names = await setUsers(client, await readArtifactText(source, users))
-  return `set the users ${names.join(', ')}, until the server starts again: ACL SAVE or CONFIG REWRITE keeps them`
-}

@@ -1,33 +1,28 @@
 /** Builds the inventory of a scratch server: counts and digests that every later restore of the same RDB file must reproduce. */
+import type { DriverContext } from '../../core/progress.ts'
 import type { Inventory } from '../../core/records.ts'
-import { readEngineLabel, readKeyspace, type RedisClient } from './client.ts'
-import { digestLines, graphInventoryKey, type GraphName } from './manifest.ts'
+import { inDatabase, parseEngine, readInfo, readKeyspace, type RedisClient } from './client.ts'
 import { graphDigest } from './graph-export.ts'
 import { countGraph } from './graph-read.ts'
+import { digestLines, graphInventoryKey, type GraphName } from './manifest.ts'
 
-export interface RedisInventoryOptions {
-  depth: 'counts' | 'digests'
-  signal?: AbortSignal
-  onProgress?(phase: string): void
-}
-
-type Facts = Record<string, string | number>
-
-export async function buildInventory(client: RedisClient, options: RedisInventoryOptions): Promise<Inventory> {
+/** Counts the keys, functions and graphs. At depth `full`, it also digests their contents. */
+export async function buildInventory(context: DriverContext, client: RedisClient, depth: 'restore' | 'full'): Promise<Inventory> {
   const inventory: Inventory = {}
   const graphs: GraphName[] = []
   for (const [db, { keys, expires }] of Object.entries(await readKeyspace(client))) {
-    const { counts, graphs: names } = await countTypes(client, Number(db), options)
+    const { counts, graphNames } = await inDatabase(client, Number(db), () => countTypes(context, client, db))
     inventory[`db ${db}`] = { keys, expires, ...counts }
-    graphs.push(...names.map((name) => ({ db: Number(db), name })))
+    graphs.push(...graphNames.map((name) => ({ db: Number(db), name })))
   }
-  inventory['functions'] = await describeFunctions(client, options)
-  if (options.depth === 'digests') inventory['content'] = await digestContent(client)
+  const libraries = await listLibraries(client)
+  inventory['functions'] = { libraries: libraries.length, ...(depth === 'full' && { digest: digestLines(libraries) }) }
+  if (depth === 'full') inventory['content'] = await digestContent(client)
   for (const graph of graphs) {
     const counts = await countGraph(client, graph)
-    const digest = options.depth === 'digests' && (await graphDigest(client, graph, options.signal))
+    const digest = depth === 'full' && (await graphDigest(client, graph, context.signal))
     inventory[graphInventoryKey(graph)] = { db: graph.db, ...counts, ...(digest && { digest }) }
-    options.onProgress?.(graphInventoryKey(graph))
+    context.onProgress({ phase: graphInventoryKey(graph) })
   }
   return inventory
 }
@@ -39,7 +34,7 @@ export async function buildInventory(client: RedisClient, options: RedisInventor
 const COUNT_KEYS_SCRIPT = `
 local reply = redis.call('SCAN', ARGV[1], 'COUNT', ARGV[2])
 local counts, graphs = {}, {}
-local function add(what, many) counts[what] = (counts[what] or 0) + many end
+local function add(name, count) counts[name] = (counts[name] or 0) + count end
 for _, key in ipairs(reply[2]) do
   if redis.call('PTTL', key) == -1 then
     local kind = redis.call('TYPE', key).ok
@@ -54,45 +49,35 @@ for _, key in ipairs(reply[2]) do
     end
   end
 end
-local flat = {}
-for what, many in pairs(counts) do flat[#flat + 1] = what; flat[#flat + 1] = tostring(many) end
-return {reply[1], flat, graphs}`
+return {reply[1], cjson.encode(counts), graphs}`
 
-async function countTypes(
-  client: RedisClient,
-  db: number,
-  { signal, onProgress }: RedisInventoryOptions,
-): Promise<{ counts: Facts; graphs: string[] }> {
-  await client.select(db)
+async function countTypes({ signal, onProgress }: DriverContext, client: RedisClient, db: string) {
   const counts: Record<string, number> = {}
-  const graphs: string[] = []
+  const graphNames: string[] = []
   let cursor = '0'
   do {
-    signal?.throwIfAborted()
-    const [next, flat, names] = (await client.eval(COUNT_KEYS_SCRIPT, 0, cursor, '5000')) as [string, string[], string[]]
-    for (let index = 0; index < flat.length; index += 2) {
-      const what = String(flat[index])
-      counts[what] = (counts[what] ?? 0) + Number(flat[index + 1])
-    }
-    graphs.push(...names)
+    signal.throwIfAborted()
+    const [next, json, names] = (await client.eval(COUNT_KEYS_SCRIPT, 0, cursor, '5000')) as [string, string, string[]]
+    for (const [type, count] of Object.entries<number>(JSON.parse(json))) counts[type] = (counts[type] ?? 0) + count
+    graphNames.push(...names)
     cursor = next
-    onProgress?.(`db ${db}`)
+    onProgress({ phase: `db ${db}` })
   } while (cursor !== '0')
-  await client.select(0)
-  return { counts: Object.fromEntries(Object.entries(counts).sort()), graphs: graphs.sort() }
+  return { counts, graphNames: graphNames.sort() }
 }
 
-async function describeFunctions(client: RedisClient, { depth }: RedisInventoryOptions): Promise<Facts> {
-  // Compare only names and code. The code determines the functions, and their listing order varies.
-  const libraries = ((await client.call('FUNCTION', 'LIST', 'WITHCODE')) as unknown[][])
+/** Returns only the name and code of each function library. The code determines the functions, and their listing order varies. */
+async function listLibraries(client: RedisClient): Promise<string[]> {
+  return ((await client.call('FUNCTION', 'LIST', 'WITHCODE')) as unknown[][])
     .map((library) => JSON.stringify(['library_name', 'library_code'].map((field) => library[library.indexOf(field) + 1])))
     .sort()
-  return { libraries: libraries.length, ...(depth === 'digests' && { digest: digestLines(libraries) }) }
 }
 
 /**
  * Returns `DEBUG DIGEST`. It covers each key, its type and whether it has a TTL, but not graph contents, consumer groups or expiry times.
+ * Digests are comparable only if `engine`, such as `7.0.15` or `valkey 8.1.1`, is equal.
  */
-async function digestContent(client: RedisClient): Promise<Facts> {
-  return { digest: String(await client.call('DEBUG', 'DIGEST')), engine: await readEngineLabel(client) }
+async function digestContent(client: RedisClient): Promise<Inventory[string]> {
+  const { name, version } = parseEngine(await readInfo(client, 'server'))
+  return { digest: String(await client.call('DEBUG', 'DIGEST')), engine: name === 'redis' ? version : `${name} ${version}` }
 }

@@ -1,7 +1,7 @@
-/** Names, selects and compares the artifacts and inventory entries in the manifest of a Redis recovery point. */
+/** Names and selects the artifacts and inventory entries in the manifest of a Redis recovery point. */
 import { blake3 } from '@napi-rs/blake-hash'
 import { errors } from '../../core/errors.ts'
-import type { Artifact, Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
+import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
 import type { DriverRestoreOptions } from '../job.ts'
 import { ACL_PART } from './acl.ts'
 
@@ -10,6 +10,8 @@ export interface SelectedGraph {
   graph: GraphName
   /** Name and database of the restored graph. */
   into: GraphName
+  /** The name under which a restore in place imports the graph. */
+  staging: GraphName
 }
 
 /**
@@ -17,32 +19,27 @@ export interface SelectedGraph {
  * @throws INPUT_INVALID if a part is unknown, or if `into` is set and the selection is not exactly one graph.
  */
 export function selectGraphs(manifest: Manifest, { parts = [], into }: DriverRestoreOptions): SelectedGraph[] {
-  const graphs = manifest.artifacts
-    .filter(({ role }) => role === 'graph')
-    .map((artifact) => ({ artifact, graph: parseGraphPart(artifact) }))
-  const wanted = parts
-    .filter((part) => part !== ACL_PART)
-    .map((part) => {
-      const found = graphs.find(({ artifact, graph }) => part === artifact.part || (part === graph.name && graph.db === 0))
-      if (found) return { ...found, into: { ...found.graph, name: into ?? found.graph.name } }
-      const known = [
-        ...graphs.map(({ graph, artifact }) => (graph.db === 0 ? graph.name : artifact.part)),
-        ...(hasUsers(manifest) ? [ACL_PART] : []),
-      ]
-      throw errors.inputInvalid(`${manifest.id} has no part ${part}`, {
-        object: part,
-        next: known.length > 0 ? `choose from ${known.join(', ')}` : 'leave --part out: the RDB file is restored as a whole',
-      })
-    })
-  if (into !== undefined && wanted.length !== 1)
+  const exports = manifest.artifacts.filter(({ role }) => role === 'graph')
+  // A graph in database 0 can also be selected by its name.
+  const shortName = (artifact: Artifact) => (parseGraphPart(artifact).db === 0 ? parseGraphPart(artifact).name : artifact.part)
+  const selected: SelectedGraph[] = []
+  for (const part of parts.filter((name) => name !== ACL_PART)) {
+    const artifact = exports.find((candidate) => part === candidate.part || part === shortName(candidate))
+    if (!artifact) {
+      const known = [...exports.map(shortName), ...(hasUsers(manifest) ? [ACL_PART] : [])]
+      const next = known.length > 0 ? `choose from ${known.join(', ')}` : 'leave --part out: the RDB file is restored as a whole'
+      throw errors.inputInvalid(`${manifest.id} has no part ${part}`, { object: part, next })
+    }
+    const graph = parseGraphPart(artifact)
+    const name = into ?? graph.name
+    selected.push({ artifact, graph, into: { ...graph, name }, staging: { ...graph, name: `holdfast_restore_${manifest.id}_${name}` } })
+  }
+  if (into !== undefined && selected.length !== 1)
     throw errors.inputInvalid('--into needs exactly one graph', { object: into, next: 'choose one with --part, or leave --into out' })
-  return wanted
+  return selected
 }
 
-export const selectUsersArtifact = (manifest: Manifest, { parts = [] }: DriverRestoreOptions): Artifact | undefined =>
-  parts.includes(ACL_PART) ? manifest.artifacts.find(({ role }) => role === ACL_PART) : undefined
-
-const hasUsers = (manifest: Manifest): boolean => manifest.artifacts.some(({ role }) => role === ACL_PART)
+export const hasUsers = (manifest: Manifest): boolean => manifest.artifacts.some(({ role }) => role === ACL_PART)
 
 function parseGraphPart({ part }: Artifact): GraphName {
   const [, db, name] = part.split('/')
@@ -72,20 +69,3 @@ export function listGraphs(inventory: Inventory = {}): GraphName[] {
 }
 
 export const digestLines = (lines: readonly string[]): string => blake3(lines.join('\n')).toString('hex')
-
-/** Compares two inventories and returns one check per entry. Digests are compared only if both inventories have them. */
-export function compareInventories(expected: Inventory, actual: Inventory): VerificationCheck[] {
-  const names = [...new Set([...Object.keys(expected), ...Object.keys(actual)])].sort()
-  return names.map((name) => {
-    const [left, right] = [expected[name], actual[name]]
-    const fields = [...new Set([...Object.keys(left ?? {}), ...Object.keys(right ?? {})])].filter(
-      (field) => !DIGEST_FIELDS.includes(field) || (left?.[field] !== undefined && right?.[field] !== undefined),
-    )
-    const describe = (facts: Inventory[string] | undefined): string =>
-      facts ? fields.map((field) => `${field} ${facts[field] ?? 0}`).join(', ') || 'there' : 'nothing'
-    return { name, ok: describe(left) === describe(right), expected: describe(left), actual: describe(right) }
-  })
-}
-
-/** Fields that exist only in inventories built at depth `digests`. */
-const DIGEST_FIELDS: readonly string[] = ['digest']

@@ -1,72 +1,105 @@
 /** Obtains an RDB file through replication or from the server's data directory, and checks its integrity. */
 import { link, rename, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
-import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
-import { copyLargeFile } from '../../process/watchdog.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import type { RedisSourceConfig } from './config.ts'
+import { copyLargeFile, watchRequest } from '../../process/watchdog.ts'
 import {
-  type RedisClient,
-  buildCliOptions,
-  readInfo,
   formatAddress,
-  refusalError,
-  type RedisEndpoint,
-  watchSave,
-  withServer,
   getWriteRefusal,
+  readInfo,
+  type RedisClient,
+  type RedisEndpoint,
+  type RedisJob,
+  refusalError,
+  resolveEndpoint,
+  TRANSFER_TIMEOUT_MS,
+  withLiveServer,
+  withServer,
 } from './client.ts'
 
+export const RDB_PART = 'dump.rdb'
+export const rdbPath = (dir: string): string => join(dir, RDB_PART)
+
+/** Hard-links a file, or copies it if the destination is on another file system. */
+export const linkOrCopy = (from: string, to: string): Promise<void> => link(from, to).catch(() => copyLargeFile(from, to))
+
 /** Downloads the RDB with `redis-cli --rdb`. It writes to a file, because in a pipe 40 bytes of protocol data follow the RDB. */
-export async function fetchByReplication(
-  config: Pick<RedisSourceConfig, 'programs'>,
-  server: RedisEndpoint,
-  file: string,
-  { signal, onProgress }: DriverContext,
-): Promise<void> {
+export async function fetchByReplication(job: RedisJob, file: string): Promise<void> {
+  const { config, signal, onProgress } = job
+  const server = await resolveEndpoint(job)
   onProgress({ phase: 'fetch' })
-  const { args, env } = buildCliOptions(server)
-  const progressTimer = setInterval(() => {
-    void stat(file).then(
-      ({ size }) => onProgress({ phase: 'fetch', bytes: size }),
-      () => {},
-    )
-  }, 1_000)
+  const env: Record<string, string> = server.password ? { REDISCLI_AUTH: server.password } : {}
+  const reportSize = async () => onProgress({ phase: 'fetch', bytes: (await stat(file)).size })
+  const progressTimer = setInterval(() => void reportSize().catch(() => {}), 1_000)
   try {
-    const { stderr } = await watchSave(
-      server,
-      run({ program: config.programs.cli, args: [...args, '--rdb', file], env }, { signal, accept: [0, 1] }),
-    )
-    if (!/Transfer finished with success/.test(stderr))
-      throw errors.processFailed(
-        `Cannot read the data of ${formatAddress(server)}: the RDB stream broke off: ${stderr.trim().slice(-500)}`,
-        {
-          object: formatAddress(server),
-          next: 'read the log of the server; if it is Valkey 9 with hashes whose fields expire, set fetch: folder',
-        },
-      )
+    const transfer = run({ program: config.programs.cli, args: [...buildCliArgs(server), '--rdb', file], env }, { signal, accept: [0, 1] })
+    // A running save counts as progress, because a replica receives nothing until the RDB is written.
+    const { stderr } = await watchRequest({ isWorking: () => withServer(server, isSaving, { commandTimeout: 15_000 }) }, transfer)
+    if (/Transfer finished with success/.test(stderr)) return
+    const address = formatAddress(server)
+    throw errors.processFailed(`Cannot read the data of ${address}: the RDB stream broke off: ${stderr.trim().slice(-500)}`, {
+      object: address,
+      next: 'read the log of the server; if it is Valkey 9 with hashes whose fields expire, set fetch: folder',
+    })
   } catch (error) {
     // With repl-diskless-sync no, the server answers SYNC by saving to its disk.
-    throw signal.aborted ? error : await explainFailedSave(server, error)
+    throw await explainFailedSave(job, error)
   } finally {
     clearInterval(progressTimer)
   }
 }
 
-/** Returns the error to report for a failed transfer. If the server now refuses writes, that takes precedence over `error`. */
-export async function explainFailedSave(server: RedisEndpoint, error: unknown): Promise<unknown> {
-  const reply = await withServer(server, getWriteRefusal).catch(() => undefined)
-  return reply === undefined ? error : refusalError(formatAddress(server), reply, error)
+function buildCliArgs({ host, port, username, tls }: RedisEndpoint): string[] {
+  const option = (name: string, value: string | undefined) => (value ? [name, value] : [])
+  const secure = tls ? ['--tls', ...option('--cacert', tls.caFile), ...option('--cert', tls.certFile), ...option('--key', tls.keyFile)] : []
+  return ['-h', host, '-p', String(port), ...option('--user', username), ...secure]
 }
 
-const SAVE_TIMEOUT_MS = 6 * 3_600_000
+async function isSaving(client: RedisClient): Promise<boolean> {
+  const info = await readInfo(client, 'persistence')
+  return info['rdb_bgsave_in_progress'] === '1' || info['aof_rewrite_in_progress'] === '1'
+}
+
+/** Returns the error to report for a failed transfer. If the server now refuses writes, that takes precedence over `error`. */
+async function explainFailedSave(job: RedisJob, error: unknown): Promise<unknown> {
+  if (job.signal.aborted) return error
+  return withLiveServer(job, async (client, address) => {
+    const reply = await getWriteRefusal(client)
+    return reply === undefined ? error : refusalError(address, reply, error)
+  }).catch(() => error)
+}
+
+/** Makes the server save its data, and hard-links or copies the saved file to `into`, so that a later save does not replace it. */
+export async function saveToFile(job: RedisJob, into: string): Promise<void> {
+  const startedAt = Date.now()
+  await withLiveServer(job, (client, address) =>
+    saveAndWait(job, client, address).catch(async (error: unknown) => {
+      throw await explainFailedSave(job, error)
+    }),
+  )
+  const saved = join(job.config.dataDir ?? '', job.config.dbfilename)
+  const wrongFileError = (reason: string) =>
+    errors.sourceUnfit(`${saved} is not the file that the server saved: ${reason}`, {
+      object: saved,
+      next: 'correct dataDir and dbfilename of the source; the server shows its own with CONFIG GET dir and CONFIG GET dbfilename',
+    })
+  const { mtime } = await stat(saved).catch((error: unknown) => {
+    throw wrongFileError(messageOf(error))
+  })
+  // The modification time comes from this host's clock. Allow one second for coarse timestamps.
+  if (mtime.getTime() < startedAt - 1_000) throw wrongFileError(`it was not written by the save, but at ${mtime.toISOString()}`)
+  const partial = `${into}.partial`
+  await rm(partial, { force: true })
+  await linkOrCopy(saved, partial)
+  await rename(partial, into)
+}
 
 /** Triggers `BGSAVE` and waits until it succeeds. A save that is already running may lack recent writes, so it must finish first. */
-export async function saveAndWait(client: RedisClient, address: string, { signal, onProgress }: DriverContext): Promise<void> {
+async function saveAndWait({ signal, onProgress }: RedisJob, client: RedisClient, address: string): Promise<void> {
   const wait = (what: string, check: () => Promise<boolean>) =>
-    until(check, { timeoutMs: SAVE_TIMEOUT_MS, everyMs: 100, what: `${what} on ${address}`, signal })
+    until(check, { timeoutMs: TRANSFER_TIMEOUT_MS, everyMs: 100, what: `${what} on ${address}`, signal })
   const state = () => readInfo(client, 'persistence')
   let saves = 0
   let requestedAt = 0
@@ -100,49 +133,13 @@ async function tryStartSave(client: RedisClient): Promise<boolean> {
   }
 }
 
-/** Hard-links or copies the saved file to `into`, so that a later save does not replace it. */
-export async function retainSavedFile(
-  { dataDir = '', dbfilename }: RedisSourceConfig,
-  { into, savedAfter }: { into: string; savedAfter: number },
-): Promise<void> {
-  const saved = join(dataDir, dbfilename)
-  const found = await stat(saved).catch((error: unknown) => {
-    throw wrongFileError(saved, messageOf(error))
-  })
-  // The modification time comes from this host's clock. Allow one second for coarse timestamps.
-  if (found.mtimeMs < savedAfter - 1_000) throw wrongFileError(saved, `it was not written by the save, but at ${found.mtime.toISOString()}`)
-  const partial = `${into}.partial`
-  await rm(partial, { force: true })
-  await link(saved, partial).catch(() => copyLargeFile(saved, partial))
-  await rename(partial, into)
-}
-
-function wrongFileError(file: string, why: string): HoldfastError {
-  return errors.sourceUnfit(`${file} is not the file that the server saved: ${why}`, {
-    object: file,
-    next: 'correct dataDir and dbfilename of the source; the server shows its own with CONFIG GET dir and CONFIG GET dbfilename',
-  })
-}
-
-export interface RdbFacts {
-  /** When the server began the save. The file holds the data as of this time. */
-  at: Date
-  bytes: number
-  keys: number
-  expires: number
-  version: string
-  /** Memory that the data used on the server, in bytes. */
-  usedMemory: number
-  /** `off` if the server is configured with `rdbchecksum no`. */
-  checksum: 'crc64' | 'off'
-}
-
 /**
- * Runs `redis-check-rdb` on a file and returns its metadata.
+ * Runs `redis-check-rdb` on a file and returns its metadata. The file holds the data as of `savedAt`. `usedMemory` is the memory that the
+ * data used on the server, in bytes. `checksum` is `off` if the server is configured with `rdbchecksum no`.
  * @throws INTEGRITY if the file is damaged, truncated or has trailing bytes.
  * @throws VERSION_UNFIT if the program is too old for the file's format.
  */
-export async function checkRdb(program: string, file: string, signal?: AbortSignal): Promise<RdbFacts> {
+export async function checkRdb(program: string, file: string, signal?: AbortSignal) {
   const { stdout, exitCode } = await run({ program, args: [file] }, { accept: [0, 1], signal })
   const tooNew = /Can't handle RDB format version (\d+)/.exec(stdout)
   if (tooNew)
@@ -150,12 +147,13 @@ export async function checkRdb(program: string, file: string, signal?: AbortSign
       object: program,
       next: 'set programs.checkRdb to the redis-check-rdb of the version that the server has',
     })
-  if (exitCode !== 0 || !/RDB looks OK/.test(stdout)) throw damagedRdbError(file, extractErrorLines(stdout))
+  const errorLines = stdout.split('\n').filter((line) => /ERROR|offset|additional/.test(line))
+  if (exitCode !== 0 || !/RDB looks OK/.test(stdout)) throw damagedRdbError(file, errorLines.slice(-4).join(' '))
   const { size } = await stat(file)
   const end = Number(/\[offset (\d+)\] (?:Checksum OK|\\o\/ RDB looks OK)/.exec(stdout)?.[1])
   if (end !== size) throw damagedRdbError(file, `the data ends at ${end} and the file at ${size}`)
   return {
-    at: new Date(Number(readAuxField(stdout, 'ctime')) * 1000),
+    savedAt: new Date(Number(readAuxField(stdout, 'ctime')) * 1000),
     bytes: size,
     keys: Number(/\[info\] (\d+) keys read/.exec(stdout)?.[1]),
     expires: Number(/\[info\] (\d+) expires/.exec(stdout)?.[1]),
@@ -167,18 +165,10 @@ export async function checkRdb(program: string, file: string, signal?: AbortSign
 
 const readAuxField = (text: string, name: string): string => new RegExp(`AUX FIELD ${name} = '([^']*)'`).exec(text)?.[1] ?? ''
 
-const extractErrorLines = (text: string): string =>
-  text
-    .split('\n')
-    .filter((line) => /ERROR|offset|additional/.test(line))
-    .slice(-4)
-    .join(' ')
-
-function damagedRdbError(file: string, why: string): HoldfastError {
-  return errors.integrity(`the RDB file ${file} is damaged: ${why}`, {
+/** The error is retryable, because a new save produces a new file. */
+const damagedRdbError = (file: string, reason: string) =>
+  errors.integrity(`the RDB file ${file} is damaged: ${reason}`, {
     object: file,
     next: 'check the disk and the log of the server, then back up again',
-    // Retryable, because a new save produces a new file.
     retryable: true,
   })
-}

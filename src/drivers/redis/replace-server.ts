@@ -4,153 +4,250 @@
  * The server becomes a replica of a verified scratch server, is verified while it refuses writes, and is then promoted again. Clients stay
  * connected and can read.
  */
-import { mkdir, statfs } from 'node:fs/promises'
+import { randomBytes } from 'node:crypto'
 import { tmpdir } from 'node:os'
-import { join as under } from 'node:path'
-import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import type { Manifest, VerificationCheck } from '../../core/records.ts'
+import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
-import { orCancelled } from '../kit/cancelled.ts'
-import type { InPlaceCommitResult } from '../driver.ts'
-import type { DriverRestoreOptions } from '../job.ts'
-import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
-import type { DriverContext } from '../../core/progress.ts'
+import type { ConfirmedJob, InPlaceCommitResult, StageResult } from '../driver.ts'
+import { requireChecksPassed } from '../kit/checks.ts'
+import { requireFreeSpace } from '../kit/free-space.ts'
+import { findFreePorts, removeServerDir, resetServerDir } from '../kit/scratch-server.ts'
 import {
   compareVersions,
-  type ConfirmedRedisRestore,
   describeRefusal,
-  formatAddress,
-  getReleaseSeries,
   getWriteRefusal,
   GRAPH_MODULE,
+  identifyServer,
   listModules,
   parseEngine,
   programEngine,
-  readEngineLabel,
   readInfo,
   readKeyspace,
   readSetting,
   type RedisClient,
-  type RedisContext,
-  type RedisEngine,
+  type RedisInfo,
   refusalError,
-  requireConfirmedServer,
-  withServer,
+  TRANSFER_TIMEOUT_MS,
+  withLiveServer,
 } from './client.ts'
+import type { RedisSourceConfig } from './config.ts'
 import { fetchByReplication } from './rdb.ts'
-import { buildInventory } from './inventory.ts'
-import {
-  awaitSynced,
-  buildSentinelReminders,
-  createReplicationLink,
-  discoverSentinels,
-  establishReplicationId,
-  isReplicaOf,
-  readReplicationLink,
-  requireNoFailover,
-  RESTORE_PASSWORD_PREFIX,
-  startReplication,
-  stopReplication,
-} from './sentinel.ts'
-import { compareInventories } from './manifest.ts'
-import { destroyScratch, downloadRdb, getDatabaseCount, makeScratch, rdbPath, startScratch, withScratch } from './restore.ts'
-import { getExpectedInventory, verify } from './verify.ts'
+import { downloadRdb, getDatabaseCount, type RedisRestoreJob, type ReplicationLink, startScratch, withScratch } from './restore.ts'
+import { buildSentinelReminders, requireNoFailover } from './sentinel.ts'
+import { compareWithManifest, inspectRdb, verify } from './verify.ts'
 
-export function createServerRestore(work: RedisContext, choice: DriverRestoreOptions) {
-  return {
-    async check(client: RedisClient, manifest: Manifest): Promise<void> {
-      if (choice.mode === 'empty') await requireEmpty(client)
-      await requireCanReplicate(work, client, manifest)
-    },
-    stage: (context: DriverContext, manifest: Manifest, source: ArtifactSource, dir: string) =>
-      stageScratchMaster(work, context, { manifest, source, dir }),
-    swap: (context: DriverContext, confirmed: ConfirmedRedisRestore, place: StagedRedisRestore) =>
-      commitByReplication(work, context, confirmed, place),
-    rollback: (_: Manifest, dir: string) => abortRestore(work, dir),
-  }
+type CheckJob = Omit<RedisRestoreJob, 'dir'>
+
+/** Prefix of the replication passwords that a restore generates. It identifies a `masterauth` value from a killed attempt. */
+const RESTORE_PASSWORD_PREFIX = 'holdfast-'
+/** A replica that cannot store the RDB file requests it again forever, and refuses writes meanwhile. */
+const MAX_FULL_SYNCS = 3
+
+/** Checks that the live server can replicate the recovery point from a scratch server on this worker. */
+export async function checkServer(job: CheckJob): Promise<void> {
+  const { config, manifest } = job
+  await withLiveServer(job, async (client, address) => {
+    const info = await readInfo(client, 'server', 'replication', 'cluster', 'memory')
+    const keys = Object.entries(await readKeyspace(client)).map(([db, counts]) => `${counts.keys} keys in db ${db}`)
+    if (job.options.mode === 'empty' && keys.length > 0)
+      refuse(`Cannot restore with --mode empty: the live server has ${keys.join(', ')}`, 'use --mode replace, or leave --mode out')
+    if (info['cluster_enabled'] === '1')
+      refuse('the live server is a node of a cluster', 'restore to a new instance, and copy back what you need')
+    // An abandoned restore may have left the server as a replica of an unreachable master. Allow that.
+    if (info['role'] === 'slave' && info['master_port'] !== '0' && !(await hasRestorePassword(client)))
+      refuse('the live server is a replica', 'restore its master in place')
+    // A replica stores the incoming RDB file on its disk, and may discard its data before it notices that it cannot.
+    const refusal = await getWriteRefusal(client)
+    if (refusal !== undefined) throw refusalError(address, refusal)
+    await requireNoFailover(job, client)
+    await requireSettings(job, client)
+    await requireVersions(job, client, info)
+    const [needed, limit] = [Number(manifest.consistency['usedMemory'] ?? 0), Number(info['maxmemory'])]
+    if (limit > 0 && needed > limit)
+      throw errors.spaceShort(`Cannot restore in place: the data needs ${needed} bytes of memory, and the server's maxmemory is ${limit}`, {
+        object: 'maxmemory',
+        next: 'raise maxmemory of the server',
+      })
+  })
+  // Two RDB files are needed: the recovery point's, and the live server's for the comparison.
+  await requireFreeSpace(config.scratchDir ?? tmpdir(), 2 * manifest.sizeBytes, 'restore in place')
 }
 
-export interface StagedRedisRestore {
-  stagedId?: string | undefined
-  dir: string
+function refuse(message: string, next: string): never {
+  throw errors.sourceUnfit(message, { next })
 }
 
-/** Starts and verifies the scratch master. Returns its replication ID as `stagedId`, which distinguishes it from a stale attempt's server. */
-async function stageScratchMaster(
-  work: RedisContext,
-  context: DriverContext,
-  { manifest, source, dir }: { manifest: Manifest; source: ArtifactSource; dir: string },
-): Promise<{ database: string; stagedId: string; bytes: number }> {
-  const { config } = work
-  const server = await work.server()
-  const listen = await withServer(server, (client) => createReplicationLink(client, config.address))
-  await makeScratch(dir)
-  try {
-    await downloadRdb(manifest, source, dir, context)
-    await startScratch({ config, dir, databases: getDatabaseCount(manifest), listen, signal: context.signal })
-    requireChecksPassed(
-      manifest,
-      await verify(config, context, manifest, { kind: 'in-place', dir, connection: '', database: '' }, { depth: 'full', checks: [] }),
+async function requireSettings({ manifest }: CheckJob, client: RedisClient): Promise<void> {
+  const readOnly = await readSetting(client, 'replica-read-only')
+  if (readOnly === undefined)
+    refuse("the source's user may not change the server's replication", 'allow it for the restore: ACL SETUSER <user> +config +replicaof')
+  if (readOnly !== 'yes')
+    refuse('the live server would accept writes during the restore, and lose them', 'CONFIG SET replica-read-only yes')
+  if ((await readSetting(client, 'tls-replication')) === 'yes')
+    refuse('the live server replicates only with TLS, which the temporary server lacks', 'for the restore: CONFIG SET tls-replication no')
+  const [databases, needed] = [Number(await readSetting(client, 'databases')), getDatabaseCount(manifest)]
+  if (databases < needed)
+    refuse(`the live server has ${databases} databases; the source had ${needed}`, 'raise databases in its configuration')
+}
+
+/** Returns the release series, such as `7.0` for `7.0.15`. Versions in one series use the same file format. */
+const getSeries = (version: string): string => version.split('.').slice(0, 2).join('.')
+
+/**
+ * Requires the live and scratch servers to have the same engine and release series. An older server cannot read the RDB that the scratch
+ * server sends.
+ */
+async function requireVersions({ config, manifest }: CheckJob, client: RedisClient, info: RedisInfo): Promise<void> {
+  const program = config.programs.server
+  const [live, scratch] = [parseEngine(info), await programEngine(program)]
+  // If the backup is from another engine, an incompatibility shows when the scratch server loads it, before any data is replaced.
+  const recorded = manifest.versions[live.name] ?? live.version
+  const series = getSeries(live.version)
+  if (scratch.name !== live.name || getSeries(scratch.version) !== series || compareVersions(series, getSeries(recorded)) < 0)
+    throw errors.versionUnfit(
+      `Cannot restore in place: the live server is ${live.name} ${live.version}, ${program} is ${scratch.name} ${scratch.version}, and the recovery point is from ${recorded}`,
+      {
+        object: program,
+        next: `set programs.server to a ${live.name}-server ${series}, like the live server; a server that is older than the recovery point cannot read it`,
+      },
     )
-    await withScratch(dir, async (client) => {
-      // Disable active expiry, which would delete keys that the comparison expects.
-      await client.call('DEBUG', 'SET-ACTIVE-EXPIRE', '0')
-      await client.call('REPLICAOF', 'NO', 'ONE')
+  const needed = manifest.versions[`module ${GRAPH_MODULE}`]
+  const loaded = needed && (await listModules(client))[GRAPH_MODULE]
+  if (needed && (loaded === undefined || Number(loaded) < Number(needed)))
+    throw errors.versionUnfit(`Cannot restore the graphs: they need module version ${needed}, and the server has ${loaded ?? 'none'}`, {
+      object: GRAPH_MODULE,
+      next: 'load that version of the module, or a later one, into the live server',
     })
-    return { database: formatAddress(server), stagedId: await establishReplicationId(dir), bytes: manifest.sizeBytes }
+}
+
+/** Starts and verifies the scratch master. Its replication ID distinguishes it from the server of a stale attempt. */
+export async function stageServer(job: RedisRestoreJob): Promise<StageResult<string>> {
+  const { manifest, dir } = job
+  const { database, listen } = await withLiveServer(job, async (client, address) => ({
+    database: address,
+    listen: await chooseLink(client, job.config.address),
+  }))
+  await resetServerDir(dir)
+  try {
+    await downloadRdb(job)
+    await startScratch(job, { databases: getDatabaseCount(manifest), listen })
+    requireChecksPassed(manifest, await verify({ ...job, depth: 'full', checks: [] }))
+    return { database, bytes: manifest.sizeBytes, staged: await withScratch(dir, (client) => promoteScratch(client, dir)) }
   } catch (error) {
-    await destroyScratch(dir)
-    throw orCancelled(error, context.signal, `the restore into ${dir}`, dir)
+    // Do not rely on the rollback, which fails if the live server is unreachable.
+    await removeServerDir(dir)
+    throw error
   }
 }
 
-async function commitByReplication(
-  work: RedisContext,
-  context: DriverContext,
-  confirmed: ConfirmedRedisRestore,
-  { stagedId, dir }: StagedRedisRestore,
-): Promise<InPlaceCommitResult> {
-  const server = await work.server()
-  const address = formatAddress(server)
+/** Chooses the scratch server's port and credentials. Reuses the live server's `masterauth` and `masteruser` if they are configured. */
+async function chooseLink(live: RedisClient, address: string): Promise<ReplicationLink> {
+  const [port = 0] = await findFreePorts(1, address).catch((cause: unknown) => {
+    const next = 'set address of the source to an address of this worker that the server can reach'
+    throw errors.configInvalid(`Cannot listen on ${address}: ${messageOf(cause)}`, { object: 'address', cause, next })
+  })
+  const password = await readSetting(live, 'masterauth')
+  if (!password || password.startsWith(RESTORE_PASSWORD_PREFIX))
+    return { address, port, password: `${RESTORE_PASSWORD_PREFIX}${randomBytes(24).toString('hex')}` }
+  return { address, port, password, username: await readSetting(live, 'masteruser') }
+}
+
+/** Makes the scratch server a master, and returns its final replication ID. */
+async function promoteScratch(client: RedisClient, dir: string): Promise<string> {
+  // Disable active expiry, which would delete keys that the comparison expects.
+  await client.call('DEBUG', 'SET-ACTIVE-EXPIRE', '0')
+  await client.call('REPLICAOF', 'NO', 'ONE')
+  // The ID changes when the first replica connects, so send a throwaway `PSYNC` before the live server connects.
+  await client.call('REPLCONF', 'capa', 'eof')
+  const [reply, replicationId = ''] = String(await client.call('PSYNC', '?', '-1')).split(' ')
+  if (reply === 'FULLRESYNC') return replicationId
+  throw errors.processFailed(`Cannot read the restored server in ${dir}: ${reply}`, { object: dir })
+}
+
+export function commitServer(job: ConfirmedJob<RedisSourceConfig>, replicationId: string | null): Promise<InPlaceCommitResult> {
+  const { dir } = job
   const notes = ['the ACL users were not changed. To restore them: --part acl', 'the old data is in the safety backup']
-  const warnings: string[] = []
-  await withServer(server, async (client) => {
+  return withLiveServer(job, async (client, address) => {
     const info = await readInfo(client, 'replication')
     // A promoted server keeps its former master's ID in `master_replid2`. A match means that an earlier attempt finished the commit.
-    if (info['role'] === 'master' && stagedId !== undefined && info['master_replid2'] === stagedId) return stopReplication(client)
-    const link = await readReplicationLink(dir).catch((error: unknown) => {
-      throw errors.notFound(`the restored server in ${dir} does not run`, { object: dir, cause: error, next: 'start the restore again' })
-    })
-    if (link.role !== 'master' || (stagedId !== undefined && link.replid !== stagedId))
-      throw errors.storeConflict(`Cannot continue with ${dir}: another attempt of this restore replaced it`, {
-        object: dir,
-        next: 'start the restore again',
-      })
-    if (!isReplicaOf(info, link)) {
-      await requireConfirmedServer(client, address, confirmed)
-      await requireNoFailover(server, client)
-      await startReplication(client, link)
+    if (info['role'] === 'master' && info['master_replid2'] === replicationId) {
+      await stopReplication(client)
+      return { database: address, notes }
     }
-    await awaitSynced(client, dir, context)
-    const skipReason = await verifyLiveServer(work, context, client, confirmed.manifest, dir)
-    await stopReplication(client)
-    if ((await readInfo(client, 'replication'))['role'] !== 'master')
-      throw errors.storeConflict(`${address} has the restored data, but is still a replica and refuses writes`, {
-        object: address,
-        next: 'find out what changes its replication, like Sentinel, then run REPLICAOF NO ONE on it',
-      })
-    const refusal = await getWriteRefusal(client)
-    if (refusal !== undefined) warnings.push(describeRefusal(address, refusal))
-    if (skipReason !== undefined)
-      warnings.push(
-        `${address} holds recovery point ${confirmed.manifest.id}${refusal === undefined ? ' and accepts writes' : ''}, but could not be compared with it: ${skipReason}`,
-      )
-    await awaitAppendOnly(client, context)
+    const next = 'start the restore again'
+    const master = await readScratchMaster(dir).catch((cause: unknown) => {
+      throw errors.notFound(`the restored server in ${dir} does not run`, { object: dir, cause, next })
+    })
+    if (master.info['role'] !== 'master' || master.info['master_replid'] !== replicationId)
+      throw errors.storeConflict(`Cannot continue with ${dir}: another attempt of this restore replaced it`, { object: dir, next })
+    if (!isReplicaOf(info, master)) {
+      await job.requireConfirmed(await identifyServer(client, address))
+      await requireNoFailover(job, client)
+      if (master.password.startsWith(RESTORE_PASSWORD_PREFIX)) await client.config('SET', 'masterauth', master.password)
+      await client.call('REPLICAOF', master.address, String(master.port))
+    }
+    await awaitSynced(job, client, Number(master.info['sync_full']))
+    const warnings = await verifyAndPromote(job, client, address)
+    await awaitAppendOnlyRewrite(job, client)
     // A failed Sentinel lookup must not fail the completed restore.
-    notes.push(...buildSentinelReminders(await discoverSentinels(server, client).catch(() => [])))
+    notes.push(...(await buildSentinelReminders(job, client).catch(() => [])))
+    return { database: address, notes, warnings: warnings.length > 0 ? warnings : undefined }
   })
-  await destroyScratch(dir)
-  return { database: address, notes, ...(warnings.length > 0 && { warnings }) }
+}
+
+/** Returns the connection settings and the replication state of the running scratch server. */
+const readScratchMaster = (dir: string): Promise<ReplicationLink & { info: RedisInfo }> =>
+  withScratch(dir, async (client) => ({
+    info: await readInfo(client, 'replication', 'stats'),
+    address: (await readSetting(client, 'bind')) ?? '',
+    port: Number(await readSetting(client, 'port')),
+    password: (await readSetting(client, 'requirepass')) ?? '',
+  }))
+
+const isReplicaOf = (info: RedisInfo, { address, port }: ReplicationLink): boolean =>
+  info['role'] === 'slave' && info['master_host'] === address && info['master_port'] === String(port)
+
+const hasRestorePassword = async (live: RedisClient): Promise<boolean> =>
+  (await readSetting(live, 'masterauth'))?.startsWith(RESTORE_PASSWORD_PREFIX) === true
+
+/** Promotes the live server, or points it to another master if one is given. Clears a generated `masterauth`. */
+async function stopReplication(live: RedisClient, newMaster = ['NO', 'ONE']): Promise<void> {
+  await live.call('REPLICAOF', ...newMaster)
+  if (await hasRestorePassword(live)) await live.config('SET', 'masterauth', '')
+}
+
+/** Waits until the live server has replicated all data. `earlierSyncs` is the number of full syncs before this attempt. */
+async function awaitSynced({ dir, signal, onProgress }: RedisRestoreJob, live: RedisClient, earlierSyncs: number): Promise<void> {
+  const isSynced = async () => {
+    onProgress({ phase: 'replicate' })
+    const info = await readInfo(live, 'replication')
+    const master = await readScratchMaster(dir)
+    if (!isReplicaOf(info, master))
+      throw errors.storeConflict('another client changed the replication of the live server', { next: 'start the restore again' })
+    if (Number(master.info['sync_full']) - earlierSyncs > MAX_FULL_SYNCS)
+      refuse(
+        `Cannot restore in place: the live server failed ${MAX_FULL_SYNCS} times to load the restored data`,
+        'read the log of the server: it needs a writable data folder with space for the RDB file. Check its keys, because a failed load may have discarded them, and start the restore again',
+      )
+    const isLinked = info['master_link_status'] === 'up' && info['master_replid'] === master.info['master_replid']
+    return isLinked && Number(info['slave_repl_offset']) >= Number(master.info['master_repl_offset'])
+  }
+  await until(isSynced, { timeoutMs: TRANSFER_TIMEOUT_MS, what: 'the live server to replicate the restored data', signal })
+}
+
+/** Verifies the live server, makes it accept writes again, and returns warnings. */
+async function verifyAndPromote(job: RedisRestoreJob, live: RedisClient, address: string): Promise<string[]> {
+  const skipReason = await verifyLiveServer(job, live)
+  await stopReplication(live)
+  if ((await readInfo(live, 'replication'))['role'] !== 'master')
+    throw errors.storeConflict(`${address} has the restored data, but is still a replica and refuses writes`, {
+      object: address,
+      next: 'find out what changes its replication, like Sentinel, then run REPLICAOF NO ONE on it',
+    })
+  const refusal = await getWriteRefusal(live)
+  const warnings = refusal === undefined ? [] : [describeRefusal(address, refusal)]
+  const state = `${address} holds recovery point ${job.manifest.id}${refusal === undefined ? ' and accepts writes' : ''}`
+  return skipReason === undefined ? warnings : [...warnings, `${state}, but could not be compared with it: ${skipReason}`]
 }
 
 /**
@@ -158,172 +255,42 @@ async function commitByReplication(
  * cannot run, returns the reason and lets the restore finish, because the staged data was already verified.
  * @throws VERIFY_FAILED if the data differs.
  */
-async function verifyLiveServer(
-  work: RedisContext,
-  context: DriverContext,
-  client: RedisClient,
-  manifest: Manifest,
-  dir: string,
-): Promise<string | undefined> {
-  const compared = under(dir, 'compared')
-  const { config } = work
-  await makeScratch(compared)
+async function verifyLiveServer(job: RedisRestoreJob, live: RedisClient): Promise<string | undefined> {
+  const verifyJob = { ...job, depth: 'full' as const, checks: [] }
   try {
-    await fetchByReplication(config, await work.server(), rdbPath(compared), context)
-    context.onProgress({ phase: 'compare' })
-    await startScratch({ config, dir: compared, databases: getDatabaseCount(manifest), tied: true, signal: context.signal })
-    const inventoryOptions = {
-      depth: 'digests',
-      signal: context.signal,
-      onProgress: (phase: string) => context.onProgress({ phase }),
-    } as const
-    const held = await withScratch(compared, async (scratch) => ({
-      found: await buildInventory(scratch, inventoryOptions),
-      engine: await readEngineLabel(scratch),
-    }))
-    const expected = await getExpectedInventory(config, context, manifest, { dir, depth: 'full', engine: held.engine })
-    requireChecksPassed(manifest, compareInventories(expected, held.found))
+    const actual = await inspectRdb(verifyJob, 'compared', async (file) => {
+      await fetchByReplication(job, file)
+      job.onProgress({ phase: 'compare' })
+    })
+    const next = 'restore the safety backup: the live server has the wrong data, and accepts no writes as a replica of 127.0.0.1:0'
+    requireChecksPassed(job.manifest, await compareWithManifest(verifyJob, actual), next)
     return undefined
   } catch (error) {
-    if (context.signal.aborted) throw error
-    if (!(error instanceof HoldfastError) || error.code !== 'VERIFY_FAILED') return messageOf(error)
+    if (job.signal.aborted) throw error
+    if (!hasErrorCode(error, 'VERIFY_FAILED')) return messageOf(error)
     // The data is wrong. Keep the server read-only, as a replica of an unreachable master, until an operator intervenes.
-    await stopReplication(client, '127.0.0.1', '0')
+    await stopReplication(live, ['127.0.0.1', '0'])
     throw error
-  } finally {
-    await destroyScratch(compared)
   }
 }
 
-function requireChecksPassed(manifest: Manifest, checks: VerificationCheck[]): void {
-  const failed = checks.filter(({ ok }) => !ok)
-  if (failed.length === 0) return
-  const details = failed.slice(0, 5).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
-  throw errors.verifyFailed(`the restored data differs from the manifest: ${details.join('; ')}`, {
-    object: `${manifest.source}/${manifest.id}`,
-    next: 'restore the safety backup if INFO replication of the live server shows the master 127.0.0.1:0: it then has this data, and accepts no writes',
-  })
-}
-
 /** Waits for the AOF rewrite that follows a full sync. Until it ends, the restored data would not survive a restart. */
-async function awaitAppendOnly(client: RedisClient, { signal, onProgress }: DriverContext): Promise<void> {
-  await until(
-    async () => {
-      onProgress({ phase: 'append-only file' })
-      const info = await readInfo(client, 'persistence')
-      return (
-        info['aof_enabled'] !== '1' ||
-        (info['aof_rewrite_in_progress'] === '0' && info['aof_rewrite_scheduled'] === '0' && info['aof_last_bgrewrite_status'] === 'ok')
-      )
-    },
-    { timeoutMs: 6 * 3_600_000, everyMs: 100, what: 'the append-only file to be written anew', signal },
-  )
+async function awaitAppendOnlyRewrite({ signal, onProgress }: RedisRestoreJob, live: RedisClient): Promise<void> {
+  const isWritten = async () => {
+    onProgress({ phase: 'append-only file' })
+    const info = await readInfo(live, 'persistence')
+    if (info['aof_enabled'] !== '1') return true
+    return info['aof_rewrite_in_progress'] === '0' && info['aof_rewrite_scheduled'] === '0' && info['aof_last_bgrewrite_status'] === 'ok'
+  }
+  await until(isWritten, { timeoutMs: TRANSFER_TIMEOUT_MS, everyMs: 100, what: 'the rewrite of the append-only file', signal })
 }
 
-/** Promotes the live server if it still replicates from this restore, and removes the scratch server. */
-async function abortRestore(work: RedisContext, dir: string): Promise<void> {
-  const link = await readReplicationLink(dir).catch(() => undefined)
-  await withServer(await work.server(), async (client) => {
+/** Promotes the live server if it still replicates from this restore. */
+export async function rollBackServer(job: RedisRestoreJob): Promise<void> {
+  const master = await readScratchMaster(job.dir).catch(() => undefined)
+  await withLiveServer(job, async (client) => {
     const info = await readInfo(client, 'replication')
-    const left = (await readSetting(client, 'masterauth'))?.startsWith(RESTORE_PASSWORD_PREFIX) === true
-    if (info['role'] === 'slave' && (left || (link && isReplicaOf(info, link)))) await stopReplication(client)
+    if (info['role'] !== 'slave') return
+    if ((await hasRestorePassword(client)) || (master && isReplicaOf(info, master))) await stopReplication(client)
   })
-  await destroyScratch(dir)
-}
-
-/** Checks that the live server can replicate the recovery point from a scratch server on this worker. */
-async function requireCanReplicate({ config, server }: RedisContext, client: RedisClient, manifest: Manifest): Promise<void> {
-  const info = await readInfo(client, 'server', 'replication', 'cluster', 'memory')
-  await requireRole(client, info)
-  // A replica stores the incoming RDB file on its disk, and may discard its data before it notices that it cannot.
-  const refusal = await getWriteRefusal(client)
-  if (refusal !== undefined) throw refusalError(formatAddress(await server()), refusal)
-  await requireNoFailover(await server(), client)
-  await requireSettings(client, manifest)
-  await requireVersions(config.programs.server, client, parseEngine(info), manifest)
-  const used = Number(manifest.consistency['usedMemory'] ?? 0)
-  const most = Number(info['maxmemory'])
-  if (most > 0 && used > most)
-    throw errors.spaceShort(`Cannot restore in place: the data needs ${used} bytes of memory, and maxmemory of the server is ${most}`, {
-      object: 'maxmemory',
-      next: 'raise maxmemory of the server',
-    })
-  const folder = config.scratchDir ?? tmpdir()
-  await mkdir(folder, { recursive: true })
-  const { bavail, bsize } = await statfs(folder)
-  // Two RDB files are needed: the recovery point's, and the live server's for the comparison.
-  if (bavail * bsize < 2 * manifest.sizeBytes)
-    throw errors.spaceShort(
-      `Cannot restore: ${folder} on the worker has ${bavail * bsize} bytes free, and the restore needs ${2 * manifest.sizeBytes}`,
-      { object: folder },
-    )
-}
-
-async function requireEmpty(client: RedisClient): Promise<void> {
-  const has = Object.entries(await readKeyspace(client)).map(([db, { keys }]) => `${keys} keys in db ${db}`)
-  if (has.length > 0)
-    throw errors.sourceUnfit(`Cannot restore with --mode empty: the live server has ${has.join(', ')}`, {
-      next: 'use --mode replace, or leave --mode out',
-    })
-}
-
-async function requireRole(client: RedisClient, info: Record<string, string>): Promise<void> {
-  if (info['cluster_enabled'] === '1')
-    throw unsuitableServerError('the live server is a node of a cluster', 'restore to a new instance, and copy back what you need')
-  // An abandoned restore may have left the server as a replica of an unreachable master. Allow that.
-  const isLeftByRestore = info['master_port'] === '0' || (await readSetting(client, 'masterauth'))?.startsWith(RESTORE_PASSWORD_PREFIX)
-  if (info['role'] === 'slave' && !isLeftByRestore)
-    throw unsuitableServerError('the live server is a replica', 'restore its master in place')
-}
-
-async function requireSettings(client: RedisClient, manifest: Manifest): Promise<void> {
-  const readOnly = await readSetting(client, 'replica-read-only')
-  if (readOnly === undefined)
-    throw unsuitableServerError(
-      'the user of the source may not change the replication of the server',
-      'allow it for the restore: ACL SETUSER <user> +config +replicaof',
-    )
-  if (readOnly !== 'yes')
-    throw unsuitableServerError('the live server would accept writes during the restore, and lose them', 'CONFIG SET replica-read-only yes')
-  if ((await readSetting(client, 'tls-replication')) === 'yes')
-    throw unsuitableServerError(
-      'the live server replicates only with TLS, which the temporary server does not have',
-      'switch it off during the restore: CONFIG SET tls-replication no',
-    )
-  const databases = Number(await readSetting(client, 'databases'))
-  if (databases < getDatabaseCount(manifest))
-    throw unsuitableServerError(
-      `the live server has ${databases} databases; the source had ${getDatabaseCount(manifest)}`,
-      'raise databases in its configuration',
-    )
-}
-
-/**
- * Requires the live and scratch servers to have the same engine and release series. An older server cannot read the RDB that the scratch
- * server sends.
- */
-async function requireVersions(program: string, client: RedisClient, live: RedisEngine, manifest: Manifest): Promise<void> {
-  const own = await programEngine(program)
-  // If the backup is from another engine, an incompatibility shows when the scratch server loads it, before any data is replaced.
-  const was = manifest.versions[live.name] ?? live.version
-  const isSame = own.name === live.name && getReleaseSeries(own.version) === getReleaseSeries(live.version)
-  if (!isSame || compareVersions(getReleaseSeries(live.version), getReleaseSeries(was)) < 0)
-    throw errors.versionUnfit(
-      `Cannot restore in place: the live server is ${live.name} ${live.version}, ${program} is ${own.name} ${own.version}, and the recovery point is from ${was}`,
-      {
-        object: program,
-        next: `set programs.server to a ${live.name}-server ${getReleaseSeries(live.version)}, like the live server; a server that is older than the recovery point cannot read it`,
-      },
-    )
-  const graphs = manifest.versions[`module ${GRAPH_MODULE}`]
-  const has = graphs && (await listModules(client))[GRAPH_MODULE]
-  if (graphs && (has === undefined || Number(has) < Number(graphs)))
-    throw errors.versionUnfit(
-      `Cannot restore the graphs: they need the module in version ${graphs}, and the live server has ${has ?? 'none'}`,
-      { object: GRAPH_MODULE, next: 'load that version of the module, or a later one, into the live server' },
-    )
-}
-
-function unsuitableServerError(message: string, next: string): HoldfastError {
-  return errors.sourceUnfit(message, { next })
 }

@@ -1,131 +1,75 @@
 /** Verifies a restored Redis scratch server against the manifest's inventory and runs user-defined checks. */
 import { link } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
-import type { VerificationCheck, Inventory, Manifest } from '../../core/records.ts'
-import type { RestoredInstance, UserDefinedCheck } from '../job.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import { checkRdb } from './rdb.ts'
+import { hasErrorCode, messageOf } from '../../core/errors.ts'
+import type { Inventory, VerificationCheck } from '../../core/records.ts'
+import type { UserDefinedCheck, VerifyJob } from '../job.ts'
+import { runCheck } from '../kit/checks.ts'
+import { compareFacts, compareInventories } from '../kit/inventory.ts'
+import { withServerDir } from '../kit/scratch-server.ts'
+import type { RedisClient } from './client.ts'
 import type { RedisSourceConfig } from './config.ts'
-import { readEngineLabel, type RedisClient } from './client.ts'
-import { compareInventories } from './manifest.ts'
 import { queryRows } from './graph-read.ts'
 import { buildInventory } from './inventory.ts'
-import { destroyScratch, getDatabaseCount, makeScratch, rdbPath, resumeScratch, startScratch, withScratch } from './restore.ts'
+import { checkRdb, rdbPath } from './rdb.ts'
+import { ensureScratch, getDatabaseCount, startScratch, withScratch } from './restore.ts'
 
-export interface RedisVerifyOptions {
-  depth: 'restore' | 'full'
-  checks: readonly UserDefinedCheck[]
-}
+type RedisVerifyJob = Omit<VerifyJob<RedisSourceConfig>, 'instance'>
 
-export async function verify(
-  config: RedisSourceConfig,
-  context: DriverContext,
-  manifest: Manifest,
-  { dir }: RestoredInstance,
-  { depth, checks }: RedisVerifyOptions,
-): Promise<VerificationCheck[]> {
-  const started = await checkServerStarts(config, context, manifest, dir)
-  const checked = depth === 'full' ? [await checkRdbFile(config, context, manifest, dir)] : []
-  if (!started.ok) return [started, ...checked]
-  const inventoryOptions = {
-    depth: depth === 'full' ? 'digests' : 'counts',
-    signal: context.signal,
-    onProgress: (phase: string) => context.onProgress({ phase }),
-  } as const
-  const held = await withScratch(dir, async (client) => ({
-    found: await buildInventory(client, inventoryOptions),
-    engine: await readEngineLabel(client),
-  })).catch((error: unknown) => {
-    if (context.signal.aborted) throw error
+export async function verify(job: RedisVerifyJob): Promise<VerificationCheck[]> {
+  const { dir, manifest, depth } = job
+  const loads = `loads the RDB file of ${manifest.versions['redis'] ?? manifest.versions['valkey'] ?? 'the source'}`
+  const engine = await runCheck(job, 'engine', loads, () => ensureScratch(job).then(() => loads))
+  const checks = depth === 'full' ? [engine, await checkRdbFile(job)] : [engine]
+  if (!engine.ok) return checks
+
+  const actual = await withScratch(dir, (client) => buildInventory(job, client, depth)).catch((error: unknown) => {
+    if (job.signal.aborted) throw error
     return messageOf(error)
   })
-  if (typeof held === 'string') return [started, ...checked, { name: 'contents', ok: false, expected: 'readable', actual: held }]
-  const expected = await getExpectedInventory(config, context, manifest, { dir, depth, engine: held.engine })
-  return [started, ...checked, ...compareInventories(expected, held.found), ...(await runUserChecks(dir, checks))]
-}
-
-async function checkServerStarts(
-  config: RedisSourceConfig,
-  context: DriverContext,
-  manifest: Manifest,
-  dir: string,
-): Promise<VerificationCheck> {
-  const expected = `loads what ${manifest.versions['redis'] ?? manifest.versions['valkey'] ?? 'the source'} has saved`
-  try {
-    await resumeScratch(config, dir, context.signal)
-    return { name: 'engine', ok: true, expected, actual: expected }
-  } catch (error) {
-    if (context.signal.aborted) throw error
-    return { name: 'engine', ok: false, expected, actual: messageOf(error) }
+  if (typeof actual === 'string') return [...checks, { name: 'contents', ok: false, expected: 'readable', actual }]
+  checks.push(...(await compareWithManifest(job, actual)))
+  for (const check of job.checks) {
+    const expected = 'cypher' in check ? 'true' : String(check['equals'])
+    checks.push(await runCheck(job, check.name, expected, () => withScratch(dir, (client) => runUserQuery(client, check))))
   }
+  return checks
 }
 
 /** Runs `redis-check-rdb` on the restored file and compares its counts with the manifest. */
-async function checkRdbFile(
-  config: RedisSourceConfig,
-  context: DriverContext,
-  manifest: Manifest,
-  dir: string,
-): Promise<VerificationCheck> {
-  const describe = ({ bytes, keys, expires }: { bytes?: unknown; keys?: unknown; expires?: unknown } = {}) =>
-    `${bytes} bytes, ${keys} keys, ${expires} of them end`
-  const expected = describe(manifest.inventory?.['rdb'])
+async function checkRdbFile({ config, manifest, dir, signal }: RedisVerifyJob): Promise<VerificationCheck> {
+  const compare = (actual?: Inventory[string]) =>
+    compareFacts('redis-check-rdb', manifest.inventory?.['rdb'], actual, ['version', 'checksum'])
   try {
-    const actual = describe(await checkRdb(config.programs.checkRdb, rdbPath(dir), context.signal))
-    return { name: 'redis-check-rdb', ok: actual === expected, expected, actual }
+    const { bytes, keys, expires } = await checkRdb(config.programs.checkRdb, rdbPath(dir), signal)
+    return compare({ bytes, keys, expires })
   } catch (error) {
-    if (context.signal.aborted || (error instanceof HoldfastError && error.code === 'TOOL_MISSING')) throw error
-    return { name: 'redis-check-rdb', ok: false, expected, actual: messageOf(error) }
+    if (signal.aborted || hasErrorCode(error, 'TOOL_MISSING')) throw error
+    return { ...compare(), actual: messageOf(error) }
   }
 }
 
 /**
- * Returns the expected inventory, normally from the manifest. Content digests are comparable only within one engine version. If the version
- * differs, or the backup did not load the RDB, the missing values come from loading the same file again.
+ * Compares an inventory with the manifest. Content digests are comparable only within one engine version. If the version differs, or the
+ * backup did not load the RDB, the expected values come from loading the RDB file in `job.dir` again.
  */
-export async function getExpectedInventory(
-  config: RedisSourceConfig,
-  context: DriverContext,
-  manifest: Manifest,
-  { dir, depth, engine }: { dir: string; depth: RedisVerifyOptions['depth']; engine: string },
-): Promise<Inventory> {
-  const { rdb: _, ...recorded } = manifest.inventory ?? {}
-  const counts = Object.fromEntries(Object.entries(recorded).filter(([entry]) => depth === 'full' || entry !== 'content'))
-  const known = recorded['functions'] !== undefined
-  if (known && (depth === 'restore' || recorded['content']?.['engine'] === engine)) return counts
-  const loaded = await buildReferenceInventory(config, context, manifest, dir, depth)
-  return known ? { ...counts, ...(loaded['content'] && { content: loaded['content'] }) } : loaded
+export async function compareWithManifest(job: RedisVerifyJob, actual: Inventory): Promise<VerificationCheck[]> {
+  const { rdb: _, content, ...recorded } = job.manifest.inventory ?? {}
+  const reload = () => inspectRdb(job, 'reference', (file) => link(rdbPath(job.dir), file))
+  if (!recorded['functions']) return compareInventories(await reload(), actual)
+  if (job.depth === 'restore') return compareInventories(recorded, actual, ['digest'])
+  const isSameEngine = content?.['engine'] === actual['content']?.['engine']
+  return compareInventories({ ...recorded, content: (isSameEngine ? content : (await reload())['content']) ?? {} }, actual)
 }
 
-async function buildReferenceInventory(
-  config: RedisSourceConfig,
-  context: DriverContext,
-  manifest: Manifest,
-  dir: string,
-  depth: RedisVerifyOptions['depth'],
-): Promise<Inventory> {
-  const again = join(dir, 'again')
-  await makeScratch(again)
-  try {
-    await link(rdbPath(dir), rdbPath(again))
-    await startScratch({ config, dir: again, databases: getDatabaseCount(manifest), tied: true, signal: context.signal })
-    return await withScratch(again, (client) =>
-      buildInventory(client, { depth: depth === 'full' ? 'digests' : 'counts', signal: context.signal }),
-    )
-  } finally {
-    await destroyScratch(again)
-  }
-}
-
-async function runUserChecks(dir: string, checks: readonly UserDefinedCheck[]): Promise<VerificationCheck[]> {
-  const results: VerificationCheck[] = []
-  for (const check of checks) {
-    const expected = 'cypher' in check ? 'true' : String(check['equals'])
-    const actual = await withScratch(dir, (client) => runUserQuery(client, check)).catch(messageOf)
-    results.push({ name: check.name, ok: actual === expected, expected, actual })
-  }
-  return results
+/** Returns the inventory of the RDB file that `write` provides. It is loaded into a temporary server in a subdirectory of `job.dir`. */
+export async function inspectRdb(job: RedisVerifyJob, subdirectory: string, write: (file: string) => Promise<void>): Promise<Inventory> {
+  const dir = join(job.dir, subdirectory)
+  return withServerDir(dir, async () => {
+    await write(rdbPath(dir))
+    await startScratch({ ...job, dir }, { databases: getDatabaseCount(job.manifest), isTied: true })
+    return withScratch(dir, (client) => buildInventory(job, client, job.depth))
+  })
 }
 
 async function runUserQuery(client: RedisClient, check: UserDefinedCheck): Promise<string> {
