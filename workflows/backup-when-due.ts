@@ -4,7 +4,7 @@ import type { BackupActivities } from '../activities/backup/backup.ts'
 import type { WorkflowResult } from '../src/contract/results.ts'
 import { runChild } from './lib/child.ts'
 import { parseInput } from './lib/failure.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activities.ts'
 
 const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 

@@ -11,10 +11,10 @@ import { shrinkWarning } from '../src/core/shrink.ts'
 import { runChild } from './lib/child.ts'
 import { parseInput, rootFailure, workflowFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions, ROLLBACK_OPTIONS, rollbackOptions, withCleanupDeadline } from './lib/activity-options.ts'
+import { CONTROL_OPTIONS, dataOptions, ROLLBACK_OPTIONS, rollbackOptions, withCleanupDeadline } from './lib/activities.ts'
 import { withAuditRecord, warnIfNotRecorded } from './lib/audit.ts'
 import { createSaga } from './lib/saga.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/run.ts'
 import { listPruned } from './retention.ts'
 
 const controlActivities = proxyActivities<BackupActivities>(CONTROL_OPTIONS)

@@ -6,9 +6,9 @@ import type { WorkflowResult } from '../src/contract/results.ts'
 import { parseInput } from './lib/failure.ts'
 import { findInstanceHost } from './lib/instance-host.ts'
 import { withLocks } from './lib/lock.ts'
-import { dataOptions } from './lib/activity-options.ts'
+import { dataOptions } from './lib/activities.ts'
 import { withAuditRecord } from './lib/audit.ts'
-import { createProgressReporter } from './lib/progress.ts'
+import { createProgressReporter } from './lib/run.ts'
 
 /** Copies tables back on the host that has the instance. Waits while another run holds the source. */
 export async function copyBack(given: WorkflowInput<'copyBack'>): Promise<WorkflowResult<'copyBack'>> {

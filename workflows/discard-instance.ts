@@ -5,8 +5,8 @@ import type { DiscardInput } from '../src/contract/inputs.ts'
 import type { DiscardResult } from '../src/contract/results.ts'
 import { parseInput } from './lib/failure.ts'
 import { findInstanceHost } from './lib/instance-host.ts'
-import { dataOptions } from './lib/activity-options.ts'
-import { createProgressReporter, withFailureOutcome } from './lib/progress.ts'
+import { dataOptions } from './lib/activities.ts'
+import { createProgressReporter, withFailureOutcome } from './lib/run.ts'
 
 /**
  * Finds the host of a restored instance, stops the instance and deletes its files.

@@ -3,9 +3,9 @@ import { proxyActivities } from '@temporalio/workflow'
 import type { FailoverActivities } from '../activities/failover/dns-and-probes.ts'
 import type { WorkflowResult } from '../src/contract/results.ts'
 import { parseInput } from './lib/failure.ts'
-import { probeAndPlan } from './failover-steps/probe-sites.ts'
-import { CONTROL_OPTIONS } from './lib/activity-options.ts'
-import { createProgressReporter, withFailureOutcome } from './lib/progress.ts'
+import { probeAndPlan } from './failover-steps/probe-and-plan.ts'
+import { CONTROL_OPTIONS } from './lib/activities.ts'
+import { createProgressReporter, withFailureOutcome } from './lib/run.ts'
 
 const { describeGroup } = proxyActivities<FailoverActivities>(CONTROL_OPTIONS)
 

@@ -10,14 +10,14 @@ import { runChild } from './lib/child.ts'
 import { parseInput } from './lib/failure.ts'
 import { awaitApprovedPlan, createOperatorControl } from './failover-steps/operator-actions.ts'
 import { withLocks } from './lib/lock.ts'
-import { probeAndPlan } from './failover-steps/probe-sites.ts'
-import { CONTROL_OPTIONS } from './lib/activity-options.ts'
-import { rebuildSite, rejoinAsStandby } from './failover-steps/rebuild-site.ts'
+import { probeAndPlan } from './failover-steps/probe-and-plan.ts'
+import { CONTROL_OPTIONS } from './lib/activities.ts'
+import { rebuildSite, rejoinAsStandby } from './failover-steps/rewind-or-clone.ts'
 import { withAuditRecord } from './lib/audit.ts'
 import { createSaga, withRollback } from './lib/saga.ts'
 import { createStepRunner } from './failover-steps/step-runner.ts'
 import { createPhaseTimer, switchOver } from './failover-steps/switch-over.ts'
-import { createProgressReporter } from './lib/progress.ts'
+import { createProgressReporter } from './lib/run.ts'
 
 const failoverActivities = proxyActivities<FailoverActivities>(CONTROL_OPTIONS)
 

@@ -8,14 +8,14 @@ import { checkLagLimit } from '../src/core/lag-limit.ts'
 import { workflowFailure, parseInput } from './lib/failure.ts'
 import { awaitApprovedPlan, createOperatorControl } from './failover-steps/operator-actions.ts'
 import { withLocks } from './lib/lock.ts'
-import { probeAndPlan } from './failover-steps/probe-sites.ts'
-import { CONTROL_OPTIONS } from './lib/activity-options.ts'
+import { probeAndPlan } from './failover-steps/probe-and-plan.ts'
+import { CONTROL_OPTIONS } from './lib/activities.ts'
 import { withAuditRecord } from './lib/audit.ts'
-import { rejoinAsStandby } from './failover-steps/rebuild-site.ts'
+import { rejoinAsStandby } from './failover-steps/rewind-or-clone.ts'
 import { createSaga, withRollback } from './lib/saga.ts'
 import { createStepRunner } from './failover-steps/step-runner.ts'
 import { createPhaseTimer, switchOver } from './failover-steps/switch-over.ts'
-import { createProgressReporter } from './lib/progress.ts'
+import { createProgressReporter } from './lib/run.ts'
 
 const failoverActivities = proxyActivities<FailoverActivities>(CONTROL_OPTIONS)
 

@@ -7,10 +7,10 @@ import type { RunCompletion } from '../src/contract/messages.ts'
 import type { ImportResult, ImportedBackup } from '../src/contract/results.ts'
 import { parseInput } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { withCleanupDeadline, ROLLBACK_OPTIONS, CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
+import { withCleanupDeadline, ROLLBACK_OPTIONS, CONTROL_OPTIONS, dataOptions } from './lib/activities.ts'
 import { withAuditRecord } from './lib/audit.ts'
 import { createSaga, withRollback } from './lib/saga.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/run.ts'
 
 const controlActivities = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 const cleanupActivities = proxyActivities<BackupActivities>(withCleanupDeadline(ROLLBACK_OPTIONS))

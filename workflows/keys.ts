@@ -10,10 +10,10 @@ import { ERRORS, type ErrorCode } from '../src/core/errors.ts'
 import { plural } from '../src/core/format.ts'
 import { workflowFailure, parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activities.ts'
 import { withAuditRecord } from './lib/audit.ts'
 import { type ArchivedPoint, retrievePoints } from './lib/retrieve.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/run.ts'
 
 const { listSources } = proxyActivities<RetentionActivities>(CONTROL_OPTIONS)
 const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)

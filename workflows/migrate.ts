@@ -10,9 +10,9 @@ import { formatInPlaceCommand } from '../src/core/shell.ts'
 import { runChild } from './lib/child.ts'
 import { workflowFailure, parseInput, unwrapFailure, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activities.ts'
 import { withAuditRecord } from './lib/audit.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/run.ts'
 
 const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 

@@ -5,8 +5,8 @@ import type { NotifyInput } from '../src/contract/inputs.ts'
 import type { NotificationMessage, BackupPing, DeliveryFailure, NotifyState } from '../src/contract/notify.ts'
 import type { WorkflowResult } from '../src/contract/results.ts'
 import { parseInput, unwrapFailure } from './lib/failure.ts'
-import { CONTROL_OPTIONS } from './lib/activity-options.ts'
-import { createProgressReporter, withFailureOutcome } from './lib/progress.ts'
+import { CONTROL_OPTIONS } from './lib/activities.ts'
+import { createProgressReporter, withFailureOutcome } from './lib/run.ts'
 
 const { detectIncidents } = proxyActivities<NotifyActivities>(CONTROL_OPTIONS)
 /** The timeouts keep a run under a minute. The next run retries undelivered messages. */

@@ -8,12 +8,12 @@ import type { RunCompletion } from '../src/contract/messages.ts'
 import type { RecoveryReport } from '../src/contract/results.ts'
 import { parseInput } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { withCleanupDeadline, CONTROL_OPTIONS, dataOptions, rollbackOptions } from './lib/activity-options.ts'
+import { withCleanupDeadline, CONTROL_OPTIONS, dataOptions, rollbackOptions } from './lib/activities.ts'
 import { type RepositorySelection, withReplicaFallback } from './lib/replica-fallback.ts'
 import { withAuditRecord } from './lib/audit.ts'
 import { createSaga, type Saga, withRollback } from './lib/saga.ts'
 import { requireReadable, withRetrieval } from './lib/retrieve.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/run.ts'
 
 const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 

@@ -5,9 +5,9 @@ import type { RebuildInput } from '../src/contract/inputs.ts'
 import type { WorkflowResult } from '../src/contract/results.ts'
 import { parseInput } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activities.ts'
 import { withAuditRecord } from './lib/audit.ts'
-import { createProgressReporter } from './lib/progress.ts'
+import { createProgressReporter } from './lib/run.ts'
 
 const { locateProjection } = proxyActivities<ApplicationActivities>(CONTROL_OPTIONS)
 

@@ -6,14 +6,14 @@ import type { FailoverPlan, StandbyReport } from '../src/contract/failover.ts'
 import type { RebuildStandbyInput } from '../src/contract/inputs.ts'
 import type { RunCompletion } from '../src/contract/messages.ts'
 import { workflowFailure, parseInput, rootFailure } from './lib/failure.ts'
-import { activitiesOnHost, CONTROL_OPTIONS } from './lib/activity-options.ts'
+import { activitiesOnHost, CONTROL_OPTIONS } from './lib/activities.ts'
 import { withLocks } from './lib/lock.ts'
-import { probeAndPlan } from './failover-steps/probe-sites.ts'
-import { NO_LOST_WRITES, rebuildSite, removeOldData } from './failover-steps/rebuild-site.ts'
+import { probeAndPlan } from './failover-steps/probe-and-plan.ts'
+import { NO_LOST_WRITES, rebuildSite, removeOldData } from './failover-steps/rewind-or-clone.ts'
 import { withAuditRecord } from './lib/audit.ts'
 import { createOperatorControl } from './failover-steps/operator-actions.ts'
 import { createStepRunner, createUnattendedStepRunner, type StepRunner } from './failover-steps/step-runner.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/run.ts'
 
 type SiteDataKind = Awaited<ReturnType<HostActivities['lookAtRetired']>>['had']
 const DATA_KIND_LABELS: Record<SiteDataKind, string> = {

@@ -8,9 +8,9 @@ import { NEW_INSTANCE_FINGERPRINT, type SetMember, type SetRecord } from '../src
 import { runChild } from './lib/child.ts'
 import { workflowFailure, parseInput, rootFailure, explainMissingWorker } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activities.ts'
 import { withAuditRecord } from './lib/audit.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/run.ts'
 
 /** Warns against a new backup of the set: it would become the newest set, although the restored systems may be incomplete. */
 const INCOMPLETE_SET_HINT =

@@ -12,7 +12,7 @@ import {
 import type { LockActivities } from '../activities/runtime/lock.ts'
 import { acquireSignal, lockAnswerSignal, lockQuery, type LockRequest, preemptSignal, releaseSignal } from '../src/contract/messages.ts'
 import { PRIORITY } from '../src/contract/constants.ts'
-import { CONTROL_OPTIONS } from './lib/activity-options.ts'
+import { CONTROL_OPTIONS } from './lib/activities.ts'
 
 /** Retried without limit, because a failed lock workflow would let a second run acquire a held lock. */
 const { isRunOpen } = proxyActivities<LockActivities>({ ...CONTROL_OPTIONS, retry: { initialInterval: '500ms', maximumInterval: '2s' } })

@@ -12,14 +12,14 @@ import { ERRORS, type ErrorCode } from '../src/core/errors.ts'
 import { runChild } from './lib/child.ts'
 import { addConfirmCommand, workflowFailure, parseInput, unwrapFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { withCleanupDeadline, CONTROL_OPTIONS, dataOptions, rollbackOptions } from './lib/activity-options.ts'
+import { withCleanupDeadline, CONTROL_OPTIONS, dataOptions, rollbackOptions } from './lib/activities.ts'
 import { type RepositorySelection, withReplicaFallback } from './lib/replica-fallback.ts'
 import { withAuditRecord, warnIfNotRecorded } from './lib/audit.ts'
 import { prepareStandbyForRestore } from './failover-steps/standby-during-restore.ts'
 import { createSaga, type Saga, withRollback } from './lib/saga.ts'
 import { runPostRestoreChecks, rebuildProjections, stopApplications } from './lib/applications.ts'
 import { requireReadable, withRetrieval } from './lib/retrieve.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/run.ts'
 
 const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 const { resolvePoint } = proxyActivities<VerifyActivities>(CONTROL_OPTIONS)

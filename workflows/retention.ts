@@ -8,9 +8,9 @@ import type { LogPrunePlan } from '../src/core/log-segments.ts'
 import { isRetentionDegraded } from '../src/core/retention.ts'
 import { workflowFailure, parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activities.ts'
 import { writeAuditRecord } from './lib/audit.ts'
-import { createProgressReporter, withFailureOutcome, type ProgressReporter } from './lib/progress.ts'
+import { createProgressReporter, withFailureOutcome, type ProgressReporter } from './lib/run.ts'
 
 const { listSources, planRetention } = proxyActivities<RetentionActivities>(CONTROL_OPTIONS)
 const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)

@@ -9,11 +9,11 @@ import type { VerifyRestoreInput } from '../src/contract/inputs.ts'
 import type { RunCompletion } from '../src/contract/messages.ts'
 import { workflowFailure, parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activities.ts'
 import { withAuditRecord, warnIfNotRecorded } from './lib/audit.ts'
 import { type RepositorySelection, type PointLocation, withReplicaFallback } from './lib/replica-fallback.ts'
 import { type ArchivedPoint, requireReadable, withRetrieval } from './lib/retrieve.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/run.ts'
 
 const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 const { resolvePoint } = proxyActivities<VerifyActivities>(CONTROL_OPTIONS)

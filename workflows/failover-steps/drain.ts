@@ -1,9 +1,9 @@
 /** Transfers the last WAL of the fenced primary to the standby and the archive, and reports any data loss. */
 import { isCancellation } from '@temporalio/workflow'
 import type { DrainSummary, FailoverReport, FenceSummary, FailoverPlan, PromoteSummary } from '../../src/contract/failover.ts'
-import { activitiesOnHost } from '../lib/activity-options.ts'
+import { activitiesOnHost } from '../lib/activities.ts'
 import type { StepRunner } from './step-runner.ts'
-import type { ProgressReporter } from '../lib/progress.ts'
+import type { ProgressReporter } from '../lib/run.ts'
 
 /** How long to wait for the standby to replay the streamed WAL. It only takes longer if replay is behind. */
 const STREAMED_REPLAY_TIMEOUT_MS = { planned: 60_000, unplanned: 5_000 }

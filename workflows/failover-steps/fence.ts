@@ -5,9 +5,9 @@ import type { FailoverActivities } from '../../activities/failover/dns-and-probe
 import type { FenceSummary, FailoverPlan } from '../../src/contract/failover.ts'
 import type { Attestation } from '../../src/contract/messages.ts'
 import { workflowFailure, rootFailure } from '../lib/failure.ts'
-import { activitiesOnHost, CONTROL_OPTIONS } from '../lib/activity-options.ts'
+import { activitiesOnHost, CONTROL_OPTIONS } from '../lib/activities.ts'
 import type { OperatorControl } from './operator-actions.ts'
-import type { ProgressReporter } from '../lib/progress.ts'
+import type { ProgressReporter } from '../lib/run.ts'
 
 const failoverActivities = proxyActivities<FailoverActivities>(CONTROL_OPTIONS)
 const STEP_NAME = 'fenceOldPrimary'

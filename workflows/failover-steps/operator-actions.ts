@@ -7,7 +7,7 @@ import type { Attestation, UpdateResponse } from '../../src/contract/messages.ts
 import * as messages from '../../src/contract/messages.ts'
 import type { ErrorCode } from '../../src/core/errors.ts'
 import { workflowFailure } from '../lib/failure.ts'
-import type { ProgressReporter } from '../lib/progress.ts'
+import type { ProgressReporter } from '../lib/run.ts'
 
 /** The points at which a workflow waits for operators. */
 export interface OperatorControl {

@@ -7,10 +7,10 @@ import type { FailoverActivities } from '../../activities/failover/dns-and-probe
 import type { SiteFacts, StandbyReport } from '../../src/contract/failover.ts'
 import { runChild } from '../lib/child.ts'
 import { workflowFailure, rootFailure } from '../lib/failure.ts'
-import { activitiesOnHost, CONTROL_OPTIONS } from '../lib/activity-options.ts'
-import { probeAllSites, probeAndPlan } from './probe-sites.ts'
+import { activitiesOnHost, CONTROL_OPTIONS } from '../lib/activities.ts'
+import { probeAllSites, probeAndPlan } from './probe-and-plan.ts'
 import type { Saga } from '../lib/saga.ts'
-import type { ProgressReporter } from '../lib/progress.ts'
+import type { ProgressReporter } from '../lib/run.ts'
 
 const { describeGroup } = proxyActivities<FailoverActivities>(CONTROL_OPTIONS)
 

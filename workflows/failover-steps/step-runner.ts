@@ -2,7 +2,7 @@
 import { isCancellation } from '@temporalio/workflow'
 import { rootFailure } from '../lib/failure.ts'
 import type { OperatorControl } from './operator-actions.ts'
-import type { ProgressReporter } from '../lib/progress.ts'
+import type { ProgressReporter } from '../lib/run.ts'
 
 export interface FailoverStep<T> {
   name: string

@@ -15,7 +15,7 @@ import {
 import { archiveInheritedWal, archiveRemainingWal, awaitStreamedWal, type DrainContext, drainWal, describeDataLoss } from './drain.ts'
 import { type FenceContext, fenceOldPrimarySite, rollBackFence } from './fence.ts'
 import { rootFailure } from '../lib/failure.ts'
-import { activitiesOnHost, CONTROL_OPTIONS } from '../lib/activity-options.ts'
+import { activitiesOnHost, CONTROL_OPTIONS } from '../lib/activities.ts'
 import type { Saga } from '../lib/saga.ts'
 
 const failoverActivities = proxyActivities<FailoverActivities>(CONTROL_OPTIONS)

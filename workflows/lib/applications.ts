@@ -2,9 +2,9 @@
 import { isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { ApplicationActivities, DependentLocation, SourceDependents } from '../../activities/restore/applications.ts'
 import { rootFailure } from './failure.ts'
-import { dataOptions, rollbackOptions } from './activity-options.ts'
+import { dataOptions, rollbackOptions } from './activities.ts'
 import type { Saga } from './saga.ts'
-import type { ProgressReporter } from './progress.ts'
+import type { ProgressReporter } from './run.ts'
 
 /** Stops the applications in order, and registers their restart with the saga. Call the returned `start` after a successful restore. */
 export async function stopApplications(

@@ -6,8 +6,8 @@ import type { RunCompletion } from '../../src/contract/messages.ts'
 import type { RunOutcome } from '../../src/contract/search-attributes.ts'
 import type { VerificationResult } from '../../src/contract/results.ts'
 import { getFailureOutcome, rootFailure, explainMissingWorker } from './failure.ts'
-import { CONTROL_OPTIONS } from './activity-options.ts'
-import type { ProgressReporter } from './progress.ts'
+import { CONTROL_OPTIONS } from './activities.ts'
+import type { ProgressReporter } from './run.ts'
 
 /** Limited to two minutes, so that an unreachable store cannot keep a failover open. The run then reports the missing record. */
 const auditActivities = proxyActivities<AuditActivities>({ ...CONTROL_OPTIONS, scheduleToCloseTimeout: '2m' })

@@ -3,7 +3,7 @@ import { isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { PitrActivities } from '../../activities/restore/point-in-time.ts'
 import type { DiscardInput } from '../../src/contract/inputs.ts'
 import { workflowFailure, unwrapFailure } from './failure.ts'
-import { CONTROL_OPTIONS, DATA_OPTIONS, hostOptions } from './activity-options.ts'
+import { CONTROL_OPTIONS, DATA_OPTIONS, hostOptions } from './activities.ts'
 
 const { listInstanceHosts } = proxyActivities<PitrActivities>(CONTROL_OPTIONS)
 

@@ -12,8 +12,8 @@ import type { LockActivities } from '../../activities/runtime/lock.ts'
 import { type LockAnswer, lockAnswerSignal, preemptSignal, releaseSignal } from '../../src/contract/messages.ts'
 import { PRIORITY, type OperationKind } from '../../src/contract/constants.ts'
 import { workflowFailure } from './failure.ts'
-import { CONTROL_OPTIONS } from './activity-options.ts'
-import type { ProgressReporter } from './progress.ts'
+import { CONTROL_OPTIONS } from './activities.ts'
+import type { ProgressReporter } from './run.ts'
 
 const { acquireLock } = proxyActivities<LockActivities>(CONTROL_OPTIONS)
 

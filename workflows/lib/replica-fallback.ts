@@ -3,7 +3,7 @@ import { isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { VerifyActivities } from '../../activities/verify/verify.ts'
 import { FALLBACK_ERROR_CODES } from '../../src/core/replicas.ts'
 import { workflowFailure, unwrapFailure } from './failure.ts'
-import { CONTROL_OPTIONS } from './activity-options.ts'
+import { CONTROL_OPTIONS } from './activities.ts'
 
 const { findNextReplica } = proxyActivities<VerifyActivities>(CONTROL_OPTIONS)
 

@@ -3,8 +3,8 @@ import { isCancellation, proxyActivities, sleep } from '@temporalio/workflow'
 import type { VerifyActivities } from '../../activities/verify/verify.ts'
 import type { RetrievalStatus } from '../../activities/restore/retrieve.ts'
 import { workflowFailure, rootFailure } from './failure.ts'
-import { DATA_OPTIONS } from './activity-options.ts'
-import type { ProgressReporter } from './progress.ts'
+import { DATA_OPTIONS } from './activities.ts'
+import type { ProgressReporter } from './run.ts'
 
 const { retrievePoint } = proxyActivities<VerifyActivities>(DATA_OPTIONS)
 

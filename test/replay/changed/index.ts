@@ -2,7 +2,7 @@
 import { proxyActivities } from '@temporalio/workflow'
 import type { BackupActivities } from '../../../activities/backup/backup.ts'
 import { parseInput } from '../../../workflows/lib/failure.ts'
-import { CONTROL_OPTIONS } from '../../../workflows/lib/activity-options.ts'
+import { CONTROL_OPTIONS } from '../../../workflows/lib/activities.ts'
 
 const { preflight } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 

@@ -3,9 +3,9 @@
  */
 import type { FailoverPlan, LostWrites, StandbyReport } from '../../src/contract/failover.ts'
 import { workflowFailure, rootFailure } from '../lib/failure.ts'
-import { activitiesOnHost } from '../lib/activity-options.ts'
+import { activitiesOnHost } from '../lib/activities.ts'
 import type { StepRunner } from './step-runner.ts'
-import type { ProgressReporter } from '../lib/progress.ts'
+import type { ProgressReporter } from '../lib/run.ts'
 
 /** Uses a 12-hour timeout, because these activities may copy a whole data directory. */
 const longActivitiesOnHost = (host: string) => activitiesOnHost(host, { close: '12h' })

@@ -8,11 +8,11 @@ import type { ReplicationSummary, ReplicationReport } from '../src/contract/resu
 import { runChild } from './lib/child.ts'
 import { parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activities.ts'
 import { listPruned } from './retention.ts'
 import { withAuditRecord, warnIfNotRecorded } from './lib/audit.ts'
 import { type ArchivedPoint, retrievePoints } from './lib/retrieve.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/progress.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/run.ts'
 
 type ReplicationInput = ReturnType<typeof parseInput<'replicate'>>
 type ReplicaTargetInfo = Awaited<ReturnType<ReplicationActivities['listReplicaTargets']>>['targets'][number]

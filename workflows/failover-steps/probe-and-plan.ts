@@ -4,7 +4,7 @@ import type { HostActivities } from '../../activities/failover/host-steps.ts'
 import type { FailoverActivities } from '../../activities/failover/dns-and-probes.ts'
 import type { FailoverMode, FailoverPlan, SiteFacts } from '../../src/contract/failover.ts'
 import { rootFailure } from '../lib/failure.ts'
-import { CONTROL_OPTIONS, hostOptions } from '../lib/activity-options.ts'
+import { CONTROL_OPTIONS, hostOptions } from '../lib/activities.ts'
 
 const failoverActivities = proxyActivities<FailoverActivities>(CONTROL_OPTIONS)
 const PROBE_TIMEOUTS = { start: '6s', close: '30s' }

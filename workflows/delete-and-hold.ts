@@ -7,9 +7,9 @@ import type { RunCompletion } from '../src/contract/messages.ts'
 import type { RetentionReport, WorkflowResult } from '../src/contract/results.ts'
 import { workflowFailure, parseInput } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/activity-options.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/activities.ts'
 import { withAuditRecord } from './lib/audit.ts'
-import { createProgressReporter, withFailureOutcome } from './lib/progress.ts'
+import { createProgressReporter, withFailureOutcome } from './lib/run.ts'
 
 const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 const controlActivities = proxyActivities<RetentionActivities>(CONTROL_OPTIONS)
