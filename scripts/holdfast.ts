@@ -1,6 +1,6 @@
 #!/usr/bin/env -S node --max-semi-space-size=2
 /** The `holdfast` executable of a Git checkout. Before `init`, it installs the programs that every backup needs. */
-import { findCommandName } from '../src/cli/argv.ts'
+import { findCommandWords } from '../src/cli/argv.ts'
 
 const REQUIRED_PROGRAMS = ['age', 'age-keygen', 'zstd', 'setpriv', 'temporal']
 
@@ -21,5 +21,5 @@ async function installRequiredPrograms(): Promise<boolean> {
 
 const args = process.argv.slice(2)
 const isHelp = args.some((word) => ['-h', '--help'].includes(word))
-if (findCommandName(args) !== 'init' || isHelp || (await installRequiredPrograms())) await import('../workers/holdfast.ts')
+if (findCommandWords(args)[0] !== 'init' || isHelp || (await installRequiredPrograms())) await import('../workers/holdfast.ts')
 else process.exitCode = 1

@@ -1,11 +1,10 @@
 #!/usr/bin/env -S node --max-semi-space-size=2
 /** The `holdfast` executable: connects the command line to workers and services, and sets the exit code. */
 import type { CliWiring } from '../src/cli/context.ts'
-import { findCommandName, getExitCodeOffset, WAL_COMMANDS } from '../src/cli/argv.ts'
+import { findCommandWords, getExitCodeOffset } from '../src/cli/argv.ts'
 
 const args = process.argv.slice(2)
-const command = findCommandName(args) ?? ''
-const errorExitCode = getExitCodeOffset(command)
+const errorExitCode = getExitCodeOffset(args)
 if (errorExitCode > 0) {
   // Node exits with 1 on an uncaught error, such as a broken installation. For this command, 1 is a regular result.
   process.on('uncaughtException', (error) => {
@@ -27,7 +26,8 @@ const wiring: CliWiring = {
   serve: async (options) => (await import('./serve.ts')).serve(options),
   dev: async (options) => (await import('./dev.ts')).dev(options),
 }
-const program = WAL_COMMANDS.includes(command)
-  ? (await import('../src/cli/wal-program.ts')).createWalProgram(wiring)
-  : (await import('../src/cli/program.ts')).createProgram(wiring)
-process.exitCode = await program.run(args)
+// A database runs the WAL commands once per segment and waits for them, so they start without loading the other commands.
+const { createProgram } = await (findCommandWords(args)[0] === 'wal'
+  ? import('../src/cli/commands/wal.ts')
+  : import('../src/cli/program.ts'))
+process.exitCode = await createProgram(wiring).run(args)

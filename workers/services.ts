@@ -152,7 +152,7 @@ export function createBandwidthSchedule({ limit, at, timezone }: BandwidthConfig
 }
 
 /**
- * Opens a `holdfast wal-push` archive in its own repository, or else in the first readable replica. With `together`, segments that one
+ * Opens a `holdfast wal push` archive in its own repository, or else in the first readable replica. With `together`, segments that one
  * repository lacks are read from the others. If none is readable, returns the own repository, so that reads report its error.
  *
  * @throws NOT_FOUND if the archive is not configured.

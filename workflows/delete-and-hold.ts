@@ -31,7 +31,7 @@ export async function deleteRecoveryPoint(given: DeleteInput): Promise<Retention
       if (confirm !== recoveryPoint)
         throw workflowFailure('CONFIRM_MISMATCH', `Cannot delete "${recoveryPoint}": it was confirmed as "${confirm}"`, {
           object: recoveryPoint,
-          next: `holdfast delete ${source} ${recoveryPoint} --confirm ${recoveryPoint}${repository === undefined ? '' : ` --repository ${repository}`}`,
+          next: `holdfast point delete ${source} ${recoveryPoint} --confirm ${recoveryPoint}${repository === undefined ? '' : ` --repository ${repository}`}`,
           details: { fingerprint: recoveryPoint },
         })
       return withLocks([`points/${source}`], { work: 'retention', wait: false, what: `delete ${recoveryPoint}` }, async () => {

@@ -80,7 +80,7 @@ export function requireReadyPlan(plan: FailoverPlan, { mode, acceptLoss }: Pick<
   if (blocking.length > 0)
     throw workflowFailure('NOT_READY', `Cannot fail over ${plan.group}: ${blocking.map((f) => `${f.name}: ${f.detail}`).join('; ')}`, {
       object: plan.group,
-      next: `repair what the message names, then check again: holdfast readiness ${plan.group}`,
+      next: `repair what the message names, then check again: holdfast standby check ${plan.group}`,
     })
   if (mode === 'planned' || acceptLoss) return
   const why = checkLagLimit(plan)

@@ -54,7 +54,7 @@ async function recoverMembers(input: ReturnType<typeof parseInput<'recoverSite'>
       [`Restoring ${record.id} replaces ${targetList}, which needs a confirmation`, ...unread].join('; '),
       {
         object: digest,
-        next: `if these are the systems to restore: holdfast recover-site ${set} ${record.id} --confirm ${digest}`,
+        next: `if these are the systems to restore: holdfast set restore ${set} ${record.id} --confirm ${digest}`,
         details: { fingerprint: digest, targets },
       },
     )

@@ -73,7 +73,7 @@ async function replicateToAll({ source, to, retrieve }: ReplicationInput, view: 
     const left = await replicateWithLock(target, true)
     if (left.length > 0)
       report.warnings.push(
-        `${target.to}: ${left.length} recovery points are in an archive storage class. To retrieve and copy them: holdfast copy ${source} --retrieve`,
+        `${target.to}: ${left.length} recovery points are in an archive storage class. To retrieve and copy them: holdfast point replicate ${source} --retrieve`,
       )
   }
   return report
@@ -128,7 +128,7 @@ async function replicateToTarget(job: ReplicationJob, view: ProgressReporter, re
   const { problems } = await dataActivities.replicateAnnotations.executeWithOptions({ summary: to }, [route])
   for (const problem of problems) warn(problem)
   for (const id of [...copied, ...unverified]) if (await verifyReplica(job, id, warn)) made.verified += 1
-  if (left > 0) warn(`${left} more follow in the next run. To copy them now: holdfast copy ${source} --to ${to}`)
+  if (left > 0) warn(`${left} more follow in the next run. To copy them now: holdfast point replicate ${source} --to ${to}`)
   await pruneReplica(job, made, warn)
   await dataActivities.removeIncompleteReplicas.executeWithOptions({ summary: to }, [route])
   view.step(to, 'done', `${made.copied.length} copied, ${made.verified} checked there`)

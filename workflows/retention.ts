@@ -147,7 +147,7 @@ export interface PruneContext {
 }
 
 /**
- * Prunes each `holdfast wal-push` archive. Planning is a separate activity, so the recorded numbers are unaffected by retries of the
+ * Prunes each `holdfast wal push` archive. Planning is a separate activity, so the recorded numbers are unaffected by retries of the
  * deletion.
  */
 async function pruneWalArchives(

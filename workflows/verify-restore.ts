@@ -50,7 +50,7 @@ function verificationError(source: string, verification: VerificationResult) {
     object: id,
     details: { verification },
     ...(kept && {
-      next: `look at the restored instance, which still runs at ${doubleQuote(kept)}; then: holdfast discard ${source} ${instance}`,
+      next: `look at the restored instance, which still runs at ${doubleQuote(kept)}; then: holdfast instance discard ${source} ${instance}`,
     }),
   })
 }

@@ -138,7 +138,7 @@ export function createSetActivities(services: Services) {
       if (failures.length > 0) throw failures[0]
       throw errors.notFound(
         recoverySet === undefined ? `${set} has no complete recovery set` : `${set} has no recovery set ${recoverySet}`,
-        { object: recoverySet ?? set, next: `holdfast sets ${set}` },
+        { object: recoverySet ?? set, next: `holdfast set list ${set}` },
       )
     },
   }

@@ -120,11 +120,11 @@ async function noFenceCommandError({ site }: { site: Site }): Promise<HoldfastEr
   if (!(await isListening(site)))
     return errors.fenceUnproven(reason, {
       object: site.name,
-      next: 'make sure that the host accepts no writes, then confirm it with a second person: holdfast attest-fenced <run> --second <name> --reason <text>',
+      next: 'make sure that the host accepts no writes, then confirm it with a second person: holdfast run attest-fenced <run> --second <name> --reason <text>',
     })
   return errors.fenceUnproven(`${site.name} is alive: its server answers at ${site.address}:${site.port}; only ${reason}`, {
     object: site.name,
-    next: `start a worker there: holdfast worker --roles host:${site.host}; then holdfast retry-step <run> <step> --reason <text>. Or abort: nothing has changed yet`,
+    next: `start a worker there: holdfast worker --roles host:${site.host}; then holdfast run retry-step <run> <step> --reason <text>. Or abort: nothing has changed yet`,
   })
 }
 
@@ -169,6 +169,6 @@ export async function requireSiteDown(old: Site, standby: Site): Promise<void> {
   if (signs.length === 0) return
   throw errors.fenceUnproven(`Cannot promote ${standby.name}: ${old.name} still runs: ${signs.join('; ')}`, {
     object: old.name,
-    next: `stop ${old.name} or power off its host, then run: holdfast retry-step <run> <step> --reason <text>`,
+    next: `stop ${old.name} or power off its host, then run: holdfast run retry-step <run> <step> --reason <text>`,
   })
 }

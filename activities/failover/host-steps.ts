@@ -124,7 +124,7 @@ function createInspectAndDrainActivities(config: Services['config'], resolve: Si
             `site ${site.name} has replayed the log up to ${replayedLsn}, but the old primary wrote past ${mustPass}`,
             {
               object: site.name,
-              next: 'check restore_command and the log of the standby, then run: holdfast retry-step <run> <step> --reason <text>. Or lose the missing writes: holdfast skip-step <run> <step> --reason <text>',
+              next: 'check restore_command and the log of the standby, then run: holdfast run retry-step <run> <step> --reason <text>. Or lose the missing writes: holdfast run skip-step <run> <step> --reason <text>',
             },
           )
         return { replayedLsn, reached }

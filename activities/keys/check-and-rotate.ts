@@ -77,7 +77,7 @@ function addReplicaHint(source: string, repository: string, error: unknown): unk
   if (!(error instanceof HoldfastError) || error.code !== 'KEY_WRONG') return error
   return errors.keyWrong(`${error.message} in ${repository}`, {
     ...(error.object !== undefined && { object: error.object }),
-    next: `put the earlier identity into encryption.identityFile, then run: holdfast rotate-keys ${source} && holdfast copy ${source} --to ${repository}`,
+    next: `put the earlier identity into encryption.identityFile, then run: holdfast keys rotate ${source} && holdfast point replicate ${source} --to ${repository}`,
     cause: error,
   })
 }
@@ -280,7 +280,7 @@ const POINT_ERROR_CODES: readonly string[] = ['KEY_WRONG', 'INTEGRITY', 'SIGNATU
 function toRotationProblem({ source, repository }: RotationLocation, id: string, error: unknown): RotationProblem {
   if (!(error instanceof HoldfastError) || !POINT_ERROR_CODES.includes(error.code)) throw error
   const { code, message } = error
-  const retrieveHint = `it is in an archive storage class. To retrieve it: holdfast rotate-keys ${source} --retrieve`
+  const retrieveHint = `it is in an archive storage class. To retrieve it: holdfast keys rotate ${source} --retrieve`
   return { id, ...(repository !== undefined && { repository }), code, message: code === 'POINT_ARCHIVED' ? retrieveHint : message }
 }
 

@@ -128,7 +128,7 @@ interface WalRoute {
   to: string
 }
 
-/** The result of replicating one `holdfast wal-push` archive. */
+/** The result of replicating one `holdfast wal push` archive. */
 export interface WalArchiveReplicationReport {
   archive: string
   segments: number

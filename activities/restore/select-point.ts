@@ -102,6 +102,6 @@ export function choosePoint(points: PointSummary[], source: string, wanted: stri
   if (chosen) return { id: chosen.id, warnings: listPointWarnings(chosen, points) }
   throw errors.notFound(
     sorted.length === 0 ? `${source} has no recovery point` : `${source} has no recovery point "${wanted}"; its newest is ${sorted[0]?.id}`,
-    { object: wanted, next: sorted.length === 0 ? `holdfast backup ${source}` : `holdfast list ${source}` },
+    { object: wanted, next: sorted.length === 0 ? `holdfast backup ${source}` : `holdfast point list ${source}` },
   )
 }

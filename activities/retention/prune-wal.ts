@@ -1,4 +1,4 @@
-/** Prunes the WAL that no recovery point, recovery window or replica needs, in pgBackRest archives and in `holdfast wal-push` archives. */
+/** Prunes the WAL that no recovery point, recovery window or replica needs, in pgBackRest archives and in `holdfast wal push` archives. */
 import { mapConcurrently } from '../../src/process/concurrency.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import {
@@ -133,7 +133,7 @@ export interface WalPruneRequest extends WalArchiveLocation {
   keep: string
 }
 
-/** Creates the activities that prune a `holdfast wal-push` archive. */
+/** Creates the activities that prune a `holdfast wal push` archive. */
 export function createWalPruneActivities(services: Services) {
   return {
     /**
@@ -307,7 +307,7 @@ export async function readFormerSourcePoints(
   }
 }
 
-/** Identifies a `holdfast wal-push` archive of a source. */
+/** Identifies a `holdfast wal push` archive of a source. */
 export interface WalArchiveLocation {
   source: string
   archive: string

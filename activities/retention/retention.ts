@@ -50,7 +50,7 @@ export function createRetentionActivities(services: Services) {
     async checkDeletable({ source, id, repository }: { source: string; id: string; repository?: string }): Promise<{ label?: string }> {
       const points = await (await openCatalog(source, repository)).listPoints(source)
       const point = points.find((one) => one.id === id)
-      if (!point) throw errors.notFound(`${source} has no recovery point "${id}"`, { object: id, next: `holdfast list ${source}` })
+      if (!point) throw errors.notFound(`${source} has no recovery point "${id}"`, { object: id, next: `holdfast point list ${source}` })
       const children = points.filter((one) => one.parents.includes(id)).map((one) => one.id)
       if (children.length > 0)
         throw errors.pointProtected(`Cannot delete ${id}: ${children.join(', ')} need${children.length === 1 ? 's' : ''} it`, {
@@ -61,7 +61,7 @@ export function createRetentionActivities(services: Services) {
       if (point.held)
         throw errors.pointProtected(`Cannot delete ${id}: it is on hold`, {
           object: id,
-          next: `holdfast hold ${source} ${id} --release --reason "…"`,
+          next: `holdfast point hold ${source} ${id} --release --reason "…"`,
         })
       const good = points.filter((one) => one.verified)
       if (point.verified && good.length === 1)

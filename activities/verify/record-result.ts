@@ -34,7 +34,7 @@ export async function markPointIfDamaged(
   if (!isDamaged && !(kind === 'plain' && error.details['isDataAtFault'] === true)) return error
   const { source, id } = manifest
   const { code, object, details } = error
-  const list = `holdfast list ${source}`
+  const list = `holdfast point list ${source}`
   // Point-in-time recovery selects its base backup by time, even if that backup is marked as failed.
   const retry =
     kind === 'point-in-time'

@@ -151,14 +151,14 @@ tests:
           - exp_labels: { severity: critical, group: shop }
             exp_annotations:
               summary: "The standby of shop lacks 32MiB, more than a failover accepts"
-              action: holdfast readiness shop
+              action: holdfast standby check shop
       - eval_time: 2h
         alertname: ReplicationLate
         exp_alerts:
           - exp_labels: { severity: critical, group: shop }
             exp_annotations:
               summary: "The standby of shop is further behind than a failover accepts"
-              action: holdfast readiness shop
+              action: holdfast standby check shop
       - eval_time: 2h
         alertname: CertificateEndsSoon
         exp_alerts:
@@ -185,7 +185,7 @@ tests:
         alertname: BackupSizeAnomaly
         exp_alerts:
           - exp_labels: { severity: warning, source: orders }
-            exp_annotations: { summary: "The size of orders has changed by 60% in a day", action: holdfast stats orders }
+            exp_annotations: { summary: "The size of orders has changed by 60% in a day", action: holdfast point stats orders }
       - eval_time: 2h
         alertname: SourceFailing
         exp_alerts:
@@ -195,7 +195,7 @@ tests:
         alertname: FailoverNotReady
         exp_alerts:
           - exp_labels: { severity: warning, group: shop }
-            exp_annotations: { summary: "The failover group shop could not be switched now", action: holdfast readiness shop }
+            exp_annotations: { summary: "The failover group shop could not be switched now", action: holdfast standby check shop }
       - eval_time: 2h
         alertname: RunWaitsForPerson
         exp_alerts:

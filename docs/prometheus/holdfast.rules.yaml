@@ -46,7 +46,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The size of {{ $labels.source }} has changed by {{ $value | humanizePercentage }} in a day"
-          action: "holdfast stats {{ $labels.source }}"
+          action: "holdfast point stats {{ $labels.source }}"
       - alert: SourceFailing
         expr: holdfast_source_health == 0
         for: 10m
@@ -99,21 +99,21 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The failover group {{ $labels.group }} could not be switched now"
-          action: "holdfast readiness {{ $labels.group }}"
+          action: "holdfast standby check {{ $labels.group }}"
       - alert: ReplicationLag
         expr: holdfast_replication_lag_bytes > holdfast_replication_lag_limit_bytes
         for: 10m
         labels: { severity: critical }
         annotations:
           summary: "The standby of {{ $labels.group }} lacks {{ $value | humanize1024 }}B, more than a failover accepts"
-          action: "holdfast readiness {{ $labels.group }}"
+          action: "holdfast standby check {{ $labels.group }}"
       - alert: ReplicationLate
         expr: holdfast_replication_lag_bytes > 0 and holdfast_replication_lag_seconds > holdfast_replication_lag_limit_seconds
         for: 10m
         labels: { severity: critical }
         annotations:
           summary: "The standby of {{ $labels.group }} is further behind than a failover accepts"
-          action: "holdfast readiness {{ $labels.group }}"
+          action: "holdfast standby check {{ $labels.group }}"
       - alert: CertificateEndsSoon
         expr: holdfast_certificate_end_timestamp_seconds - time() < 14 * 24 * 3600
         labels: { severity: warning }

@@ -138,7 +138,7 @@ applications:
   mind-api: { type: kubernetes, workload: deployment/mind-api, namespace: mind-production }
 
 projections:
-  replay: # to run it: holdfast rebuild replay
+  replay: # to run it: holdfast projection rebuild replay
     rebuild: http://mind-api:8000/v1/admin/events/replay
     body: { from_sequence: 0, projections: [causal_graph, memories, patterns] }
     token: ${file:/run/secrets/mind-admin-token}

@@ -1,7 +1,7 @@
 # Neumann: a Raft cluster of three nodes that archives its log.
 # A snapshot every 10,000 entries, kept for a week; a full backup every day, kept for 30 days; one a week in another place, kept for a
 # year. The log is kept for recovery to any moment. This follows docs/plans/neumann.md.
-# The nodes archive their log with: archive_command = "holdfast --config /etc/holdfast.yaml wal-push neumann-1 %p"
+# The nodes archive their log with: archive_command = "holdfast --config /etc/holdfast.yaml wal push neumann-1 %p"
 
 repositories: # create each one once, which adds its id: holdfast repository init <name>
   near: { type: s3, bucket: backups, prefix: neumann/, region: us-east-1 }

@@ -6,6 +6,7 @@ import type { Catalog } from '../repository/catalog/catalog.ts'
 import { loadConfig } from '../config/load.ts'
 import type { Config } from '../config/schema.ts'
 import { errors } from '../core/errors.ts'
+import { quoteShellArg } from '../core/shell.ts'
 import type { Source } from '../drivers/source.ts'
 import type { Store } from '../repository/stores/store.ts'
 import type { CommandOutput } from './output.ts'
@@ -20,13 +21,11 @@ export interface OpenedServices {
   close(): Promise<void>
 }
 
-export type OpenServices = (config: Config) => OpenedServices | Promise<OpenedServices>
-
 /** Options of `holdfast worker`. */
 export interface WorkerCommandOptions {
   configFile: string
   roles: string
-  onReady(place: { address: string; roles: string }): void
+  onReady(info: { address: string; roles: string }): void
 }
 
 /** Options of `holdfast dev`. */
@@ -35,7 +34,7 @@ export interface DevOptions {
   /** The file for Temporal's state. If absent, the state is kept in memory. */
   dbFile?: string
   uiPort?: number
-  onReady(place: { address: string; uiUrl: string; pageUrl: string; canAct: boolean; roles: string }): void
+  onReady(info: { address: string; uiUrl: string; pageUrl: string; canAct: boolean; roles: string }): void
 }
 
 /** Implementations that workers/holdfast.ts injects into the CLI. */
@@ -44,21 +43,39 @@ export interface CliWiring {
   serve(options: WorkerCommandOptions): Promise<void>
   /** Runs a Temporal server and a worker with all roles until the process is stopped. */
   dev(options: DevOptions): Promise<void>
-  openServices: OpenServices
-}
-
-export interface GlobalOptions {
-  config: string
-  json: boolean
+  openServices(config: Config): OpenedServices | Promise<OpenedServices>
 }
 
 /** The first argument of every command handler. */
 export interface CommandContext {
   wiring: CliWiring
-  options: GlobalOptions
+  options: { config: string; json: boolean }
   output: CommandOutput
   /** Set if the run ended as degraded. The command then exits with `EXIT.degraded`. */
-  lacking?: boolean
+  isDegraded?: boolean
+}
+
+/** Thrown if the user stops following a run. The run continues. */
+export class Detached extends Error {
+  readonly workflowId: string
+
+  constructor(workflowId: string) {
+    super(`${workflowId} continues`)
+    this.workflowId = workflowId
+  }
+
+  /** Returns the output that tells the user how to watch or stop the run. */
+  answer(): { value: object; lines: string[] } {
+    const { workflowId } = this
+    const follow = `holdfast run follow ${quoteShellArg(workflowId)}`
+    const stop = /^(failover|failback|rebuild-standby)\//.test(workflowId)
+      ? `holdfast run abort ${workflowId} --reason <text>`
+      : `holdfast run cancel ${workflowId}`
+    return {
+      value: { workflowId, detached: true, follow, stop },
+      lines: [`${workflowId} continues in the background`, `to watch it: ${follow}`, `to stop it:  ${stop}`],
+    }
+  }
 }
 
 /**
@@ -90,6 +107,18 @@ export async function withServices<T>(
   }
 }
 
+/** Runs `use` with a signal that Ctrl-C aborts. */
+export async function withInterruptSignal<T>(use: (signal: AbortSignal) => Promise<T>): Promise<T> {
+  const controller = new AbortController()
+  const abort = () => controller.abort(new Error('stopped by Ctrl-C'))
+  process.on('SIGINT', abort)
+  try {
+    return await use(controller.signal)
+  } finally {
+    process.off('SIGINT', abort)
+  }
+}
+
 /** Parses a repeatable option. Commander's variadic options are not used because they would consume the positional arguments. */
 export const collectRepeated = (value: string, previous: string[] = []): string[] => [...previous, value]
 
@@ -113,14 +142,19 @@ export function parsePort(text: string, { next, least = 1 }: { next: string; lea
 }
 
 /** The `--detach` option, for commands that start a long run. */
-export const DETACH_OPTION = ['--detach', 'print the id of the run, and do not wait for it', false] as const
+export const DETACH_OPTION = ['--detach', 'print the ID of the run without waiting for it', false] as const
 
 /** The `--retrieve` option. Retrieval from an archive storage class costs money, so the user must request it. */
-export const RETRIEVE_OPTION = ['--retrieve', 'first retrieve data from an archive storage class, which takes hours', false] as const
+export const RETRIEVE_OPTION = ['--retrieve', 'retrieve data from an archive storage class first, which takes hours', false] as const
 
-/** Creates the `--by` option, which names the actor recorded with a run or update. Defaults to the logged-in user. */
-export function byOption(description = 'say who does this; it is recorded'): Option {
-  return new Option('--by <name>', description).default(getCurrentUser(), 'the user logged in')
+/** The `--reason` option, for actions that the audit log records. */
+export const REASON_OPTION = ['--reason <text>', 'reason, for the audit log'] as const
+
+/** Creates the `--by` option, which defaults to the logged-in user. Its value is named `requestedBy`, as in the workflow inputs. */
+export function byOption(description = 'your name, for the audit log'): Option {
+  const option = new Option('--by <name>', description).default(getCurrentUser(), 'the current user')
+  option.attributeName = () => 'requestedBy'
+  return option
 }
 
 function getCurrentUser(): string {

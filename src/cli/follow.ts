@@ -5,107 +5,121 @@ import { type RunCompletion, type RunView, type StepView, viewQuery } from '../c
 import type { WorkflowResult } from '../contract/results.ts'
 import { messageOf } from '../core/errors.ts'
 import { isRetentionDegraded } from '../core/retention.ts'
-import { quoteShellArg } from '../core/shell.ts'
-import { readActivityProgress, formatProgress } from '../temporal/runs/describe.ts'
-import { validateWorkflowInput, startRun } from '../temporal/runs/control.ts'
-import { type CommandContext, withTemporalClient } from './context.ts'
+import { startRun, validateWorkflowInput } from '../temporal/runs/control.ts'
+import { formatProgress, readActivityProgress } from '../temporal/runs/describe.ts'
+import { formatWorkflowResult, type Lines } from '../temporal/runs/format.ts'
+import { type CommandContext, Detached, withTemporalClient } from './context.ts'
+import type { CommandOutput } from './output.ts'
 
 const POLL_INTERVAL_MS = 500
-
-/** Thrown if the user interrupts the display. The run continues. */
-export class Detached extends Error {
-  readonly workflowId: string
-
-  constructor(workflowId: string) {
-    super(`${workflowId} continues`)
-    this.workflowId = workflowId
-  }
-
-  /** Returns the output that tells the user how to watch or stop the run. */
-  answer(): { value: object; lines: string[] } {
-    const { workflowId } = this
-    const follow = `holdfast follow ${quoteShellArg(workflowId)}`
-    const stop = /^(failover|failback|rebuild-standby)\//.test(workflowId)
-      ? `holdfast abort ${workflowId} --reason <text>`
-      : `holdfast cancel ${workflowId}`
-    return {
-      value: { workflowId, detached: true, follow, stop },
-      lines: [`${workflowId} continues without you`, `to watch it: ${follow}`, `to stop it:  ${stop}`],
-    }
-  }
-}
+/** A running worker answers a query quickly. Without a worker, the server would hold the request for a long time. */
+const QUERY_TIMEOUT_MS = 5_000
+const INTERRUPT_SIGNALS = ['SIGINT', 'SIGTERM'] as const
 
 /**
- * Shows the progress of a run until it ends, and returns its result. Rethrows the failure of the run.
+ * Starts a workflow, follows it to its end and returns its result. Rethrows the failure of the run.
  *
- * @throws Detached if the process receives SIGINT or SIGTERM first.
+ * @throws INPUT_INVALID if the input does not match the workflow's schema.
+ * @throws Detached if the user presses Ctrl-C.
  */
-export async function followRun<T>({ output }: CommandContext, handle: WorkflowHandle): Promise<T> {
-  const interrupt = listenForInterrupt()
-  const stop = new AbortController()
-  let ended = false
-  const resultRequest = handle.client.connection.withAbortSignal(stop.signal, () => handle.result() as Promise<T>)
-  const result = resultRequest.finally(() => {
-    ended = true
+export function runWorkflow<T extends WorkflowType>(context: CommandContext, type: T, input: Record<string, unknown>) {
+  return withStartedRun(context, type, input, (handle) => {
+    context.output.note(`Started ${handle.workflowId}`)
+    return followRun<WorkflowResult<T>>(context, handle)
   })
-  result.catch(() => {})
-  const settled = result.then(
-    () => undefined,
-    () => undefined,
-  )
-  try {
-    while (!ended && !interrupt.left()) {
-      const view = await Promise.race([queryRunView(handle, stop.signal), settled, interrupt.promise])
-      if (typeof view === 'string') output.settled(view)
-      else if (view && !ended) showProgress(output, view, await fetchProgressText(handle, output.live))
-      await Promise.race([new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS)), settled, interrupt.promise])
-    }
-    // Show the steps that finished after the last poll.
-    if (ended) showFinishedSteps(output, await queryRunView(handle, stop.signal))
-  } finally {
-    interrupt.end()
-    // Cancel pending requests, which would otherwise continue after the connection is closed.
-    stop.abort()
+}
+
+/** Like {@link runWorkflow}, but also prints the result. With `detach`, prints only the workflow ID and returns undefined. */
+export async function runAndPrint<T extends WorkflowType>(
+  context: CommandContext,
+  type: T,
+  input: Record<string, unknown>,
+  { detach, format }: { detach?: boolean; format?: (result: WorkflowResult<T>) => Lines } = {},
+): Promise<WorkflowResult<T> | undefined> {
+  if (detach) {
+    await withStartedRun(context, type, input, async ({ workflowId }) => context.output.result({ workflowId }, [workflowId]))
+    return undefined
   }
-  if (!ended) throw new Detached(handle.workflowId)
+  const result = await runWorkflow(context, type, input)
+  context.output.result(result, format ? format(result) : formatWorkflowResult(type, result))
   return result
 }
 
-function listenForInterrupt() {
-  let left = false
-  let leave = () => {}
-  const promise = new Promise<undefined>((resolve) => {
-    leave = () => {
-      left = true
-      resolve(undefined)
+async function withStartedRun<R>(
+  context: CommandContext,
+  type: WorkflowType,
+  input: Record<string, unknown>,
+  use: (handle: WorkflowHandle) => Promise<R>,
+): Promise<R> {
+  // Validate before connecting, so that invalid input is reported even if Temporal is down.
+  validateWorkflowInput(type, input)
+  return withTemporalClient(context, async (client) => use(await startRun(client, type, input)))
+}
+
+/**
+ * Shows the progress of a run until it ends, and returns its result. Rethrows the failure of the run, and sets `context.isDegraded` if the
+ * run ended as degraded.
+ *
+ * @throws Detached if the process receives SIGINT or SIGTERM first.
+ */
+export async function followRun<T>(context: CommandContext, handle: WorkflowHandle): Promise<T> {
+  const result = await showProgressUntilEnd(context.output, handle)
+  const { recordMissing, outcome } = (result ?? {}) as Partial<RunCompletion>
+  if (recordMissing !== undefined) context.output.note(`The run finished, but its audit record could not be written: ${recordMissing}`)
+  // The retention workflow returns an array with one report per source.
+  if (Array.isArray(result) ? result.some(isRetentionDegraded) : outcome === 'degraded') context.isDegraded = true
+  return result as T
+}
+
+async function showProgressUntilEnd(output: CommandOutput, handle: WorkflowHandle): Promise<unknown> {
+  const requests = new AbortController()
+  const stopped = Promise.withResolvers<undefined>()
+  let hasEnded = false
+  let isInterrupted = false
+  const onEnd = () => {
+    hasEnded = true
+    stopped.resolve(undefined)
+  }
+  const onInterrupt = () => {
+    isInterrupted = true
+    stopped.resolve(undefined)
+  }
+  for (const signal of INTERRUPT_SIGNALS) process.on(signal, onInterrupt)
+  const result = handle.client.connection.withAbortSignal(requests.signal, () => handle.result())
+  result.then(onEnd, onEnd)
+  try {
+    while (!hasEnded && !isInterrupted) {
+      const view = await Promise.race([queryRunView(handle, requests.signal), stopped.promise])
+      if (view === 'no worker') output.settled('No worker has taken the run yet. To start one: holdfast worker')
+      else if (view && !hasEnded) {
+        const progress = await fetchProgressText(handle, output.live)
+        showFinishedSteps(output, view)
+        output.progress([formatRunPhase(view), progress].filter(Boolean).join(': '))
+      }
+      await Promise.race([new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS)), stopped.promise])
     }
-  })
-  const signals = ['SIGINT', 'SIGTERM'] as const
-  for (const signal of signals) process.on(signal, leave)
-  return {
-    promise,
-    left: () => left,
+    if (!hasEnded) throw new Detached(handle.workflowId)
+    // Show the steps that finished after the last poll.
+    const finalView = await queryRunView(handle, requests.signal)
+    if (typeof finalView === 'object') showFinishedSteps(output, finalView)
+    return result
+  } finally {
     // Keep the handlers after an interrupt, so that a second signal cannot kill the process before it prints how to watch the run.
-    end: () => {
-      if (!left) for (const signal of signals) process.off(signal, leave)
-    },
+    if (!isInterrupted) for (const signal of INTERRUPT_SIGNALS) process.off(signal, onInterrupt)
+    // Cancel pending requests, which would otherwise continue after the connection is closed.
+    requests.abort()
   }
 }
 
-const NO_WORKER_MESSAGE = 'No worker has taken it yet. To start one: holdfast worker'
-/** A running worker answers a query quickly. Without a worker, the server would hold the request for a long time. */
-const QUERY_TIMEOUT_MS = 5_000
-
-/** Queries the state of a run. Returns a message for the user if no worker answers, and undefined for any other error or an abort. */
-async function queryRunView(handle: WorkflowHandle, stop: AbortSignal): Promise<RunView | string | undefined> {
+/** Queries the state of a run. Returns undefined after an abort, or for any error other than a missing worker. */
+async function queryRunView(handle: WorkflowHandle, signal: AbortSignal): Promise<RunView | 'no worker' | undefined> {
   const { connection } = handle.client
   try {
-    return await connection.withAbortSignal(stop, () =>
-      connection.withDeadline(Date.now() + QUERY_TIMEOUT_MS, () => handle.query(viewQuery)),
-    )
+    const query = () => connection.withDeadline(Date.now() + QUERY_TIMEOUT_MS, () => handle.query(viewQuery))
+    return await connection.withAbortSignal(signal, query)
   } catch (error) {
     const { cause } = error as { cause?: unknown }
-    return !stop.aborted && /no poller|deadline/i.test(`${messageOf(error)} ${messageOf(cause)}`) ? NO_WORKER_MESSAGE : undefined
+    return !signal.aborted && /no poller|deadline/i.test(`${messageOf(error)} ${messageOf(cause)}`) ? 'no worker' : undefined
   }
 }
 
@@ -122,16 +136,11 @@ async function fetchProgressText(handle: WorkflowHandle, live: boolean): Promise
   }
 }
 
-function showProgress(output: CommandContext['output'], view: RunView, progress: string): void {
-  showFinishedSteps(output, view)
-  output.progress([formatRunPhase(view), progress].filter(Boolean).join(': '))
-}
-
-function showFinishedSteps(output: CommandContext['output'], view: RunView | string | undefined): void {
-  if (typeof view !== 'object') return
+function showFinishedSteps(output: CommandOutput, view: RunView): void {
   for (const step of view.steps) if (!['waiting', 'running'].includes(step.status)) output.settled(formatStep(step))
 }
 
+/** Formats one step of a run, with its duration and detail. */
 export function formatStep({ name, status, seconds, detail }: StepView): string {
   return `  ${status.padEnd(8)} ${name}${seconds === undefined ? '' : ` ${seconds.toFixed(1)} s`}${detail ? `: ${detail}` : ''}`
 }
@@ -146,39 +155,3 @@ export function formatRunPhase(view: RunView): string {
   const running = view.steps.findLast((step) => step.status === 'running')
   return [view.paused ? 'paused' : view.phase, running?.name].filter(Boolean).join(': ')
 }
-
-/**
- * Starts a workflow and follows it to its end. With `detach`, returns only the workflow ID. Rethrows the failure of the run.
- *
- * @throws INPUT_INVALID if the input does not match the workflow's schema.
- * @throws Detached if the user presses Ctrl-C.
- */
-export async function runWorkflow<T extends WorkflowType>(
-  context: CommandContext,
-  type: T,
-  input: Record<string, unknown>,
-  { detach = false }: { detach?: boolean } = {},
-): Promise<{ workflowId: string; result?: WorkflowResult<T> }> {
-  // Validate before connecting, so that invalid input is reported even if Temporal is down.
-  validateWorkflowInput(type, input)
-  return withTemporalClient(context, async (client) => {
-    const handle = await startRun(client, type, input)
-    const { workflowId } = handle
-    if (detach) return { workflowId }
-    context.output.note(`Started ${workflowId}`)
-    return { workflowId, result: await awaitRunResult<WorkflowResult<T>>(context, handle) }
-  })
-}
-
-/** Follows a run to its end and returns its result. Sets `context.lacking` if the run ended as degraded. */
-export async function awaitRunResult<T>(context: CommandContext, handle: WorkflowHandle): Promise<T & Partial<RunCompletion>> {
-  const result = await followRun<T & Partial<RunCompletion>>(context, handle)
-  if (result?.recordMissing !== undefined)
-    context.output.note(`Done, but the record of the run could not be written: ${result.recordMissing}`)
-  if (isDegradedResult(result)) context.lacking = true
-  return result
-}
-
-/** The retention workflow returns an array with one report per source. */
-const isDegradedResult = (result: Partial<RunCompletion> | undefined | Parameters<typeof isRetentionDegraded>[0][]): boolean =>
-  Array.isArray(result) ? result.some(isRetentionDegraded) : result?.outcome === 'degraded'

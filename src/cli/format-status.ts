@@ -1,6 +1,7 @@
 /** Formats the state of sources, replicas and repositories for the terminal. */
 import { formatBytes, formatConfigSize, formatDuration } from '../core/format.ts'
 import type { RepositoryUsage } from '../core/quota.ts'
+import type { CatalogListing } from '../repository/catalog/list.ts'
 import { formatHealthHeadline, formatReasonTitle, type SourceOverview, type Overview } from '../status/health.ts'
 import { describeMissedObjective, type SourceStatus } from '../status/source-status.ts'
 import type { SourceStats } from '../status/source-stats.ts'
@@ -90,7 +91,7 @@ export function formatReplicas({ source, replicas = [] }: Pick<SourceOverview, '
   )
 }
 
-/** Formats the output of `holdfast stats`. */
+/** Formats the output of `holdfast point stats`. */
 export function formatSourceStats(source: string, stats: SourceStats): string[] {
   const kinds = Object.entries(stats.by_type).map(([kind, count]) => `${count} ${kind}`)
   return [
@@ -111,3 +112,7 @@ export function formatSourceStats(source: string, stats: SourceStats): string[] 
     ...stats.alerts.map((alert) => `ALERT ${alert}`),
   ]
 }
+
+/** Formats records that may be tampered with or forged, and that an operator must investigate. */
+export const formatUntrustedRecords = (problems: CatalogListing['problems']): string[] =>
+  problems.map(({ key, code, message }) => `NOT TRUSTED ${key}: ${code}: ${message}`)

@@ -64,7 +64,7 @@ export function selectRepositories(
 
 type ArchiveSections = Pick<Config, 'sources' | 'archives'>
 
-/** Returns the names of the source's `holdfast wal-push` archives: the current one first, then the earlier ones. */
+/** Returns the names of the source's `holdfast wal push` archives: the current one first, then the earlier ones. */
 export function listSourceArchives(source: SourceConfig): string[] {
   const wal = 'wal' in source ? source.wal : undefined
   return wal && 'archive' in wal ? [wal.archive, ...wal.earlier] : []

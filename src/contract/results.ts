@@ -275,7 +275,7 @@ export interface RetentionReport {
   /** The recovery window, such as `7d`. Older WAL may be pruned. */
   pitrWindow?: string
   archive?: ArchiveExpiry
-  /** The `holdfast wal-push` archives that have a retention period. `logs` has the pruning plan of each. */
+  /** The `holdfast wal push` archives that have a retention period. `logs` has the pruning plan of each. */
   keepLogs?: { archive: string; keep: string }[]
   logs?: LogPrunePlan[]
   /** The retention period of the engine's snapshots on the source host. */

@@ -105,7 +105,7 @@ function describeArchived(
   retrieved: ReadonlySet<string> | undefined,
 ): string | undefined {
   const archive = retrieved?.has(point.id) ? undefined : findArchiveClass(point, primary)
-  return archive && `it is in ${archive}. To retrieve it: holdfast copy --retrieve`
+  return archive && `it is in ${archive}. To retrieve it: holdfast point replicate --retrieve`
 }
 
 const hasPoint = (points: readonly PointSummary[], id: string) => points.some((point) => point.id === id)

@@ -40,4 +40,4 @@ export function formatInPlaceCommand({
 
 /** Returns the command that copies tables from a restored instance into the live database. */
 export const formatCopyBackCommand = (source: string, instance: string, tables: readonly string[]): string =>
-  ['holdfast copy-back', source, instance, ...tables.map((name) => `--table ${quoteShellArg(name)}`)].join(' ')
+  ['holdfast instance copy-back', source, instance, ...tables.map((name) => `--table ${quoteShellArg(name)}`)].join(' ')

@@ -100,7 +100,8 @@ export function describeShrink({ measure, before, after, id, heldId }: Shrink): 
 }
 
 /** Returns the command that accepts the shrink and releases its hold. */
-export const acceptShrinkCommand = (source: string, { heldId }: Shrink): string => `holdfast accept-shrink ${source} ${heldId} --reason "…"`
+export const acceptShrinkCommand = (source: string, { heldId }: Shrink): string =>
+  `holdfast point accept-shrink ${source} ${heldId} --reason "…"`
 
 /** Returns the description followed by the commands to accept and to restore, for output that has no separate field for a command. */
 export const shrinkWarning = (source: string, shrink: Shrink): string =>

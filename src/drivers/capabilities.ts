@@ -102,7 +102,7 @@ export interface WalRetentionRequest {
   dryRun: boolean
 }
 
-/** The input for planning the pruning of a `holdfast wal-push` archive. `held` lists its segments. */
+/** The input for planning the pruning of a `holdfast wal push` archive. `held` lists its segments. */
 export interface LogRetentionRequest {
   archive: string
   held: readonly ArchivedWalFile[]
@@ -114,7 +114,7 @@ export interface LogRetentionRequest {
   before: Date
 }
 
-/** The segments to prune from a `holdfast wal-push` archive. */
+/** The segments to prune from a `holdfast wal push` archive. */
 export interface LogRetentionPlan {
   /** Segment names, oldest first. Pruning them never leaves a gap. */
   go: string[]

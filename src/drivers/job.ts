@@ -136,7 +136,7 @@ export interface BackupOutput {
 
 /** Options that narrow or redirect a restore. A driver refuses unsupported options with INPUT_INVALID. */
 export interface DriverRestoreOptions {
-  /** Restore only these files, graphs, collections or schemas, by the names that `holdfast show` lists. */
+  /** Restore only these files, graphs, collections or schemas, by the names that `holdfast point show` lists. */
   parts?: readonly string[]
   /** PostgreSQL, to a new instance only: the driver may omit the rows of all other tables. */
   tables?: readonly string[]

@@ -177,7 +177,7 @@ export interface SourceDriver {
   expireArchive?(retention: WalRetentionRequest): Promise<ArchiveExpiry>
   /** Returns the labels of the base backups that the recovery window needs. */
   findBases?(retention: Pick<WalRetentionRequest, 'window' | 'points'>): Promise<string[]>
-  /** Selects the segments of a `holdfast wal-push` archive that no recovery point needs. It deletes nothing. */
+  /** Selects the segments of a `holdfast wal push` archive that no recovery point needs. It deletes nothing. */
   planLog?(retention: LogRetentionRequest): LogRetentionPlan
   /** Decides whether enough was written since the newest recovery point to take another. */
   due?(context: DriverContext, newest: Manifest | undefined): Promise<BackupDueResult>
@@ -195,7 +195,7 @@ export interface DriverDependencies {
   connection(): Promise<string>
   /** Resolves a secret reference. Call it only when the value is needed. */
   secret(reference: string): Promise<string>
-  /** Opens a `holdfast wal-push` archive by name. With `together`, it includes the archive's replicas, which may reach further back. */
+  /** Opens a `holdfast wal push` archive by name. With `together`, it includes the archive's replicas, which may reach further back. */
   archive?(name: string, options?: { together?: boolean }): Promise<FetchableWalArchive>
   /** The Temporal server and namespace that Holdfast runs on, which a restore must never overwrite. */
   orchestrator: { address: string; namespace: string }

@@ -60,11 +60,11 @@ function operatorSwitchIncidents(run: RunListing, seen: GroupOverview, { waiting
   const id = quoteShellArg(workflowId)
   const base = { id: `switch/${seen.group}`, kind: 'switch', title: name } as const
   const reason = reasons.get(workflowId)
-  const details = `holdfast status --run ${id}`
+  const details = `holdfast run show ${id}`
   if (isStuck(run, seen)) {
     const what = `${name} stopped half-way${reason === undefined ? '.' : `: ${reason}`}`
     const meaning = 'It may be that no site takes writes now.'
-    return [{ ...base, state: 'failed', text: { what, meaning, commands: [details, `holdfast readiness ${seen.group}`] } }]
+    return [{ ...base, state: 'failed', text: { what, meaning, commands: [details, `holdfast standby check ${seen.group}`] } }]
   }
   if (endedAt !== undefined) {
     const what = `${name} ${hasSucceeded(run) ? 'is done' : 'did not succeed'}${reason === undefined ? '.' : `: ${reason}`}`
@@ -82,7 +82,7 @@ function operatorSwitchIncidents(run: RunListing, seen: GroupOverview, { waiting
   const text = {
     what: `${name} has begun.`,
     meaning: 'The database may take no writes for a short time.',
-    commands: [`holdfast follow ${id}`],
+    commands: [`holdfast run follow ${id}`],
   }
   return [{ ...base, state: 'running', text }]
 }
@@ -182,7 +182,7 @@ export function runIncidents(overview: Overview, reasons: RunSummaries): Inciden
       title: `${runName(run)} failed`,
       text: {
         what: reasons.get(run.workflowId) ?? `${runName(run)} failed.`,
-        commands: [`holdfast status --run ${quoteShellArg(run.workflowId)}`],
+        commands: [`holdfast run show ${quoteShellArg(run.workflowId)}`],
       },
       once: true,
     }))

@@ -242,7 +242,7 @@ async function streamRunEvents(client: Client, run: string, reply: FastifyReply)
 }
 
 const startedRunSchema = z.object({
-  run: z.string().describe('the id of the run, here, in the Temporal UI and for holdfast follow'),
+  run: z.string().describe('the id of the run, here, in the Temporal UI and for holdfast run follow'),
   status: z.string().describe('where its state is'),
   events: z.string().describe('its progress, as server-sent events'),
 })

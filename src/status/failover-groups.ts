@@ -70,7 +70,7 @@ export function buildGroupOverview(
     ...(plan && at && { checked: { at, ready: plan.ready, primary: plan.from, standby: plan.to, ...getLagFields(plan), failing } }),
     ...(lastSwitch && { lastSwitch: { ...lastSwitch, ...report } }),
     ...(failedCheck && { failedCheck }),
-    command: plan?.ready && !failedCheck ? `holdfast failover ${group} --planned --reason <text>` : `holdfast readiness ${group}`,
+    command: plan?.ready && !failedCheck ? `holdfast failover ${group} --planned --reason <text>` : `holdfast standby check ${group}`,
   }
 }
 
@@ -111,11 +111,11 @@ export interface WaitingRun {
 
 export function describeWaitingRun(run: RunListing, view?: RunView): WaitingRun {
   const id = quoteShellArg(run.workflowId)
-  const statusCommand = `holdfast status --run ${id}`
+  const statusCommand = `holdfast run show ${id}`
   if (view?.awaiting) return { run, text: [`${view.awaiting.what}: ${view.awaiting.why}`], commands: [statusCommand] }
   if (!view?.plan) return { run, text: [], commands: [statusCommand] }
   const { text, hash, approvals, needed } = view.plan
   const approved = approvals.length > 0 ? [`Approved by ${approvals.join(', ')}; ${needed} needed`] : []
-  const commands = [`holdfast approve ${id} --plan ${hash} --reason <text>`, `holdfast reject ${id} --reason <text>`]
+  const commands = [`holdfast run approve ${id} --plan ${hash} --reason <text>`, `holdfast run reject ${id} --reason <text>`]
   return { run, text: [...text, ...approved], commands }
 }

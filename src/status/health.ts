@@ -151,7 +151,7 @@ const MAX_AGE_MS = 600_000
 const VERIFICATION_FACTOR = 7
 const MAX_LISTED_ITEMS = 3
 
-const showRun = (workflowId: string) => `holdfast status --run ${quoteShellArg(workflowId)}`
+const showRun = (workflowId: string) => `holdfast run show ${quoteShellArg(workflowId)}`
 const listSome = (items: readonly string[], separator: string) =>
   [...items.slice(0, MAX_LISTED_ITEMS), ...(items.length > MAX_LISTED_ITEMS ? [`and ${items.length - MAX_LISTED_ITEMS} more`] : [])].join(
     separator,
@@ -202,7 +202,12 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
   if (shrink) yield { code: 'sourceShrank', text: describeShrink(shrink), command: acceptShrinkCommand(source, shrink) }
   if (run !== undefined) yield { ...backUp, code: 'backupFailed', text: 'The last backup failed', command: showRun(run), run }
   for (const id of failed)
-    yield { ...backUp, code: 'verificationFailed', text: `The verification of ${id} failed`, command: `holdfast show ${source} ${id}` }
+    yield {
+      ...backUp,
+      code: 'verificationFailed',
+      text: `The verification of ${id} failed`,
+      command: `holdfast point show ${source} ${id}`,
+    }
   if (points === 0) return yield { ...backUpAndVerify, code: 'neverBackedUp', text: 'It was never backed up' }
   if (!verified) yield { ...verify, code: 'neverVerified', text: 'No recovery point was ever verified' }
   if (fresh === false) yield { ...backUp, code: 'backupStale', text: `The newest recovery point is ${formatDuration(ageHours * 3600)} old` }
@@ -215,7 +220,7 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
   const text = describeMissedObjective(facts)
   if (!verified || text === undefined) return
   const missed = { code: 'objectiveMissed', text } as const
-  if (!missesRpo(facts)) yield { ...missed, command: `holdfast show ${source} ${verified.id}` }
+  if (!missesRpo(facts)) yield { ...missed, command: `holdfast point show ${source} ${verified.id}` }
   else if (facts.window) yield { ...missed, command: 'holdfast doctor --only sources' }
   else yield { ...missed, ...(verified.id === newest ? backUpAndVerify : verify) }
 }
@@ -223,11 +228,11 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
 function* contentReasons({ source, newest, unavailable, futureDated = [] }: SourceFacts): Generator<SourceReason> {
   if (unavailable !== undefined) {
     const text = `The newest backup left out ${plural(unavailable, 'item')} that could not be read`
-    yield { code: 'backupIncomplete', text, command: `holdfast show ${source} ${newest}` }
+    yield { code: 'backupIncomplete', text, command: `holdfast point show ${source} ${newest}` }
   }
   for (const id of futureDated.slice(0, 1)) {
     const text = `${id} is dated in the future, so the age of the newest backup is unknown`
-    const command = `holdfast delete ${source} ${id} --confirm ${id}`
+    const command = `holdfast point delete ${source} ${id} --confirm ${id}`
     yield { code: 'clockWrong', text, detail: 'Check the clocks of the workers and of this machine before you delete it', command }
   }
 }
@@ -243,7 +248,7 @@ function* replicaReasons({ source, points, replicas = [], notInPrimary }: Source
     yield { code: 'primaryMissing', text, command: `holdfast backup ${source} --verify full` }
   }
   for (const { repository, newest, failed = [], staleSince } of replicas) {
-    const command = `holdfast copy ${source} --to ${repository}`
+    const command = `holdfast point replicate ${source} --to ${repository}`
     if (points > 0 && newest === undefined) yield { code: 'replicaMissing', text: `No recovery point was copied to ${repository}`, command }
     if (staleSince !== undefined) {
       const text = `The replica ${repository} has been behind for ${formatDuration((now - Date.parse(staleSince)) / 1000)}`
@@ -274,7 +279,7 @@ function* repositoryReasons({ sources, silent, mismatched = [], repositories, pr
   if (problems.length === 0) return
   const records = problems.map(({ key, message }) => `${key}: ${message}`)
   const text = `${plural(problems.length, 'record')} cannot be trusted`
-  yield { code: 'recordsUntrusted', text, detail: listSome(records, '; '), command: 'holdfast list', affects: [] }
+  yield { code: 'recordsUntrusted', text, detail: listSome(records, '; '), command: 'holdfast point list', affects: [] }
 }
 
 function* temporalReasons(observed: Observations, all: readonly string[]): Generator<ScopedReason> {
@@ -329,7 +334,7 @@ function* scheduleReasons({ schedules }: Observations): Generator<ScopedReason> 
 function* groupReasons({ groups }: Observations): Generator<ScopedReason> {
   for (const seen of groups) {
     const { group, checked, failedCheck } = seen
-    const about = { subject: group, command: `holdfast readiness ${group}`, affects: [] }
+    const about = { subject: group, command: `holdfast standby check ${group}`, affects: [] }
     const ready = isGroupReady(seen)
     if (ready === undefined) yield { ...about, code: 'groupNotChecked', text: `It is unknown whether ${group} is ready for a failover` }
     if (ready !== false) continue

@@ -35,7 +35,7 @@ export function planRecoveryToTime(
   if (isInWindow(windows, at)) {
     const exact = new Date(at).toISOString()
     const verified = before[0]?.verified === true
-    return { restores_to: exact, lost_seconds: 0, ...time, verified, command: `holdfast pitr ${source} --time ${exact}` }
+    return { restores_to: exact, lost_seconds: 0, ...time, verified, command: `holdfast restore ${source} --time ${exact}` }
   }
   const point = before.find(({ verified }) => verified) ?? before[0]
   if (!point) return undefined

@@ -48,7 +48,7 @@ describe.skipIf(!lookUpProgram('garage'))('a repository on Garage', () => {
     return checks.all.filter(({ ok }) => !ok)
   }
 
-  it('keeps the segment if a second wal-push finishes between the upload and the record of the first', async () => {
+  it('keeps the segment if a second wal push finishes between the upload and the record of the first', async () => {
     const { store } = await createRepository()
     const [name, body] = ['000000010000000000000001', segmentBytes()]
     const path = await archive.file(name, body)

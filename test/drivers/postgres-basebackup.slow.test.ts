@@ -1,4 +1,4 @@
-/** Tests physical backups that use only PostgreSQL's own programs, with WAL archived by `holdfast wal-push`. */
+/** Tests physical backups that use only PostgreSQL's own programs, with WAL archived by `holdfast wal push`. */
 import { appendFile, copyFile, mkdir, readdir, rename, rm, writeFile } from 'node:fs/promises'
 import { delimiter, dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished, vi } from 'vitest'
@@ -82,7 +82,7 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17 with summarize_wal
     expect(full.warnings).toEqual([])
     const archive = join(source.store, 'holdfast/wal/v1/shop')
     expect(await readdir(archive)).not.toEqual([])
-    // A running wal-push would create the folder again.
+    // A running wal push would create the folder again.
     await expect.poll(() => source.cluster.query("select name from pg_ls_archive_statusdir() where name like '%.ready'")).toEqual([])
     await rename(archive, `${archive}-away`)
     const checks = await restoreAndVerify(source, full).finally(() => rename(`${archive}-away`, archive))

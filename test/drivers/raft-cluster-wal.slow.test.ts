@@ -117,7 +117,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     }
   })
 
-  /** Pushes all segments to an archive as `holdfast wal-push` does, and returns a driver that reads this archive. */
+  /** Pushes all segments to an archive as `holdfast wal push` does, and returns a driver that reads this archive. */
   async function shipped() {
     const shop = { archive: 'shop', store: createMemoryStore(), verifier, identityFile: repository.identity.file }
     const pushing = { ...shop, signer, recipients: [repository.identity.recipient], compressionLevel: 3 }
@@ -185,7 +185,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     })
   })
 
-  it('reads an archive written by holdfast wal-push, also after unneeded segments were pruned', async () => {
+  it('reads an archive written by holdfast wal push, also after unneeded segments were pruned', async () => {
     const { shop, named, taken } = await shipped()
     expect(await named.window?.()).toMatchObject({ windows: [{}], gaps: [] })
     await restoredOn(named, taken)

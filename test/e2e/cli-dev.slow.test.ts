@@ -51,7 +51,7 @@ describe('holdfast dev', { timeout: 400_000 }, () => {
         await expect.poll(failing, { timeout: 60_000, interval: 1_000 }).toEqual(['schedules'])
         expect(await refusal(dev())).toMatchObject({ code: 'BUSY', exitCode: 5, object: `127.0.0.1:${port}` })
         // The worker executes workflows: this error comes from the workflow itself.
-        expect(await refusal(['list', 'nobody', '--config', config])).toMatchObject({ code: 'NOT_FOUND' })
+        expect(await refusal(['point', 'list', 'nobody', '--config', config])).toMatchObject({ code: 'NOT_FOUND' })
         expect(await refusal(['backup', 'nobody', '--config', config])).toMatchObject({ code: 'NOT_FOUND', exitCode: 6 })
       },
     })

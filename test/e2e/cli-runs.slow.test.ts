@@ -96,7 +96,7 @@ describe('status of an unsuccessful run', () => {
 
   it('shows the error and the next step, even if no worker is running', async () => {
     await failed('backup/failed')
-    const args = ['--config', fileOf('default'), 'status', '--run', 'backup/failed']
+    const args = ['--config', fileOf('default'), 'run', 'show', 'backup/failed']
     const { failure } = await answer<{ failure: object }>(args)
     expect(failure).toMatchObject({ code: 'STORE_DENIED', message: 'the store refuses', next: 'give the key', object: 'hot' })
     const { stdout } = await holdfast(args)
@@ -106,7 +106,7 @@ describe('status of an unsuccessful run', () => {
   it('shows the termination reason if an operator terminated the run', async () => {
     const run = await client.workflow.start('backup', { taskQueue: 'nobody', workflowId: 'backup/ended', args: [{}] })
     await run.terminate('not needed')
-    const { failure } = await answer<{ failure: object }>(['--config', fileOf('default'), 'status', '--run', 'backup/ended'])
+    const { failure } = await answer<{ failure: object }>(['--config', fileOf('default'), 'run', 'show', 'backup/ended'])
     expect(failure).toMatchObject({ code: 'CANCELLED', message: expect.stringContaining('not needed') })
   })
 })

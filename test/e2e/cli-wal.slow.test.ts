@@ -92,7 +92,7 @@ describe('a server that archives its WAL to a folder', () => {
     await primary.query('insert into orders select generate_series(201, 300)')
     const last = await switchWalAndAwaitArchive(primary)
     const [, begins = ''] = /\(file ([0-9A-F]{24})\)/.exec(await readFile(join(copy.dataDir, 'backup_label'), 'utf8')) ?? []
-    const pruned = await answer(['--config', place.config, 'wal-prune', ARCHIVE, begins], 0, OWN_PROCESS)
+    const pruned = await answer(['--config', place.config, 'wal', 'prune', ARCHIVE, begins], 0, OWN_PROCESS)
     expect(pruned).toMatchObject({ files: 1, last: expect.stringMatching(/^0{7}10{15}1$/) })
     try {
       const settings = `recovery_target_time = '${now?.['at']}+00'\nrecovery_target_action = 'promote'\n`
@@ -105,7 +105,7 @@ describe('a server that archives its WAL to a folder', () => {
     } finally {
       await copy.stop('immediate')
     }
-    const listed = await answer(['--config', place.config, 'wal-list', ARCHIVE], 0, OWN_PROCESS)
+    const listed = await answer(['--config', place.config, 'wal', 'list', ARCHIVE], 0, OWN_PROCESS)
     expect(listed).toMatchObject({ segmentBytes: 16 * MIB, gaps: [], unrecorded: 0, timelines: [{ timeline: 1, last }] })
     // The backup history file of the base backup.
     expect(listed['others']).toBe(1)
@@ -131,12 +131,12 @@ it.each([
     run({ program: 'sh', args: ['-c', command.replace('%f', kept).replace('%p', path)], cwd: dir, user: OS_USER })
 
   await runAsPostgres(archiveCommand(place.config), kept)
-  await answer(on('wal-push', ARCHIVE, join(dir, old)))
-  expect(await answer(on('wal-prune', ARCHIVE, kept))).toMatchObject({ files: 1, last: old })
+  await answer(on('wal', 'push', ARCHIVE, join(dir, old)))
+  expect(await answer(on('wal', 'prune', ARCHIVE, kept))).toMatchObject({ files: 1, last: old })
   const label = join(place.root, `${kept}.00000028.backup`)
   await writeFile(label, 'LABEL: test\n')
-  await answer(on('wal-push', ARCHIVE, label))
-  expect(await answer(on('wal-list', ARCHIVE))).toMatchObject({
+  await answer(on('wal', 'push', ARCHIVE, label))
+  expect(await answer(on('wal', 'list', ARCHIVE))).toMatchObject({
     segmentBytes: 16 * MIB,
     others: 1,
     gaps: [],
@@ -147,7 +147,7 @@ it.each([
   await runAsPostgres(restoreCommand(place.config), 'RECOVERYXLOG')
   expect((await readFile(join(dir, 'RECOVERYXLOG'))).equals(segment)).toBe(true)
   for (const name of [old, absent, '00000002.history'])
-    expect(await refusal(on('wal-fetch', ARCHIVE, name, join(dir, 'out')))).toMatchObject({ code: 'NOT_FOUND', exitCode: 1 })
+    expect(await refusal(on('wal', 'fetch', ARCHIVE, name, join(dir, 'out')))).toMatchObject({ code: 'NOT_FOUND', exitCode: 1 })
   expect((await filesBelow(dir)).sort()).toEqual([old, kept, 'RECOVERYXLOG'])
 })
 
@@ -196,47 +196,47 @@ describe('the WAL commands', () => {
   let file: string
   let out: string
   const on = (...args: string[]) => ['--config', place.config, ...args]
-  const push = (path: string) => refusal(on('wal-push', ARCHIVE, path))
-  const fetch = (name: string, ...more: string[]) => refusal([...on('wal-fetch', ARCHIVE, name, out), ...more])
+  const push = (path: string) => refusal(on('wal', 'push', ARCHIVE, path))
+  const fetch = (name: string, ...more: string[]) => refusal([...on('wal', 'fetch', ARCHIVE, name, out), ...more])
   beforeAll(async () => {
     place = await onFolder()
     file = join(place.root, NAME)
     out = join(place.root, 'out')
     await writeFile(file, randomBytes(MIB))
-    expect(await answer(on('wal-push', ARCHIVE, file))).toMatchObject({ name: NAME, outcome: 'archived', plainBytes: MIB })
+    expect(await answer(on('wal', 'push', ARCHIVE, file))).toMatchObject({ name: NAME, outcome: 'archived', plainBytes: MIB })
   })
   afterAll(() => rm(place.root, { recursive: true, force: true }))
 
-  it('wal-push exits with 0 for an identical file, 4 for different content, and at most 125 on errors', async () => {
-    expect(await answer(on('wal-push', ARCHIVE, file))).toMatchObject({ outcome: 'same' })
-    expect(await holdfast(on('wal-push', ARCHIVE, file), OWN_PROCESS)).toEqual({ code: 0, stdout: '', stderr: '' })
+  it('wal push exits with 0 for an identical file, 4 for different content, and at most 125 on errors', async () => {
+    expect(await answer(on('wal', 'push', ARCHIVE, file))).toMatchObject({ outcome: 'same' })
+    expect(await holdfast(on('wal', 'push', ARCHIVE, file), OWN_PROCESS)).toEqual({ code: 0, stdout: '', stderr: '' })
     const other = join(place.root, 'other')
     await mkdir(other)
     await writeFile(join(other, NAME), randomBytes(MIB))
     expect(await push(join(other, NAME))).toMatchObject({ code: 'STORE_CONFLICT', exitCode: 4 })
     expect(await push(join(place.root, 'none'))).toMatchObject({ code: 'INPUT_INVALID', exitCode: 2 })
-    expect(await refusal(on('wal-push', 'nope', file))).toMatchObject({ code: 'NOT_FOUND', exitCode: 6 })
+    expect(await refusal(on('wal', 'push', 'nope', file))).toMatchObject({ code: 'NOT_FOUND', exitCode: 6 })
   })
 
-  it('wal-fetch exits with 0 on success, and with 1 if the file was never archived', async () => {
-    expect(await answer(on('wal-fetch', ARCHIVE, NAME, out))).toMatchObject({ name: NAME })
+  it('wal fetch exits with 0 on success, and with 1 if the file was never archived', async () => {
+    expect(await answer(on('wal', 'fetch', ARCHIVE, NAME, out))).toMatchObject({ name: NAME })
     expect((await readFile(out)).equals(await readFile(file))).toBe(true)
     expect(await fetch('000000010000000000000004')).toMatchObject({ code: 'NOT_FOUND', exitCode: 1 })
     expect(await fetch('00000002.history')).toMatchObject({ code: 'NOT_FOUND', exitCode: 1 })
   })
 
-  it('wal-fetch exits above 125 for errors in arguments, configuration, archive name, key or store', async () => {
-    expect(await refusal(on('wal-fetch', ARCHIVE, NAME), OWN_PROCESS)).toMatchObject({ code: 'INPUT_INVALID', exitCode: 202 })
+  it('wal fetch exits above 125 for errors in arguments, configuration, archive name, key or store', async () => {
+    expect(await refusal(on('wal', 'fetch', ARCHIVE, NAME), OWN_PROCESS)).toMatchObject({ code: 'INPUT_INVALID', exitCode: 202 })
     expect(await fetch(NAME, '--nonsense')).toMatchObject({ code: 'INPUT_INVALID', exitCode: 202 })
     expect(await fetch('.hidden')).toMatchObject({ code: 'INPUT_INVALID', exitCode: 202 })
-    expect(await refusal(['wal-fetch', ARCHIVE, NAME, out, '--config', '/nowhere.yaml'])).toMatchObject({ exitCode: 202 })
-    expect(await refusal(on('wal-fetch', 'nope', NAME, out))).toMatchObject({ code: 'NOT_FOUND', exitCode: 206 })
+    expect(await refusal(['wal', 'fetch', ARCHIVE, NAME, out, '--config', '/nowhere.yaml'])).toMatchObject({ exitCode: 202 })
+    expect(await refusal(on('wal', 'fetch', 'nope', NAME, out))).toMatchObject({ code: 'NOT_FOUND', exitCode: 206 })
 
     const config = JSON.parse(await readFile(place.config, 'utf8'))
     const changed = async (change: object) => {
       const path = join(place.root, `${randomBytes(4).toString('hex')}.yaml`)
       await writeFile(path, JSON.stringify({ ...config, ...change }))
-      return refusal(['--config', path, 'wal-fetch', ARCHIVE, NAME, out])
+      return refusal(['--config', path, 'wal', 'fetch', ARCHIVE, NAME, out])
     }
     const other = await makeIdentity(place.root, 'other.txt')
     const wrong = { ...config.encryption, identityFile: other.file }
@@ -248,43 +248,43 @@ describe('the WAL commands', () => {
     expect(await changed({ repositories: gone })).toMatchObject({ code: 'NOT_FOUND', exitCode: 206 })
   })
 
-  it('wal-push to a folder does not load the Temporal, S3 or PostgreSQL client', async () => {
+  it('wal push to a folder does not load the Temporal, S3 or PostgreSQL client', async () => {
     const watch = `import { registerHooks } from 'node:module'
       registerHooks({ resolve(name, context, next) { process.stderr.write(name + '\\n'); return next(name, context) } })`
     const preload = `--import=data:text/javascript,${encodeURIComponent(watch)}`
-    const { code, stderr } = await holdfast(on('wal-push', ARCHIVE, file), { NODE_OPTIONS: preload })
+    const { code, stderr } = await holdfast(on('wal', 'push', ARCHIVE, file), { NODE_OPTIONS: preload })
     expect(code).toBe(0)
     const loaded = stderr.split('\n').filter((name) => /^(@|commander|pg|zod)/.test(name))
     expect(loaded).toContain('commander')
     expect(loaded.filter((name) => /^(@temporalio|@aws-sdk|pg$)/.test(name))).toEqual([])
   })
 
-  it('wal-fetch exits above 125 if the Holdfast installation is incomplete', async () => {
+  it('wal fetch exits above 125 if the Holdfast installation is incomplete', async () => {
     const broken = join(place.root, 'broken')
     await mkdir(join(broken, 'workers'), { recursive: true })
     await mkdir(join(broken, 'src', 'cli'), { recursive: true })
     const source = new URL('../../', import.meta.url)
     for (const path of ['workers/holdfast.ts', 'src/cli/argv.ts']) await copyFile(new URL(path, source), join(broken, path))
     await writeFile(join(broken, 'package.json'), '{"type":"module"}')
-    const args = [join(broken, 'workers', 'holdfast.ts'), ...on('wal-fetch', ARCHIVE, NAME, out)]
+    const args = [join(broken, 'workers', 'holdfast.ts'), ...on('wal', 'fetch', ARCHIVE, NAME, out)]
     const { exitCode, stderr } = await run({ program: process.execPath, args }, { accept: [201] })
     expect(exitCode).toBe(201)
     expect(stderr).toContain('ERR_MODULE_NOT_FOUND')
   })
 })
 
-it('wal-fetch exits with 206 if the bucket is missing; if the store is down, push exits with 8 and fetch with 208', async () => {
+it('wal fetch exits with 206 if the bucket is missing; if the store is down, push exits with 8 and fetch with 208', async () => {
   const place = await onS3()
   try {
     const file = join(place.root, '000000010000000000000003')
     await writeFile(file, randomBytes(MIB))
     const on = (...args: string[]) => refusal(['--config', place.config, ...args])
     await place.server.deleteBucket('backups')
-    expect(await on('wal-fetch', ARCHIVE, '000000010000000000000003', join(place.root, 'out'))).toMatchObject({ exitCode: 206 })
+    expect(await on('wal', 'fetch', ARCHIVE, '000000010000000000000003', join(place.root, 'out'))).toMatchObject({ exitCode: 206 })
     await place.server.stop()
     const [push, fetch] = await Promise.all([
-      on('wal-push', ARCHIVE, file),
-      on('wal-fetch', ARCHIVE, '000000010000000000000003', join(place.root, 'out')),
+      on('wal', 'push', ARCHIVE, file),
+      on('wal', 'fetch', ARCHIVE, '000000010000000000000003', join(place.root, 'out')),
     ])
     expect(push).toMatchObject({ code: 'STORE_UNREACHABLE', exitCode: 8 })
     expect(fetch).toMatchObject({ code: 'STORE_UNREACHABLE', exitCode: 208 })
@@ -310,22 +310,22 @@ describe.each([
   })
   afterEach(() => rm(place.root, { recursive: true, force: true }))
 
-  it(`makes wal-push exit with ${code} and leave no object`, async () => {
+  it(`makes wal push exit with ${code} and leave no object`, async () => {
     const file = join(place.root, 'big.log')
     // A file of up to 64 MiB is stored in one request, without parts.
     await writeFile(file, randomBytes(65 * MIB))
     const hasPart = async () => (await filesBelow(place.store)).some((name) => name.includes('part-'))
-    expect(await runAndSignal(['--config', place.config, 'wal-push', ARCHIVE, file], hasPart, signal, stalling)).toMatchObject(cancelled)
+    expect(await runAndSignal(['--config', place.config, 'wal', 'push', ARCHIVE, file], hasPart, signal, stalling)).toMatchObject(cancelled)
     expect(await filesBelow(place.store)).toEqual([REPOSITORY_ID_KEY])
   })
 
-  it(`makes wal-fetch exit with ${code} and leave no file`, async () => {
+  it(`makes wal fetch exit with ${code} and leave no file`, async () => {
     const [file, to] = [join(place.root, 'small.log'), join(place.root, 'to')]
     await writeFile(file, randomBytes(MIB))
-    await answer(['--config', place.config, 'wal-push', ARCHIVE, file])
+    await answer(['--config', place.config, 'wal', 'push', ARCHIVE, file])
     await mkdir(to)
     const isWriting = async () => (await filesBelow(to)).length > 0
-    const fetch = ['--config', place.config, 'wal-fetch', ARCHIVE, 'small.log', join(to, 'out')]
+    const fetch = ['--config', place.config, 'wal', 'fetch', ARCHIVE, 'small.log', join(to, 'out')]
     expect(await runAndSignal(fetch, isWriting, signal, stalling)).toMatchObject(cancelled)
     expect(await filesBelow(to)).toEqual([])
   })

@@ -163,19 +163,20 @@ describe('backup and verify', { timeout: 300_000 }, () => {
       `{"source":"${LOGICAL}"}`,
     ]
     await run({ program: findProgram('temporal'), args }, { timeoutMs: 60_000 })
-    const result = await ask<{ id: string; outcome: string }>(0, 'follow', 'by-temporal')
+    const result = await ask<{ id: string; outcome: string }>(0, 'run', 'follow', 'by-temporal')
     expect(result.outcome).toBe('success')
     taken.push(result.id)
     await stack.pair.primary.query('drop table orphans')
   })
 
   it('list shows both recovery points and filters by tag, and show prints the manifest', async () => {
-    expect((await ask<{ points: { id: string }[] }>(0, 'list', LOGICAL)).points.map(({ id }) => id)).toEqual(taken)
-    expect((await ask<{ points: { id: string }[] }>(0, 'list', LOGICAL, '--tag', 'first')).points.map(({ id }) => id)).toEqual(
+    expect((await ask<{ points: { id: string }[] }>(0, 'point', 'list', LOGICAL)).points.map(({ id }) => id)).toEqual(taken)
+    expect((await ask<{ points: { id: string }[] }>(0, 'point', 'list', LOGICAL, '--tag', 'first')).points.map(({ id }) => id)).toEqual(
       taken.slice(0, 1),
     )
     const { manifest, verifications } = await ask<{ manifest: { description: string; artifacts: unknown[] }; verifications: unknown[] }>(
       0,
+      'point',
       'show',
       LOGICAL,
       taken[0] ?? '',
@@ -189,10 +190,10 @@ describe('backup and verify', { timeout: 300_000 }, () => {
 
   it('verify marks a recovery point as verified in list and show', async () => {
     expect(await ask(0, 'verify', LOGICAL, taken[0] ?? '')).toMatchObject({ ok: true, depth: 'full', failures: [] })
-    expect((await ask<{ points: { id: string }[] }>(0, 'list', LOGICAL, '--verified')).points.map(({ id }) => id)).toEqual(
+    expect((await ask<{ points: { id: string }[] }>(0, 'point', 'list', LOGICAL, '--verified')).points.map(({ id }) => id)).toEqual(
       taken.slice(0, 1),
     )
-    expect((await runCli('show', LOGICAL, taken[0] ?? '')).stdout).toMatch(/^verification \(full\) passed/m)
+    expect((await runCli('point', 'show', LOGICAL, taken[0] ?? '')).stdout).toMatch(/^verification \(full\) passed/m)
   })
 })
 
@@ -202,19 +203,19 @@ describe('a running backup', { timeout: 300_000 }, () => {
       await client.query('begin; lock table writes in access exclusive mode')
       const left = await interrupt(on('backup', LOGICAL), /capture/)
       expect(left.code).toBe(130)
-      const id = /^(\S+) continues without you$/m.exec(left.stdout)?.[1] ?? 'none'
-      expect(left.stdout).toContain(`holdfast cancel ${id}`)
+      const id = /^(\S+) continues in the background$/m.exec(left.stdout)?.[1] ?? 'none'
+      expect(left.stdout).toContain(`holdfast run cancel ${id}`)
 
       const status = await ask<{ running: { workflowId: string }[] }>(3, 'status')
       expect(status.running.map(({ workflowId }) => workflowId)).toContain(id)
-      expect(await ask(0, 'status', '--run', id)).toMatchObject({ status: 'RUNNING', phase: 'backup' })
+      expect(await ask(0, 'run', 'show', id)).toMatchObject({ status: 'RUNNING', phase: 'backup' })
       expect(await refused('backup', LOGICAL)).toMatchObject({ code: 'BUSY', exitCode: 5 })
 
-      expect(await ask(0, 'cancel', id)).toEqual({ workflowId: id, cancelRequested: true })
-      expect(await refused('follow', id)).toMatchObject({ code: 'CANCELLED', exitCode: 130 })
+      expect(await ask(0, 'run', 'cancel', id)).toEqual({ workflowId: id, cancelRequested: true })
+      expect(await refused('run', 'follow', id)).toMatchObject({ code: 'CANCELLED', exitCode: 130 })
       await client.query('rollback')
     })
-    expect((await ask<{ points: { id: string }[] }>(0, 'list', LOGICAL)).points.map(({ id }) => id)).toEqual(taken)
+    expect((await ask<{ points: { id: string }[] }>(0, 'point', 'list', LOGICAL)).points.map(({ id }) => id)).toEqual(taken)
   })
 })
 
@@ -233,9 +234,9 @@ describe('in a terminal', { timeout: 300_000 }, () => {
     expect(child.text()).toMatch(
       /<replaced> {2}done [\s\S]*done {5}publish[^\n]*\n(?:[^\n]*<replaced>)?Recovery point \d{8}_\d{6}_manual: /,
     )
-    const { points } = await ask<{ points: { id: string }[] }>(0, 'list', LOGICAL)
+    const { points } = await ask<{ points: { id: string }[] }>(0, 'point', 'list', LOGICAL)
     const id = points.at(-1)?.id ?? ''
-    await ask(0, 'delete', LOGICAL, id, '--confirm', id)
+    await ask(0, 'point', 'delete', LOGICAL, id, '--confirm', id)
   })
 })
 
@@ -243,18 +244,21 @@ describe('recovery point commands', { timeout: 300_000 }, () => {
   const [first, second] = [() => taken[0] ?? '', () => taken[1] ?? '']
 
   it('delete refuses a held recovery point, the last verified one, and a wrong confirmation', async () => {
-    await ask(0, 'hold', LOGICAL, second(), '--reason', 'a legal case')
-    expect(await refused('delete', LOGICAL, second(), '--confirm', second())).toMatchObject({
+    await ask(0, 'point', 'hold', LOGICAL, second(), '--reason', 'a legal case')
+    expect(await refused('point', 'delete', LOGICAL, second(), '--confirm', second())).toMatchObject({
       code: 'POINT_PROTECTED',
       exitCode: 4,
       object: second(),
       next: expect.stringContaining('--release'),
     })
-    expect(await refused('delete', LOGICAL, first(), '--confirm', first())).toMatchObject({
+    expect(await refused('point', 'delete', LOGICAL, first(), '--confirm', first())).toMatchObject({
       code: 'POINT_PROTECTED',
       message: expect.stringContaining('last recovery point of'),
     })
-    expect(await refused('delete', LOGICAL, second(), '--confirm', first())).toMatchObject({ code: 'CONFIRM_MISMATCH', exitCode: 4 })
+    expect(await refused('point', 'delete', LOGICAL, second(), '--confirm', first())).toMatchObject({
+      code: 'CONFIRM_MISMATCH',
+      exitCode: 4,
+    })
   })
 
   it('prune --dry-run reports the recovery points that it would keep', async () => {
@@ -270,26 +274,26 @@ describe('recovery point commands', { timeout: 300_000 }, () => {
       client.query('select id::int, (select count(*)::int from writes) as writes from orphans'),
     )
     expect(rows).toEqual([{ id: -1, writes: 1000 }])
-    await ask(0, 'discard', LOGICAL, restored.instance)
+    await ask(0, 'instance', 'discard', LOGICAL, restored.instance)
     await expect(withClient(restored.connection, {}, async () => {})).rejects.toThrow()
   })
 
   it('a complete restore to a new instance exits with 0', async () => {
     const { instance } = await ask<{ instance: string }>(0, 'restore', LOGICAL, first())
-    await ask(0, 'discard', LOGICAL, instance)
+    await ask(0, 'instance', 'discard', LOGICAL, instance)
   })
 
   it('delete succeeds after the hold is released', async () => {
-    await ask(0, 'hold', LOGICAL, second(), '--release', '--reason', 'closed')
-    await ask(0, 'delete', LOGICAL, second(), '--confirm', second())
-    expect((await ask<{ points: { id: string }[] }>(0, 'list', LOGICAL)).points.map(({ id }) => id)).toEqual([first()])
+    await ask(0, 'point', 'hold', LOGICAL, second(), '--release', '--reason', 'closed')
+    await ask(0, 'point', 'delete', LOGICAL, second(), '--confirm', second())
+    expect((await ask<{ points: { id: string }[] }>(0, 'point', 'list', LOGICAL)).points.map(({ id }) => id)).toEqual([first()])
   })
 
   it('restore --table --into copies one table back under a new name and leaves no instance', async () => {
     const { instance } = await ask<{ instance: string }>(0, 'restore', LOGICAL, first(), '--table', 'writes', '--into', 'writes_before')
     expect(await stack.pair.primary.query('select count(*)::int as rows from writes_before')).toEqual([{ rows: 1000 }])
     await stack.pair.primary.query('drop table writes_before')
-    expect(await refused('copy-back', LOGICAL, instance, '--table', 'writes')).toMatchObject({ code: 'NOT_FOUND' })
+    expect(await refused('instance', 'copy-back', LOGICAL, instance, '--table', 'writes')).toMatchObject({ code: 'NOT_FOUND' })
     expect(await refused('restore', LOGICAL, '--table', 'writes', '--in-place')).toMatchObject({ code: 'INPUT_INVALID' })
   })
 
@@ -301,15 +305,15 @@ describe('recovery point commands', { timeout: 300_000 }, () => {
 describe('an unknown source, recovery point, group or run', { timeout: 300_000 }, () => {
   it.each([
     [['backup', 'nobody'], 'NOT_FOUND', 6],
-    [['list', 'nobody'], 'NOT_FOUND', 6],
-    [['show', LOGICAL, '20200101_000000_manual'], 'NOT_FOUND', 6],
+    [['point', 'list', 'nobody'], 'NOT_FOUND', 6],
+    [['point', 'show', LOGICAL, '20200101_000000_manual'], 'NOT_FOUND', 6],
     [['restore', LOGICAL, '20200101_000000_manual'], 'NOT_FOUND', 6],
-    [['readiness', 'nobody'], 'NOT_FOUND', 6],
-    [['rebuild-standby', 'nobody'], 'NOT_FOUND', 6],
-    [['follow', 'no/such/run'], 'NOT_FOUND', 6],
-    [['status', '--run', 'no/such/run'], 'NOT_FOUND', 6],
-    [['approve', 'no/such/run', '--reason', 'x', '--plan', 'y'], 'NOT_FOUND', 6],
-    [['cancel', 'no/such/run'], 'NOT_FOUND', 6],
+    [['standby', 'check', 'nobody'], 'NOT_FOUND', 6],
+    [['standby', 'rebuild', 'nobody'], 'NOT_FOUND', 6],
+    [['run', 'follow', 'no/such/run'], 'NOT_FOUND', 6],
+    [['run', 'show', 'no/such/run'], 'NOT_FOUND', 6],
+    [['run', 'approve', 'no/such/run', '--reason', 'x', '--plan', 'y'], 'NOT_FOUND', 6],
+    [['run', 'cancel', 'no/such/run'], 'NOT_FOUND', 6],
   ])('%j fails with %s and exit code %d', async (args, code, exitCode) => {
     const error = await refused(...args)
     expect(error, JSON.stringify(error)).toMatchObject({ code, exitCode })
@@ -319,7 +323,7 @@ describe('an unknown source, recovery point, group or run', { timeout: 300_000 }
 
 describe('rebuild-standby', { timeout: 300_000 }, () => {
   it('does nothing if the standby is streaming', async () => {
-    const { stdout } = await runCli('rebuild-standby', 'shop')
+    const { stdout } = await runCli('standby', 'rebuild', 'shop')
     expect(stdout).toMatch(/^west streams from east in shop: there was nothing to do$/m)
   })
 })
@@ -353,7 +357,7 @@ describe('a physical source', { timeout: 400_000 }, () => {
   })
 
   it('refuses a target time before the recovery window', async () => {
-    const error = await refused('pitr', PHYSICAL, '--time', '2020-01-01T00:00:00Z')
+    const error = await refused('restore', PHYSICAL, '--time', '2020-01-01T00:00:00Z')
     expect(error).toMatchObject({
       code: 'TARGET_OUT_OF_RANGE',
       exitCode: 4,

@@ -44,8 +44,8 @@ async function expectRoles(primary: PairSite, standby: PairSite, rowId: number):
 test('the command line takes a backup, verifies it, and lists it as verified', async () => {
   const config = ['--config', stack.configFile]
   const { id } = await answer<{ id: string }>([...config, 'backup', LOGICAL, '--verify', 'full'])
-  expect(await answer([...config, 'list', LOGICAL, '--verified'])).toMatchObject({ points: [{ id }] })
-  expect((await holdfast([...config, 'show', LOGICAL, id])).stdout).toMatch(/^verification \(full\) passed/m)
+  expect(await answer([...config, 'point', 'list', LOGICAL, '--verified'])).toMatchObject({ points: [{ id }] })
+  expect((await holdfast([...config, 'point', 'show', LOGICAL, id])).stdout).toMatch(/^verification \(full\) passed/m)
   // The physical source has no backup yet.
   expect(await holdfast([...config, 'status'])).toMatchObject({ code: 3, stdout: expect.stringContaining(LOGICAL) })
 })
@@ -53,7 +53,7 @@ test('the command line takes a backup, verifies it, and lists it as verified', a
 test('a healthy group is ready for a failover, and its standby is not rebuilt', async () => {
   const options = { taskQueue: 'holdfast', workflowId: 'readiness', args: [{ group: 'shop' }] }
   expect(await stack.client.workflow.execute('evaluateReadiness', options)).toMatchObject({ ready: true })
-  expect((await holdfast(['--config', stack.configFile, 'rebuild-standby', 'shop'])).stdout).toContain('there was nothing to do')
+  expect((await holdfast(['--config', stack.configFile, 'standby', 'rebuild', 'shop'])).stdout).toContain('there was nothing to do')
 })
 
 test('a planned failover and a failback each leave one writable primary with all rows', { timeout: 600_000 }, async () => {

@@ -83,7 +83,7 @@ it('the last backup before a folder was emptied is held and reported until accep
   const { id: full } = await stack.run('backup', { source: 'folder', verify: 'full' })
   await stack.samples['folder']?.destroy()
   const { id: empty } = await stack.run('backup', { source: 'folder', verify: 'full', description: 'by hand' })
-  const command = `holdfast accept-shrink folder ${full}`
+  const command = `holdfast point accept-shrink folder ${full}`
 
   const backup = await cli('backup', 'folder', '--verify', 'full')
   expect(backup).toMatchObject({ code: 3, stdout: expect.stringContaining(command) })
@@ -94,7 +94,7 @@ it('the last backup before a folder was emptied is held and reported until accep
     stdout: expect.stringContaining(command),
   })
 
-  expect(await cli('accept-shrink', 'folder', full, '--reason', 'moved')).toMatchObject({ code: 0 })
+  expect(await cli('point', 'accept-shrink', 'folder', full, '--reason', 'moved')).toMatchObject({ code: 0 })
   const { pruned, warnings } = await stack.run('backup', { source: 'folder', verify: 'full' })
   expect(warnings.join()).not.toContain('shrank')
   expect(pruned?.[0]?.recoveryPoints.map(({ id }) => id)).toContain(full)
@@ -107,7 +107,7 @@ it('backup, show, the restore confirmation, the web UI, the API and MCP all name
   const backup = await cli('backup', 'docs')
   expect(backup).toMatchObject({ code: 3, stdout: named })
   const id = /Recovery point (\S+):/.exec(backup.stdout)?.[1] ?? ''
-  const [shown, refused] = await Promise.all([cli('show', 'docs', id), cli('restore', 'docs', id, '--in-place')])
+  const [shown, refused] = await Promise.all([cli('point', 'show', 'docs', id), cli('restore', 'docs', id, '--in-place')])
   expect(shown.stdout).toEqual(named)
   expect(refused.stderr).toEqual(named)
 

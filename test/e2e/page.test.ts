@@ -28,7 +28,7 @@ describe('the web UI', () => {
     await op.getByText('It was never backed up.').waitFor()
     await op.getByRole('button', { name: 'Back up now' }).click()
     await ended()
-    await op.getByText('Verification passed').waitFor()
+    await op.getByText(/^Verification .*: passed/).waitFor()
     await op.getByRole('heading', { name: 'Backup of shop has succeeded' }).waitFor()
     await op.goto('/')
     await op.getByRole('heading', { name: 'The source can be recovered.' }).waitFor()

@@ -68,9 +68,9 @@ test('the wrapper script runs with an empty environment, reads its environment f
   const command = (...args: string[]) =>
     run({ program: 'env', args: ['-i', 'PATH=/usr/bin:/bin', join(dir, 'holdfast'), ...args], cwd: '/' }, { accept: [0, 2] })
   expect((await command('--version')).stdout.trim()).toBe(VERSION)
-  expect((await command('list')).stderr).toContain(join(dir, 'holdfast.yaml'))
+  expect((await command('point', 'list')).stderr).toContain(join(dir, 'holdfast.yaml'))
   await writeFile(join(dir, 'environment'), 'HOLDFAST_CONFIG=/nowhere.yaml\n')
-  expect((await command('list')).stderr).toContain('/nowhere.yaml')
+  expect((await command('point', 'list')).stderr).toContain('/nowhere.yaml')
   expect(text).toContain(` ${flagsOf(join(root, 'workers/holdfast.ts')).join(' ')} ${root}/workers/holdfast.ts "$@"`)
   expect(block('ini', 'ExecStart')).toContain('ExecStart=/usr/local/bin/holdfast worker --roles host:east\n')
 })

@@ -108,8 +108,8 @@ describe('a database that needs a missing library', { timeout: 300_000 }, () => 
   ])('%s names the missing function, and shows how to connect to and discard the instance', async (command, exitCode) => {
     const { code, stdout, stderr } = await cli(...command.split(' '))
     const said = stdout + stderr
-    const instance = /holdfast discard shop (\S+)/.exec(said)?.[1] ?? ''
-    onTestFinished(async () => expect(await cli('discard', 'shop', instance)).toMatchObject({ code: 0 }))
+    const instance = /holdfast instance discard shop (\S+)/.exec(said)?.[1] ?? ''
+    onTestFinished(async () => expect(await cli('instance', 'discard', 'shop', instance)).toMatchObject({ code: 0 }))
     expect([code, said]).toEqual([exitCode, expect.stringMatching(/missing: function public\.gone.*install this library/)])
     const connection = /"(host=[^"]+)"/.exec(said)?.[1] ?? ''
     expect((await withClient(connection, {}, (client) => client.query('table public.orders'))).rows).toEqual([{ n: 7 }])
@@ -126,8 +126,8 @@ describe('a database that needs a missing library', { timeout: 300_000 }, () => 
     await writeFile(file, bytes.fill(0, bytes.length - 16))
     expect(await cli('restore', 'shop')).toMatchObject({ code: 7, stderr: expect.stringContaining('is now marked as failed') })
     const { stdout, stderr } = await cli('restore', 'shop')
-    const instance = /holdfast discard shop (\S+)/.exec(stdout + stderr)?.[1] ?? ''
-    expect(await cli('discard', 'shop', instance)).toMatchObject({ code: 0 })
+    const instance = /holdfast instance discard shop (\S+)/.exec(stdout + stderr)?.[1] ?? ''
+    expect(await cli('instance', 'discard', 'shop', instance)).toMatchObject({ code: 0 })
     expect(stdout + stderr).toContain('is newer, but was not used')
   })
 })

@@ -21,7 +21,7 @@ const store = () => stack.samples['store'] ?? { leftovers: async () => ['no samp
 const put = async (...pair: string[]) => void (await run({ program: LDB, args: [`--db=${path}`, 'put', ...pair] }))
 const get = async (key: string) => (await run({ program: LDB, args: [`--db=${path}`, 'get', key] })).stdout.trim()
 const cli = <T>(...args: string[]) => answer<T>(['--config', stack.configFile, ...args])
-const manifestOf = async (id: string) => (await cli<{ manifest: Manifest }>('show', 'store', id)).manifest
+const manifestOf = async (id: string) => (await cli<{ manifest: Manifest }>('point', 'show', 'store', id)).manifest
 
 const withMigrations: OpenSample = async (dir) => {
   const sample = await openRocksdb(dir)
@@ -49,7 +49,7 @@ beforeAll(async () => {
 }, 300_000)
 afterAll(() => stack?.close())
 
-describe('holdfast import', { timeout: 300_000 }, () => {
+describe('holdfast point import', { timeout: 300_000 }, () => {
   const backups = () => join(dirname(legacyPath), 'backups')
   beforeAll(async () => {
     for (const day of ['17', '18']) {
@@ -63,10 +63,10 @@ describe('holdfast import', { timeout: 300_000 }, () => {
   })
 
   it('creates recovery points whose IDs and timestamps reflect the original backup time', async () => {
-    const done = await cli<ImportResult>('import', 'legacy', backups())
+    const done = await cli<ImportResult>('point', 'import', 'legacy', backups())
     expect(done.imported.map(({ id }) => id)).toEqual(['20251017_020000_imported', '20251018_020000_imported'])
     expect(done).toMatchObject({ already: 0, skippedCount: 1, skipped: [{ from: join(backups(), 'half'), broken: false }] })
-    const { manifest } = await cli<{ manifest: Manifest }>('show', 'legacy', '20251018_020000_imported')
+    const { manifest } = await cli<{ manifest: Manifest }>('point', 'show', 'legacy', '20251018_020000_imported')
     expect(manifest).toMatchObject({
       createdAt: '2025-10-18T02:00:00.000Z',
       completedAt: '2025-10-18T02:00:00.000Z',
@@ -78,21 +78,21 @@ describe('holdfast import', { timeout: 300_000 }, () => {
   })
 
   it('imports nothing when it is repeated', async () => {
-    expect(await cli('import', 'legacy', backups())).toMatchObject({ imported: [], already: 2 })
-    const { points } = await cli<{ points: unknown[] }>('list', 'legacy', '--tag', 'imported')
+    expect(await cli('point', 'import', 'legacy', backups())).toMatchObject({ imported: [], already: 2 })
+    const { points } = await cli<{ points: unknown[] }>('point', 'list', 'legacy', '--tag', 'imported')
     expect(points).toHaveLength(2)
   })
 
   it('creates recovery points that can be verified, and that are pruned after a newer backup', async () => {
     expect(await cli('verify', 'legacy', '20251018_020000_imported')).toMatchObject({ ok: true, depth: 'full' })
     await cli('backup', 'legacy', '--kind', 'manual')
-    const { points } = await cli<{ points: { id: string }[] }>('list', 'legacy')
+    const { points } = await cli<{ points: { id: string }[] }>('point', 'list', 'legacy')
     // With keepLast: 1, only the newest verified recovery point is kept, so the imported ones are pruned.
     expect(points.map(({ id }) => id)).toEqual([expect.stringMatching(/_manual$/)])
   })
 
   it('with --dry-run, prints the backups that it would import and skip', async () => {
-    const { stdout } = await holdfast(['--config', stack.configFile, 'import', 'legacy', backups(), '--dry-run'])
+    const { stdout } = await holdfast(['--config', stack.configFile, 'point', 'import', 'legacy', backups(), '--dry-run'])
     expect(stdout).toMatch(/^legacy: 2 would be imported, 0 imported before, 1 skipped\n {2}imported of 2025-10-17T02:00:00.000Z/)
     expect(stdout).toMatch(/skipped \S+half {2}it has no metadata.json/)
   })
@@ -131,27 +131,33 @@ describe('a RocksDB source', { timeout: 300_000 }, () => {
     const parent = manifest.parents[0] ?? ''
     expect(storedBytes).toBeLessThan((await manifestOf(parent)).storedBytes)
     const config = ['--config', stack.configFile]
-    expect(await refusal([...config, 'delete', 'store', parent, '--confirm', parent])).toMatchObject({ code: 'POINT_PROTECTED' })
+    expect(await refusal([...config, 'point', 'delete', 'store', parent, '--confirm', parent])).toMatchObject({ code: 'POINT_PROTECTED' })
   })
 
   it('is summarized by stats, and listed by kind and verification status', async () => {
-    expect(await cli('stats', 'store')).toMatchObject({
+    expect(await cli('point', 'stats', 'store')).toMatchObject({
       total_backups: 4,
       by_type: { manual: 1, scheduled: 1, pre_migration: 1, incremental: 1 },
       verified_count: 4,
       unverified_count: 0,
       alerts: [],
     })
-    const listed = await cli<{ points: { id: string }[]; total: number }>('list', 'store', '--kind', 'manual', '--verified')
+    const listed = await cli<{ points: { id: string }[]; total: number }>('point', 'list', 'store', '--kind', 'manual', '--verified')
     expect(listed).toMatchObject({ total: 1, points: [{ id: first, verified: true }] })
   })
 
   it('shows the changes between two recovery points with diff', async () => {
-    const found = await cli<{ files: { added: unknown[]; same: number }; facts: { thing: string }[] }>('diff', 'store', first, incremental)
+    const found = await cli<{ files: { added: unknown[]; same: number }; facts: { thing: string }[] }>(
+      'point',
+      'diff',
+      'store',
+      first,
+      incremental,
+    )
     expect(found.files.added.length).toBeGreaterThan(0)
     expect(found.files.same).toBeGreaterThan(0)
     expect(found.facts.map(({ thing }) => thing)).toContain('folder')
-    expect((await holdfast(['--config', stack.configFile, 'diff', 'store', first, incremental])).stdout).toMatch(
+    expect((await holdfast(['--config', stack.configFile, 'point', 'diff', 'store', first, incremental])).stdout).toMatch(
       /^store from \S+ to \S+: \d+ files added/,
     )
   })
@@ -159,7 +165,7 @@ describe('a RocksDB source', { timeout: 300_000 }, () => {
   it('is restored with --into to a path that is kept when the instance is discarded', async () => {
     const into = join(dirname(path), 'restored')
     const { instance } = await cli<{ instance: string }>('restore', 'store', first, '--into', into)
-    await cli('discard', 'store', instance)
+    await cli('instance', 'discard', 'store', instance)
     expect(await readdir(into)).toContain('CURRENT')
     expect((await stat(into)).mode & 0o777).toBe(0o700)
     expect((await run({ program: LDB, args: [`--db=${into}`, 'get', 'k1'] })).stdout.trim()).toBe('v1')

@@ -62,11 +62,12 @@ describe('a set of sources', { timeout: 600_000 }, () => {
     const done = await answer<{ id: string; members: { source: string; id: string }[] }>([
       '--config',
       stack.configFile,
-      'backup-set',
+      'set',
+      'backup',
       'everything',
     ])
     taken = done.id
-    const [record] = await answer<SetRecord[]>(['--config', stack.configFile, 'sets', 'everything'])
+    const [record] = await answer<SetRecord[]>(['--config', stack.configFile, 'set', 'list', 'everything'])
     expect(record).toMatchObject({ id: taken, complete: true })
     expect(record?.members.map(({ source }) => source)).toEqual(['shop', 'redis', 'files', 'rocksdb'])
     for (const member of record?.members ?? []) {
@@ -91,12 +92,12 @@ describe('a set of sources', { timeout: 600_000 }, () => {
     expect(outside.filter(({ here, what }) => here === false && what !== 'secret')).toEqual([])
     expect(outside.map(({ what }) => what)).toEqual(expect.arrayContaining(['key', 'repository', 'program', 'service']))
 
-    const { code, object, next } = await refusal([...config, 'recover-site', 'everything'])
+    const { code, object, next } = await refusal([...config, 'set', 'restore', 'everything'])
     expect([code, next]).toEqual([
       'CONFIRM_MISMATCH',
-      expect.stringContaining(`holdfast recover-site everything ${taken} --confirm ${object}`),
+      expect.stringContaining(`holdfast set restore everything ${taken} --confirm ${object}`),
     ])
-    const done = await answer<{ recoverySet: string; outcome: string }>([...config, 'recover-site', 'everything', '--confirm', object])
+    const done = await answer<{ recoverySet: string; outcome: string }>([...config, 'set', 'restore', 'everything', '--confirm', object])
     expect(done).toMatchObject({
       recoverySet: taken,
       members: [{ source: 'shop' }, { source: 'redis' }, { source: 'files' }, { source: 'rocksdb' }],

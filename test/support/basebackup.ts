@@ -1,4 +1,4 @@
-/** A real cluster that archives its WAL with `holdfast wal-push`, and a driver with `engine: basebackup` for it. */
+/** A real cluster that archives its WAL with `holdfast wal push`, and a driver with `engine: basebackup` for it. */
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { type Cluster, type ClusterOptions, createCluster, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'

@@ -3,7 +3,7 @@ import { spawn } from 'node:child_process'
 import { fileURLToPath } from 'node:url'
 import { expect } from 'vitest'
 import { createProgram } from '../../src/cli/program.ts'
-import { findCommandName } from '../../src/cli/argv.ts'
+import { findCommandWords } from '../../src/cli/argv.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { openServices } from '../../workers/services.ts'
@@ -26,7 +26,7 @@ export interface CliResult {
 
 /** Runs a command to its end. It gets its own process if it has its own environment or is one of {@link STANDALONE_COMMANDS}. */
 export async function holdfast(args: string[], env: Record<string, string> = {}): Promise<CliResult> {
-  const needsProcess = Object.keys(env).length > 0 || STANDALONE_COMMANDS.includes(findCommandName(args) ?? '')
+  const needsProcess = Object.keys(env).length > 0 || STANDALONE_COMMANDS.includes(findCommandWords(args)[0] ?? '')
   return needsProcess ? runAsChild(args, env) : runInProcess(args)
 }
 

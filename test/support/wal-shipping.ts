@@ -57,8 +57,8 @@ export const commandLine = (config: string, ...words: string[]): string =>
     .map((word) => (word.startsWith('%') ? `"${word}"` : quoteShellArg(word)))
     .join(' ')
 
-export const archiveCommand = (config: string): string => commandLine(config, 'wal-push', ARCHIVE, '%p')
-export const restoreCommand = (config: string): string => commandLine(config, 'wal-fetch', ARCHIVE, '%f', '%p')
+export const archiveCommand = (config: string): string => commandLine(config, 'wal', 'push', ARCHIVE, '%p')
+export const restoreCommand = (config: string): string => commandLine(config, 'wal', 'fetch', ARCHIVE, '%f', '%p')
 
 export function shippingCluster(
   root: string,

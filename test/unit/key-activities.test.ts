@@ -117,7 +117,7 @@ describe('a recovery point that exists only as a replica', () => {
     await expect(worker(next, next).check()).rejects.toMatchObject({
       code: 'KEY_WRONG',
       message: expect.stringContaining('in dr'),
-      next: expect.stringContaining('holdfast copy orders --to dr'),
+      next: expect.stringContaining('holdfast point replicate orders --to dr'),
     })
   })
 })
@@ -132,7 +132,7 @@ describe('a recovery point in an archive class', () => {
     expect(report.problems).toEqual([
       { id: OLD, repository: 'dr', code: 'POINT_ARCHIVED', message: expect.stringContaining('archive storage class') },
     ])
-    expect(report.problems[0]?.message).toContain('holdfast rotate-keys orders --retrieve')
+    expect(report.problems[0]?.message).toContain('holdfast keys rotate orders --retrieve')
     const asked = await worker(next, old).rotate(false, true)
     expect(asked).toMatchObject({ rotated: 0, problems: [], toRetrieve: [{ id: OLD, repository: 'dr', archived: 'GLACIER' }] })
     archived.clear()

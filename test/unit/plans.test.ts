@@ -42,7 +42,8 @@ const titled = (source: string, name: string): boolean => ["'", '`', '"'].some((
 /** Returns the reason why the CLI would reject the command line, or undefined if it is valid. */
 function findCommandError(line: string): string | undefined {
   const [, verb = '', ...words] = line.split(/\s+/)
-  const command = program.commands.find((one) => one.name() === verb)
+  const group = program.commands.find((one) => one.name() === verb)
+  const command = group?.commands.length ? group.commands.find((one) => one.name() === words[0]) : group
   if (!command) return `no command ${verb}`
   const options = [...command.options, ...program.options]
   for (const [index, word] of words.entries()) {

@@ -39,14 +39,14 @@ const start = (type: string, workflowId: string, input: object) =>
 test('follow prints the recovery point, and exits with 3 and the warning if the backup is degraded', async () => {
   await stage.play(sourceFakes(), async () => {
     await start('backup', 'well', { source: 'orders' })
-    expect(await holdfast('follow', 'well')).toMatchObject({ code: EXIT.ok, stdout: `well has finished\nrecovery point ${POINT}\n` })
+    expect(await holdfast('run', 'follow', 'well')).toMatchObject({ code: EXIT.ok, stdout: `well has finished\nrecovery point ${POINT}\n` })
   })
   const planRetention = async () => {
     throw new Error('the rules contradict each other')
   }
   await stage.play(sourceFakes({ planRetention }), async () => {
     await start('backup', 'lacking', { source: 'orders' })
-    const { code, stdout } = await holdfast('follow', 'lacking')
+    const { code, stdout } = await holdfast('run', 'follow', 'lacking')
     expect(code).toBe(EXIT.degraded)
     expect(stdout).toMatch(/^lacking has finished, but something needs attention\nrecovery point .*\nwarning: retention: .*contradict/)
   })
@@ -57,20 +57,20 @@ test('cancel stops a running backup, rejects a finished run, and suggests abort 
   await stage.play(sourceFakes({ dump: gate.wait(async () => ({})) }), async () => {
     const run = await start('backup', 'under-way', { source: 'orders' })
     await gate.reached()
-    expect(await holdfast('cancel', 'under-way')).toMatchObject({
+    expect(await holdfast('run', 'cancel', 'under-way')).toMatchObject({
       code: EXIT.ok,
       stdout: expect.stringContaining('under-way is stopping'),
     })
     await run.result().catch(() => {})
-    expect(await holdfast('cancel', 'under-way')).toMatchObject({
+    expect(await holdfast('run', 'cancel', 'under-way')).toMatchObject({
       code: EXIT.notFound,
       stderr: expect.stringMatching(/under-way: it has already ended/),
     })
   })
   await stage.play(failoverGroupFakes({ approvals: { count: 1, withinMs: 60_000 } }), async () => {
     const run = await start('failover', 'failover/shop', { group: 'shop', mode: 'planned', reason: 'drill', requestedBy: 'ana' })
-    const refused = await holdfast('cancel', 'failover/shop')
-    expect(refused).toMatchObject({ code: EXIT.usage, stderr: expect.stringContaining('holdfast abort failover/shop') })
+    const refused = await holdfast('run', 'cancel', 'failover/shop')
+    expect(refused).toMatchObject({ code: EXIT.usage, stderr: expect.stringContaining('holdfast run abort failover/shop') })
     await run.terminate()
   })
 })
@@ -83,7 +83,7 @@ test('prune and follow exit with 3 if a source has an unresolved failed verifica
     expect(code).toBe(EXIT.degraded)
     expect(stdout).toContain(`FAILED ${POINT}`)
     await start('retention', 'watched', {})
-    expect(await holdfast('follow', 'watched')).toMatchObject({
+    expect(await holdfast('run', 'follow', 'watched')).toMatchObject({
       code: EXIT.degraded,
       stdout: expect.stringContaining('something needs attention'),
     })
@@ -109,15 +109,15 @@ test('rotate-keys prints counts and recipients, and check-keys prints which reco
     problems: [],
   })
   await stage.play(sourceFakes({ rotateKeys }), async () => {
-    expect(await holdfast('rotate-keys', 'orders', '--dry-run')).toMatchObject({
+    expect(await holdfast('keys', 'rotate', 'orders', '--dry-run')).toMatchObject({
       code: EXIT.ok,
       stdout: `orders: 2 of 3 recovery points would be made readable for age1new, age1safe
   age1old is no longer a recipient, but can still read 3 of them until they are deleted
 `,
     })
-    const { stdout } = await holdfast('rotate-keys')
+    const { stdout } = await holdfast('keys', 'rotate')
     expect(stdout).toMatch(/^orders: 1 of 3 recovery points made readable.*\n.*age1old.*\nusers: 1 of 3/)
-    expect(await holdfast('check-keys', 'orders')).toMatchObject({
+    expect(await holdfast('keys', 'check', 'orders')).toMatchObject({
       code: EXIT.ok,
       stdout: `orders: ${POINT} can be decrypted (database, read completely)\n`,
     })
@@ -129,9 +129,12 @@ test('rotate-keys prints counts and recipients, and check-keys prints which reco
       : { source, archived: 2, replicas: [{ repository: 'dr', point: POINT, part: 'a', extent: 'whole' }] }
   }
   await stage.play(sourceFakes({ checkKeys }), async () => {
-    expect(await holdfast('check-keys')).toMatchObject({ code: EXIT.refused, stderr: expect.stringMatching(/^KEY_WRONG: .*oldest point/m) })
-    expect(await holdfast('check-keys', 'users')).toMatchObject({ code: EXIT.ok, stdout: 'users: no recovery point is encrypted\n' })
-    expect((await holdfast('check-keys', 'plans')).stdout).toBe(
+    expect(await holdfast('keys', 'check')).toMatchObject({
+      code: EXIT.refused,
+      stderr: expect.stringMatching(/^KEY_WRONG: .*oldest point/m),
+    })
+    expect(await holdfast('keys', 'check', 'users')).toMatchObject({ code: EXIT.ok, stdout: 'users: no recovery point is encrypted\n' })
+    expect((await holdfast('keys', 'check', 'plans')).stdout).toBe(
       `plans: no readable recovery point is encrypted; 2 recovery points in an archive storage class were not checked
 plans in dr: ${POINT} can be decrypted (a, read completely)
 `,

@@ -268,7 +268,7 @@ testWithWorkers('status shows a failed key check until a check of all sources su
   }
   const failed = await look(next)
   expect(await seen(failed)).toMatchObject({ ok: false })
-  expect(await statusText()).toContain(`could not decrypt some backups\n  next: holdfast status --run ${failed}`)
+  expect(await statusText()).toContain(`could not decrypt some backups\n  next: holdfast run show ${failed}`)
 
   const one = await look(old, { source: 'settings' })
   const listed = async () => {

@@ -289,7 +289,7 @@ test('a failed verification names the missing objects and the kept instance', as
   await stage.play(sourceFakes({ verifyPoint: async () => ({ ...red, kept: 'host=/scratch', instance: 'verify-1' }) }), async () => {
     const end = await awaitFailureDetails((await start('verifyRestore', { keep: true })).result())
     expect(end.message).toContain('missing: extension postgis')
-    expect(end.next).toMatch(/"host=\/scratch".*holdfast discard \w+ verify-1$/)
+    expect(end.next).toMatch(/"host=\/scratch".*holdfast instance discard \w+ verify-1$/)
   })
 })
 
@@ -359,7 +359,7 @@ describe('a restore in a failover group', () => {
     await stage.play(fakes({ rewindOldPrimary: fail }), async () => {
       const { outcome, warnings, keptAs } = await done()
       expect({ outcome, keptAs }).toEqual({ outcome: 'degraded', keptAs: 'shop_pre_restore' })
-      expect(warnings).toEqual([expect.stringMatching(/shop has no standby.*the disk is full.*holdfast rebuild-standby shop/)])
+      expect(warnings).toEqual([expect.stringMatching(/shop has no standby.*the disk is full.*holdfast standby rebuild shop/)])
       expect(stage.ran).not.toContain('rollBackRestore')
     })
   })
@@ -373,7 +373,7 @@ describe('a restore in a failover group', () => {
 
   test('keeps the standby fenced if the primary data changed despite a failed commit', async () => {
     await stage.play(fakes({ commitRestore: fail, isApart: async () => ({ apart: true }) }), async () => {
-      expect((await failed()).message).toMatch(/Cannot start west again.*holdfast rebuild-standby shop/)
+      expect((await failed()).message).toMatch(/Cannot start west again.*holdfast standby rebuild shop/)
       expect(stage.ran).not.toContain('unfence')
     })
   })

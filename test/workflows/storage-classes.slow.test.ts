@@ -179,7 +179,7 @@ describe('storage classes', () => {
         await orders.archive(...ids.slice(0, 2))
         s3.hold()
         const without = await run('replicate')
-        const why = expect.stringContaining('it is in GLACIER. To retrieve it: holdfast copy --retrieve')
+        const why = expect.stringContaining('it is in GLACIER. To retrieve it: holdfast point replicate --retrieve')
         expect(without).toMatchObject({
           outcome: 'success',
           replicas: [

@@ -117,7 +117,7 @@ async function fenceByCommand({ group, from, to, toHost }: FailoverPlan): Promis
   if (signs.length === 0) return fence
   throw workflowFailure('FENCE_UNPROVEN', `the command that fences ${from} reported success, but ${from} still runs: ${signs.join('; ')}`, {
     object: from,
-    next: `power off the host of ${from} or correct the command, then run: holdfast retry-step <run> <step> --reason <text>`,
+    next: `power off the host of ${from} or correct the command, then run: holdfast run retry-step <run> <step> --reason <text>`,
   })
 }
 

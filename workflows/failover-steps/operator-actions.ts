@@ -162,7 +162,7 @@ function registerUpdates(operatorState: OperatorState): void {
     if (!plan) return refuse('approve', by, 'no plan is waiting for approval')
     if (by.planHash !== plan.hash) return refuse('approve', by, `the plan has changed: it is now ${plan.hash}, not ${by.planHash}`)
     if (by.actor === plan.requestedBy) return refuse('approve', by, `${by.actor} started this run, so another person must approve it`)
-    if (plan.expired) return refuse('approve', by, 'the time for an approval has passed: reopen it with holdfast resume')
+    if (plan.expired) return refuse('approve', by, 'the time for an approval has passed: reopen it with holdfast run resume')
     if (state.plan?.approvals.includes(by.actor)) return refuse('approve', by, `${by.actor} has already approved`)
     state.plan?.approvals.push(by.actor)
     return accept('approve', by, `${state.plan?.approvals.length} of ${plan.count}`)

@@ -45,7 +45,7 @@ async function runLostWritesExport(
 
 function requireCompleteExport(site: string, { known, why, transactions, warnings = [] }: LostWrites): void {
   const next =
-    'repair what the message names, then run: holdfast retry-step <run> <step> --reason <text>; or continue without it, and keep the old data: holdfast skip-step <run> <step> --reason <text>'
+    'repair what the message names, then run: holdfast run retry-step <run> <step> --reason <text>; or continue without it, and keep the old data: holdfast run skip-step <run> <step> --reason <text>'
   if (!known)
     throw workflowFailure('SOURCE_UNFIT', `Holdfast cannot tell which writes exist only on ${site}: ${why}`, { object: site, next })
   if (warnings.length === 0) return

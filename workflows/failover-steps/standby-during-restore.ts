@@ -84,7 +84,7 @@ export async function prepareStandbyForRestore({ group, host, view, saga }: Stan
   }
 }
 
-const rebuildStandbyHint = (group: string): string => `holdfast rebuild-standby ${group}`
+const rebuildStandbyHint = (group: string): string => `holdfast standby rebuild ${group}`
 
 async function isStandbyStreaming(group: string, sites: Record<string, string>): Promise<boolean> {
   const { checks } = await probeAndPlan(group, sites, 'rebuild')

@@ -101,7 +101,7 @@ async function takeLock(resource: string, { work, wait, never = [], what, view }
   if (answer?.granted) return
   throw workflowFailure('BUSY', `${resource} is busy: ${answer?.holder ?? 'another run'} since ${answer?.since ?? 'a moment'}`, {
     object: resource,
-    ...(answer?.holderId && { next: `wait for it, or cancel it: holdfast cancel ${answer.holderId}` }),
+    ...(answer?.holderId && { next: `wait for it, or cancel it: holdfast run cancel ${answer.holderId}` }),
     details: { holder: answer?.holder },
   })
 }

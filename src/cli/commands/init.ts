@@ -1,5 +1,5 @@
 /** Implements the commands that initialize an installation: `init`, `repository init` and `repository attach`. */
-import { type Command, InvalidArgumentError } from 'commander'
+import { InvalidArgumentError } from 'commander'
 import { loadConfig } from '../../config/load.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { saveRepositoryId } from '../../config/save-repository-id.ts'
@@ -12,26 +12,33 @@ import type { CommandContext } from '../context.ts'
 import { createInstallation, planInitPaths } from '../init/create-installation.ts'
 import { type DiscoveredServer, findServer, INIT_EXAMPLE } from '../init/find-server.ts'
 import { formatColumns } from '../output.ts'
-import type { ActionWrapper } from '../build-program.ts'
+import { formatWarnings } from '../../temporal/runs/format.ts'
+import type { CliCommand } from '../build-program.ts'
 
-interface InitCommandOptions {
-  keys?: string
-  /** False with --no-connection. */
-  connection?: string | boolean
-}
-
-/** Registers `init`, which inspects a PostgreSQL server and writes a configuration that backs up its databases. */
-export function addInitCommand(program: Command, action: ActionWrapper): void {
+/** Registers `init`, `repository init` and `repository attach`. */
+export function addInitCommands(program: CliCommand): void {
   program
     .command('init')
     .description('write a configuration for the databases of a PostgreSQL server')
-    .option('--connection <string>', 'connect to this server, postgres://…; by default PGHOST or a local one')
-    .option('--no-connection', 'write a template to fill in, without looking for a server')
-    .option('--keys <folder>', 'write the keys to this new folder; by default "keys" next to the configuration')
-    .action(action(runInit))
+    .option('--connection <string>', 'server to inspect, as postgres://… (default: PGHOST or a local server)')
+    .option('--no-connection', 'write a template, without looking for a server')
+    .option('--keys <folder>', 'new folder for the keys (default: "keys" next to the configuration)')
+    .handle(runInit)
+
+  const repository = program.command('repository').description('create a repository, or attach an existing one')
+  repository
+    .command('init <name>')
+    .description('create a new repository, and write its ID into the configuration')
+    .option('--id <uuid>', 'ID that a read-only configuration already contains (default: random)', parseRepositoryId)
+    .handle(runRepositoryInit)
+  repository
+    .command('attach <name>')
+    .description('write the ID of an existing repository into the configuration')
+    .handle(runRepositoryAttach)
 }
 
-async function runInit(context: CommandContext, { keys, connection }: InitCommandOptions): Promise<void> {
+/** `connection` is false with --no-connection. */
+async function runInit(context: CommandContext, { keys, connection }: { keys?: string; connection?: string | boolean }): Promise<void> {
   const files = await planInitPaths({ config: context.options.config, keys })
   const server =
     connection === false ? undefined : await findServer({ connection: typeof connection === 'string' ? connection : undefined })
@@ -62,7 +69,7 @@ async function formatServerSummary(
   return [
     `PostgreSQL ${version} at ${place}`,
     ...formatColumns(rows),
-    ...warnings.map((warning) => `warning: ${warning}`),
+    ...formatWarnings(warnings),
     ...(await warnAboutMissingPrograms(version)),
   ]
 }
@@ -80,26 +87,12 @@ async function warnAboutMissingPrograms(version: string): Promise<string[]> {
   }
 }
 
-/** Registers `repository init` and `repository attach`, which write a repository ID into the configuration. */
-export function addRepositoryCommands(program: Command, action: ActionWrapper): void {
-  const repository = program.command('repository').description('create a repository, or use an existing one')
-  repository
-    .command('init <name>')
-    .description('create a new repository, and write its ID into the configuration')
-    .option('--id <uuid>', 'use this ID, which a read-only configuration already contains; random by default', parseRepositoryId)
-    .action(action(runRepositoryInit))
-  repository
-    .command('attach <name>')
-    .description('use an existing repository: write its ID into the configuration')
-    .action(action(runRepositoryAttach))
-}
-
 function parseRepositoryId(text: string): string {
   if (repositoryId.safeParse(text).success) return text
   throw new InvalidArgumentError('a UUID, as uuidgen prints it')
 }
 
-async function runRepositoryInit(context: CommandContext, name: string, options: { id?: string }): Promise<number> {
+async function runRepositoryInit(context: CommandContext, { name, ...options }: { name: string; id?: string }): Promise<number> {
   const config = getConfigEntry('repository', (await loadConfig(context.options.config)).repositories, name)
   const refuse = (why: string, next: string) =>
     errors.repositoryMismatch(`Cannot initialize the repository ${name}: ${why}`, { object: name, next })
@@ -117,7 +110,7 @@ async function runRepositoryInit(context: CommandContext, name: string, options:
   return saveAndReport(context, { name, id, configuredId: config.id, summary })
 }
 
-async function runRepositoryAttach(context: CommandContext, name: string): Promise<number> {
+async function runRepositoryAttach(context: CommandContext, { name }: { name: string }): Promise<number> {
   const config = getConfigEntry('repository', (await loadConfig(context.options.config)).repositories, name)
   const id = await findRepositoryId(config)
   if (id === undefined)
@@ -143,7 +136,7 @@ async function saveAndReport({ options, output }: CommandContext, { name, id, co
     return isConfigured ? EXIT.ok : EXIT.degraded
   }
   if (id === configuredId) return report(true)
-  const next = 'Next: copy the configuration to every host that runs a worker or wal-push, and restart the workers'
+  const next = 'Next: copy the configuration to every host that runs a worker or archives WAL, and restart the workers'
   try {
     await saveRepositoryId(file, name, id)
   } catch (error) {

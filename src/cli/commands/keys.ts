@@ -1,39 +1,33 @@
-/** Implements the commands for encryption and signing keys: `rotate-keys`, `check-keys` and `new-signing-key`. */
+/** Implements `keys`, which manages encryption and signing keys. */
 import { resolve } from 'node:path'
-import type { Command } from 'commander'
-import { generateSigningKey } from '../../repository/catalog/signing.ts'
 import { loadConfig } from '../../config/load.ts'
 import type { DecryptionCheck, WorkflowResult } from '../../contract/results.ts'
 import { abbreviateRecipient } from '../../core/age-recipients.ts'
 import { errors } from '../../core/errors.ts'
+import { generateSigningKey } from '../../repository/catalog/signing.ts'
+import type { CliCommand } from '../build-program.ts'
 import { type CommandContext, DETACH_OPTION, RETRIEVE_OPTION } from '../context.ts'
 import { writeNewFile } from '../init/create-installation.ts'
-import type { ActionWrapper } from '../build-program.ts'
-import { runWorkflow } from '../follow.ts'
 
-/** Registers the commands for encryption and signing keys. */
-export function addKeyCommands(program: Command, action: ActionWrapper): void {
-  program
-    .command('rotate-keys [source]')
+/** Registers `keys check`, `keys rotate` and `keys generate`. */
+export function addKeyCommands(program: CliCommand): void {
+  const keys = program.command('keys').description('check and rotate encryption keys, and generate signing keys')
+  keys
+    .command('check [source]')
+    .description('check that the oldest recovery points can still be decrypted')
+    .startsWorkflow('checkKeys', ({ sources }) => sources.flatMap(formatKeyCheckResult))
+  keys
+    .command('rotate [source]')
     .description('make existing recovery points readable for the configured recipients')
-    .option('--dry-run', 'show how many are not readable for them, and change nothing', false)
+    .option('--dry-run', 'show how many recovery points would change', false)
     .option(...RETRIEVE_OPTION)
     .option(...DETACH_OPTION)
-    .action(action(runRotateKeys))
-  program
-    .command('new-signing-key <file>')
-    .description('create a new signing key, and print how to configure it')
-    .requiredOption('--id <name>', 'name the key, like key-2027; use no name twice')
-    .action(action(newSigningKey))
-  program
-    .command('check-keys [source]')
-    .description('check that the oldest recovery points can still be decrypted')
-    .action(
-      action(async (context, source: string | undefined) => {
-        const { result } = await runWorkflow(context, 'checkKeys', { source })
-        context.output.result(result, result?.sources.flatMap(formatKeyCheckResult) ?? [])
-      }),
-    )
+    .startsWorkflow('rotateKeys', (result, { dryRun }) => formatRotationResult(result, dryRun))
+  keys
+    .command('generate <file>')
+    .description('create a signing key, and print how to configure it')
+    .requiredOption('--id <name>', 'unique name of the key, such as key-2027')
+    .handle(writeSigningKey)
 }
 
 /**
@@ -42,7 +36,7 @@ export function addKeyCommands(program: Command, action: ActionWrapper): void {
  */
 const KEY_ID = /^[A-Za-z][A-Za-z0-9._-]{0,62}$/
 
-async function newSigningKey(context: CommandContext, path: string, { id }: { id: string }): Promise<void> {
+async function writeSigningKey(context: CommandContext, { file: path, id }: { file: string; id: string }): Promise<void> {
   if (!KEY_ID.test(id))
     throw errors.inputInvalid(
       `${JSON.stringify(id)} cannot be the id of a key: use a letter, then up to 62 letters, digits, ".", "_" and "-"`,
@@ -64,21 +58,12 @@ async function newSigningKey(context: CommandContext, path: string, { id }: { id
   ])
 }
 
-async function runRotateKeys(
-  context: CommandContext,
-  source: string | undefined,
-  { dryRun, retrieve, detach }: { dryRun: boolean; retrieve: boolean; detach: boolean },
-): Promise<void> {
-  const { workflowId, result } = await runWorkflow(context, 'rotateKeys', { source, dryRun, ...(retrieve && { retrieve }) }, { detach })
-  context.output.result(result ?? { workflowId }, result ? formatRotationResult(result, dryRun) : [workflowId])
-}
-
 function formatRotationResult({ sources }: WorkflowResult<'rotateKeys'>, dryRun: boolean): string[] {
   return sources.flatMap(({ source, recipients, points, rotated, former }) => [
     `${source}: ${rotated} of ${points} recovery points ${dryRun ? 'would be made' : 'made'} readable for ${recipients.map(abbreviateRecipient).join(', ')}`,
     ...Object.entries(former).map(
-      ([one, count]) =>
-        `  ${abbreviateRecipient(one)} is no longer a recipient, but can still read ${count} of them until they are deleted`,
+      ([recipient, count]) =>
+        `  ${abbreviateRecipient(recipient)} is no longer a recipient, but can still read ${count} of them until they are deleted`,
     ),
   ])
 }

@@ -1,277 +1,232 @@
-/** Implements the commands that recover data: `restore`, `pitr`, `copy-back`, `discard` and `rebuild`. */
-import { type Command, Option } from 'commander'
+/** Implements the commands that recover data: `restore`, `instance` and `projection rebuild`. */
+import { Option } from 'commander'
 import { errors, EXIT } from '../../core/errors.ts'
+import type { Progress } from '../../core/progress.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { formatProgress } from '../../temporal/runs/describe.ts'
 import {
   formatCopyBackResult,
   formatDiscardHint,
   formatHostSuffix,
-  formatRecoveryReport,
-  formatRestoreReport,
+  formatWarnings,
   formatWorkflowResult,
 } from '../../temporal/runs/format.ts'
-import { byOption, collectRepeated, type CommandContext, DETACH_OPTION } from '../context.ts'
+import type { CliCommand } from '../build-program.ts'
+import { byOption, collectRepeated, type CommandContext, DETACH_OPTION, withInterruptSignal } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
 import { restoreOffline } from '../offline/restore.ts'
-import type { ActionWrapper } from '../build-program.ts'
 
 interface RestoreCommandOptions {
-  inPlace: boolean
-  confirm?: string
-  safetyBackup: boolean
-  by: string
-  offline: boolean
+  source?: string
+  recoveryPoint?: string
+  requestedBy: string
   repository?: string
-  identity?: string
-  publicKey?: string[]
-  engineSetting?: string[]
   into?: string
-  part?: string[]
   table?: string[]
-  time?: string
-  timeline?: number
+  part?: string[]
   mode?: string
   to?: string
   toSequence?: number
-}
-interface PitrOptions {
   time?: string
   lsn?: string
   xid?: string
-  name?: string
+  restorePoint?: string
   sequence?: number
-  latest?: true
+  endOfLog?: true
   timeline?: number
-  repository?: string
-  table?: string[]
+  inPlace?: true
+  confirm?: string
+  safetyBackup: boolean
+  offline?: true
+  identity?: string
+  publicKey?: string[]
+  engineSetting?: string[]
 }
 
-/** Registers `restore`, `pitr`, `copy-back` and `discard`. */
-export function addRestoreCommands(program: Command, action: ActionWrapper): void {
-  program
-    .command('restore [source] [point]')
+/** Registers `restore`, `instance` and `projection`. */
+export function addRestoreCommands(program: CliCommand): void {
+  const restore = program
+    .command('restore [source] [recovery-point]')
     // `source` is required. The parser treats it as optional so that `--offline` can print a complete example if it is missing.
-    .usage('[options] <source> [point]')
-    .description('restore a recovery point (the newest) to a new instance, or in place')
-    .option('--in-place', 'replace the live database; the old one is backed up first', false)
-    .option('--confirm <fingerprint>', 'with --in-place: confirm which live database is replaced')
-    .option('--no-safety-backup', 'with --in-place: do not back up the live database first')
+    .usage('[options] <source> [recovery-point]')
+    .description('restore a recovery point (by default the newest), a point in time, or a table')
+    .option('--table <name>', 'restore this table, and show what a copy-back would change; repeatable', collectRepeated)
+    .option('--part <name>', 'restore only this part, such as a file, a collection or a schema; repeatable', collectRepeated)
+    .option('--into <target>', 'folder, name or new table to restore into; with --offline, a new folder')
+    .addOption(new Option('--mode <mode>', 'refuse existing data (empty), replace it, or add to it (upsert)').choices(MODES))
+    .option('--to <time>', 'then replay the log up to this time, or "latest"; if the driver supports it')
+    .option('--to-sequence <number>', 'omit the events after this one; if the driver supports it', Number)
+    .option('--repository <name>', 'read from this repository; with --offline, a URL such as s3://bucket/prefix')
     .addOption(byOption())
-    .option('--offline', 'restore with only a repository and a key: no Temporal, no configuration', false)
-    .option('--repository <url>', 'read this repository; with --offline its address, like s3://bucket/prefix')
-    .option('--identity <file>', 'with --offline: decrypt with this age identity')
-    .option('--public-key <id=base64>', 'with --offline: trust records that this key signed; repeatable', collectRepeated)
-    .option(
-      '--engine-setting <name=value>',
-      'with --offline: set an option of pgBackRest, like repo1-path=/mnt; repeatable',
-      collectRepeated,
-    )
-    .option('--into <place>', 'restore to this folder, name or new table; with --offline a new folder')
-    .option('--table <name>', 'restore this table, and show what copy-back would change; repeatable', collectRepeated)
-    .option('--time <time>', 'with --table: as it was at this time, from a physical backup')
-    .option('--timeline <number>', 'with --time: choose the timeline, if that time is on several', Number)
-    .option('--part <name>', 'restore only this part, like a file, a collection or a schema; repeatable', collectRepeated)
-    .addOption(
-      new Option('--mode <mode>', 'existing data: refuse it (empty), replace it, or add to it (upsert)').choices([
-        'empty',
-        'replace',
-        'upsert',
-      ]),
-    )
-    .option('--to <time>', 'also replay the log up to this time, or to latest; not every driver can')
-    .option('--to-sequence <number>', 'leave out the events after this one; not every driver can', Number)
-    .action(
-      action((context, source: string | undefined, point: string | undefined, o: RestoreCommandOptions) => {
-        validateRestoreFlags(o)
-        return o.offline ? runOfflineRestore(context, source, point, o) : runRestore(context, source, point, o)
-      }),
-    )
-
-  program
-    .command('pitr <source>')
-    .description('recover to a point in time, in a new instance; choose exactly one target')
-    .option('--time <time>', 'recover to this time, like 2026-01-15T12:00:00Z')
-    .option('--lsn <lsn>', 'recover to this WAL position, like 16/B374D848')
+    .optionsGroup('Point-in-time recovery to a new instance (choose one target):')
+    .option('--time <time>', 'recover to this time, such as 2026-01-15T12:00:00Z')
+    .option('--lsn <lsn>', 'recover to this WAL position, such as 16/B374D848')
     .option('--xid <xid>', 'recover to this transaction')
-    .option('--name <name>', 'recover to this named restore point')
+    .option('--restore-point <name>', 'recover to this named restore point')
     .option('--sequence <number>', 'recover an event store up to this event', Number)
-    .option('--latest', 'recover to the end of the archive')
-    .option('--timeline <number>', 'choose the timeline, if the target is on several', Number)
-    .option('--repository <name>', 'start from the replica in this repository')
-    .option('--table <name>', 'show what copy-back would change in this table; repeatable', collectRepeated)
-    .action(
-      action(async (context, source: string, o: PitrOptions) => {
-        const { table, repository, ...target } = o
-        const { result } = await runWorkflow(context, 'pointInTimeRecovery', { source, target, tables: table, repository })
-        context.output.result(result, result ? formatRecoveryReport(result) : [])
-      }),
-    )
-
-  addCopyBackCommand(program, action)
-
-  program
-    .command('discard <source> <instance>')
-    .description('stop and remove an instance that a restore created')
-    .option('--host <name>', 'look only on this host')
-    .action(
-      action(async (context, source: string, instance: string, { host }: { host?: string }) => {
-        const { result } = await runWorkflow(context, 'discardInstance', { source, instance, host })
-        context.output.result(result ?? { source, instance }, [`discarded ${instance}${formatHostSuffix(result?.host)}`])
-      }),
-    )
+    .option('--end-of-log', 'recover to the end of the archived log')
+    .option('--timeline <number>', 'timeline to follow, if the target is on several', Number)
+    .optionsGroup('Restore in place:')
+    .option('--in-place', 'replace the live database, after a safety backup of it')
+    .option('--confirm <fingerprint>', 'confirm which live database is replaced')
+    .option('--no-safety-backup', 'do not back up the live database first')
+    .optionsGroup('Offline restore:')
+    .option('--offline', 'restore with only a repository and keys, without Temporal or a configuration')
+    .option('--identity <file>', 'age identity to decrypt with')
+    .option('--public-key <id=base64>', 'trust records that this key signed; repeatable', collectRepeated)
+    .option('--engine-setting <name=value>', 'pgBackRest option, such as repo1-path=/mnt; repeatable', collectRepeated)
+  restore.handle<RestoreCommandOptions>(async (context, options) => {
+    const usedOptions = restore.options.filter((option) => restore.getOptionValueSource(option.attributeName()) === 'cli')
+    validateRestoreFlags(new Set(usedOptions.map(({ long }) => long)), options)
+    if (options.offline) return runOfflineRestore(context, options)
+    await runRestore(context, options)
+    return EXIT.ok
+  })
+  addInstanceCommands(program)
+  addProjectionCommands(program)
 }
 
-/**
- * Flags that only apply together with another flag, keyed by that flag. They are rejected otherwise, because ignoring them would mislead
- * the user.
- */
-const DEPENDENT_FLAGS = {
-  inPlace: { '--confirm': 'confirm' },
-  time: { '--timeline': 'timeline' },
-  offline: {
-    '--identity': 'identity',
-    '--public-key': 'publicKey',
-    '--engine-setting': 'engineSetting',
-  },
-} as const
+const MODES = ['empty', 'replace', 'upsert']
+const TARGET_FLAGS = ['--time', '--lsn', '--xid', '--restore-point', '--sequence', '--end-of-log']
+const DRIVER_FLAGS = ['--part', '--mode', '--to', '--to-sequence']
 
-function validateRestoreFlags(o: RestoreCommandOptions): void {
-  if (o.inPlace && o.offline) {
-    throw errors.inputInvalid('--in-place and --offline cannot be combined', {
-      object: '--offline',
-      next: 'use --offline to restore into a folder on this machine, or --in-place to replace the live database',
-    })
-  }
-  const narrowing = (o.part && '--part') || (o.mode && '--mode') || (o.to && '--to') || (o.toSequence !== undefined && '--to-sequence')
-  const conflictWithTable = o.table && (narrowing || (o.inPlace && '--in-place'))
-  if (conflictWithTable)
-    throw errors.inputInvalid(`${conflictWithTable} cannot be combined with --table`, {
-      object: conflictWithTable,
-      next: `leave ${conflictWithTable} out: the restore prints the command that copies the table into the live database`,
-    })
-  const conflictWithOffline = o.offline && (narrowing || (o.table && '--table'))
-  if (conflictWithOffline)
-    throw errors.inputInvalid(`${conflictWithOffline} cannot be combined with --offline, which restores the whole recovery point`, {
-      object: conflictWithOffline,
-      next: `leave ${conflictWithOffline} out`,
-    })
-  if (o.time !== undefined && !o.table)
-    throw errors.inputInvalid('--time needs --table', {
-      object: '--time',
-      next: 'name a table, or recover everything: holdfast pitr <source> --time …',
-    })
-  if (!o.safetyBackup && !o.inPlace)
-    throw errors.inputInvalid('--no-safety-backup needs --in-place', {
-      object: '--no-safety-backup',
-      next: 'add --in-place, or leave --no-safety-backup out',
-    })
-  if (o.repository?.includes(':') && !o.offline)
-    throw errors.inputInvalid('--repository needs --offline', {
-      object: '--repository',
-      next: 'add --offline, or choose a repository of holdfast.yaml that has copies of the source',
-    })
-  for (const [needed, option] of [
-    ['inPlace', '--in-place'],
-    ['time', '--time'],
-    ['offline', '--offline'],
-  ] as const) {
-    const ignored = Object.entries(DEPENDENT_FLAGS[needed]).find(([, key]) => o[key] !== undefined)?.[0]
-    if (ignored === undefined || o[needed]) continue
-    throw errors.inputInvalid(`${ignored} needs ${option}`, { object: ignored, next: `add ${option}, or leave ${ignored} out` })
-  }
+/** Flags that apply only together with another flag. */
+const REQUIRED_FLAGS = {
+  '--confirm': '--in-place',
+  '--no-safety-backup': '--in-place',
+  '--identity': '--offline',
+  '--public-key': '--offline',
+  '--engine-setting': '--offline',
 }
 
-async function runRestore(
-  context: CommandContext,
-  source: string | undefined,
-  point: string | undefined,
-  o: RestoreCommandOptions,
-): Promise<number> {
+/** Rejects flags that would have no effect, because ignoring them would mislead the user. */
+function validateRestoreFlags(used: ReadonlySet<string | undefined>, { recoveryPoint, repository, table }: RestoreCommandOptions): void {
+  const refuse = (flag: string, problem: string, next: string) => errors.inputInvalid(`${flag} ${problem}`, { object: flag, next })
+  const refuseCombination = (mode: string, flags: string[], hint = '') => {
+    const flag = flags.find((candidate) => used.has(candidate))
+    if (flag) throw refuse(flag, `cannot be combined with ${mode}`, `leave ${flag} out${hint}`)
+  }
+  const target = TARGET_FLAGS.find((flag) => used.has(flag))
+
+  if (used.has('--offline') && used.has('--in-place'))
+    throw refuse(
+      '--in-place',
+      'and --offline cannot be combined',
+      'use --offline to restore into a folder, or --in-place to replace live data',
+    )
+  if (table)
+    refuseCombination(
+      '--table',
+      [...DRIVER_FLAGS, '--in-place'],
+      ': the restore prints the command that copies the table into the live database',
+    )
+  if (used.has('--offline'))
+    refuseCombination('--offline, which restores the whole recovery point', [...DRIVER_FLAGS, '--table', ...TARGET_FLAGS])
+  else if (repository?.includes(':'))
+    throw refuse(
+      '--repository',
+      'needs --offline',
+      'add --offline, or choose a repository of holdfast.yaml that has replicas of the source',
+    )
+
+  if (target) {
+    refuseCombination(target, ['--in-place'], '. To go back in place, name an earlier recovery point and use --to or --to-sequence')
+    refuseCombination(target, table ? DRIVER_FLAGS : [...DRIVER_FLAGS, '--into'])
+    if (recoveryPoint !== undefined) throw refuse(target, 'cannot be combined with a recovery point', `leave ${recoveryPoint} out`)
+  } else if (used.has('--timeline')) throw refuse('--timeline', 'needs --time', 'add --time or another target, or leave --timeline out')
+
+  for (const [flag, required] of Object.entries(REQUIRED_FLAGS))
+    if (used.has(flag) && !used.has(required)) throw refuse(flag, `needs ${required}`, `add ${required}, or leave ${flag} out`)
+  if (used.has('--into') && table && table.length > 1) throw refuse('--into', 'takes the rows of one table only', 'name one --table')
+}
+
+/** Returns the workflow that performs the restore, and its input. */
+function selectRestoreWorkflow(options: RestoreCommandOptions) {
+  const { source, repository, table: tables, time, lsn, xid, restorePoint: name, sequence, endOfLog: latest, timeline } = options
+  const recoveryTarget = { time, lsn, xid, name, sequence, latest, timeline }
+  if (Object.values(recoveryTarget).some((value) => value !== undefined))
+    return ['pointInTimeRecovery', { source, repository, tables, target: recoveryTarget }] as const
+
+  const { recoveryPoint = 'latest', requestedBy, confirm, safetyBackup, part: parts, mode, to, toSequence } = options
+  const target = options.inPlace ? 'in-place' : 'new-instance'
+  const scope = tables ? { tables } : { parts, into: options.into, mode, to, toSequence }
+  return ['restore', { source, repository, recoveryPoint, requestedBy, target, confirm, safetyBackup, ...scope }] as const
+}
+
+/** With `--table` and `--into`, also copies the rows to that new table, which leaves existing data untouched, and discards the instance. */
+async function runRestore(context: CommandContext, options: RestoreCommandOptions): Promise<void> {
+  const { source, table: tables, into, requestedBy } = options
   if (source === undefined)
     throw errors.inputInvalid("missing required argument 'source'", { object: 'source', next: 'holdfast restore --help' })
-  if (o.table) {
-    await restoreTables(context, source, point, { ...o, table: o.table })
-    return EXIT.ok
-  }
-  const choice = {
-    parts: o.part,
-    into: o.into,
-    mode: o.mode,
-    to: o.to,
-    toSequence: o.toSequence,
-    repository: o.repository,
-    ...(!o.safetyBackup && { safetyBackup: false }),
-  }
-  const target = o.inPlace ? 'in-place' : 'new-instance'
-  const input = { source, recoveryPoint: point ?? 'latest', target, confirm: o.confirm, requestedBy: o.by, ...choice }
-  const { result } = await runWorkflow(context, 'restore', input)
-  context.output.result(result, result ? formatRestoreReport(result) : [])
-  return EXIT.ok
+  const [type, input] = selectRestoreWorkflow(options)
+  const restored = await runWorkflow(context, type, input)
+  if (!tables || into === undefined || !restored.tables?.length)
+    return context.output.result(restored, formatWorkflowResult(type, restored))
+
+  const instance = { source, instance: restored.instance, host: restored.host }
+  const copied = await runWorkflow(context, 'copyBack', { ...instance, tables, into, requestedBy }).catch((error: unknown) => {
+    context.output.note(`to try again: ${restored.tables?.[0]?.copyBack} --into ${quoteShellArg(into)}\n${formatDiscardHint(instance)}`)
+    throw error
+  })
+  await runWorkflow(context, 'discardInstance', instance)
+  const result = { ...copied, warnings: [...(restored.warnings ?? []), ...copied.warnings] }
+  context.output.result(result, formatCopyBackResult(result))
 }
 
-async function runOfflineRestore(
-  context: CommandContext,
-  source: string | undefined,
-  point: string | undefined,
-  o: RestoreCommandOptions,
-): Promise<number> {
-  const { repository, identity, publicKey, into } = o
-  if (!source || !repository || !identity || !publicKey || !into) {
+async function runOfflineRestore({ output }: CommandContext, options: RestoreCommandOptions): Promise<number> {
+  const { source, recoveryPoint: point = 'latest', repository, into } = options
+  const { identity: identityFile, publicKey: publicKeys, engineSetting: engineSettings = [] } = options
+  if (!source || !repository || !identityFile || !publicKeys || !into) {
     const next = `holdfast restore --offline --repository folder:/backups --identity identity.txt --public-key <id=base64> --into /srv/restored ${source ?? 'orders'}`
     throw errors.inputInvalid('--offline needs a source, --repository, --identity, --public-key and --into', { object: '--offline', next })
   }
-  const stopping = new AbortController()
-  const stop = () => stopping.abort(new Error('stopped by Ctrl-C'))
-  process.on('SIGINT', stop)
-  try {
-    const done = await restoreOffline({
-      source,
-      point: point ?? 'latest',
-      repository,
-      identityFile: identity,
-      into,
-      publicKeys: publicKey,
-      engineSettings: o.engineSetting ?? [],
-      signal: stopping.signal,
-      onProgress: (progress) =>
-        context.output.live ? context.output.progress(formatProgress(progress)) : context.output.progress(progress.phase),
+  const onProgress = (progress: Progress) => output.progress(output.live ? formatProgress(progress) : progress.phase)
+  const result = await withInterruptSignal((signal) =>
+    restoreOffline({ source, point, repository, identityFile, into, publicKeys, engineSettings, signal, onProgress }),
+  )
+  output.result(result, [
+    `restored ${result.id}`,
+    ...result.files.map((file) => `  ${file}`),
+    ...formatWarnings(result.warnings),
+    'next:',
+    ...result.next.map((line) => `  ${line}`),
+  ])
+  return result.warnings.length > 0 ? EXIT.degraded : EXIT.ok
+}
+
+function addInstanceCommands(program: CliCommand): void {
+  const instances = program.command('instance').description('copy tables from a restored instance, or discard it')
+  instances
+    .command('copy-back <source> <instance>')
+    .description('copy dropped tables or missing rows from a restored instance')
+    .requiredOption('--table <name>', 'copy this table into the live database; repeatable', collectRepeated)
+    .option('--into <name>', 'copy all rows into this new table, and leave the live table unchanged')
+    .option('--no-triggers', 'skip triggers and foreign key checks; needs a superuser')
+    .addOption(byOption())
+    .startsWorkflow('copyBack', undefined, ({ table, ...input }) => ({ ...input, tables: table }))
+  instances
+    .command('discard <source> <instance>')
+    .description('stop and delete an instance that a restore created')
+    .option('--host <name>', 'search only this host')
+    .handle(async (context, { source, instance, host }) => {
+      const result = await runWorkflow(context, 'discardInstance', { source, instance, host })
+      context.output.result(result ?? { source, instance }, [`discarded ${instance}${formatHostSuffix(result?.host)}`])
     })
-    const lines = [
-      `restored ${done.id}`,
-      ...done.files.map((file) => `  ${file}`),
-      ...done.warnings.map((warning) => `warning: ${warning}`),
-      'next:',
-      ...done.next.map((line) => `  ${line}`),
-    ]
-    context.output.result(done, lines)
-    return done.warnings.length > 0 ? EXIT.degraded : EXIT.ok
-  } finally {
-    process.off('SIGINT', stop)
-  }
 }
 
-interface RebuildOptions {
-  set?: string[]
-  by: string
-  detach: boolean
-}
-
-/** Registers `rebuild`, which asks an application to rebuild a projection from its events. */
-export function addRebuildCommand(program: Command, action: ActionWrapper): void {
+function addProjectionCommands(program: CliCommand): void {
   program
+    .command('projection')
+    .description('rebuild a projection from its events')
     .command('rebuild <projection>')
     .description('rebuild a projection through the admin API of its application')
-    .option('--set <key=value>', 'override a value of the configured body, like from_sequence=0; repeatable', collectRepeated)
+    .option('--set <key=value>', 'override a value of the configured body, such as from_sequence=0; repeatable', collectRepeated)
     .addOption(byOption())
     .option(...DETACH_OPTION)
-    .action(
-      action(async (context, projection: string, { set = [], by, detach }: RebuildOptions) => {
-        const parameters = Object.fromEntries(set.map(parseParameter))
-        const input = { projection, parameters, requestedBy: by }
-        const { workflowId, result } = await runWorkflow(context, 'rebuildProjection', input, { detach })
-        context.output.result(result ?? { workflowId }, [result ? `rebuilt ${projection}: ${JSON.stringify(result.response)}` : workflowId])
-      }),
+    .startsWorkflow(
+      'rebuildProjection',
+      (result, { projection }) => [`rebuilt ${projection}: ${JSON.stringify(result.response)}`],
+      ({ set = [], ...input }) => ({ ...input, parameters: Object.fromEntries(set.map(parseParameter)) }),
     )
 }
 
@@ -286,61 +241,4 @@ function parseParameter(text: string): [string, unknown] {
   } catch {
     return [text.slice(0, at), value]
   }
-}
-
-interface TableOptions {
-  table: string[]
-  into?: string
-  by: string
-}
-
-function addCopyBackCommand(program: Command, action: ActionWrapper): void {
-  program
-    .command('copy-back <source> <instance>')
-    .description('copy dropped tables or missing rows from a restored instance')
-    .requiredOption('--table <name>', 'copy this table into the live database; repeatable', collectRepeated)
-    .option('--into <name>', 'create a table of this name with all rows; leave the live one alone')
-    .option('--no-triggers', 'fire no triggers and check no foreign keys; needs a superuser')
-    .addOption(byOption())
-    .action(
-      action(async (context, source: string, instance: string, { table, into, triggers, by }: TableOptions & { triggers: boolean }) => {
-        const { result } = await runWorkflow(context, 'copyBack', { source, instance, tables: table, into, triggers, requestedBy: by })
-        context.output.result(result, formatWorkflowResult('copyBack', result))
-      }),
-    )
-}
-
-/**
- * Restores tables to a new instance and shows what a copy-back would change. With `into`, it also copies the rows to that new table, which
- * leaves existing data untouched, and discards the instance.
- */
-async function restoreTables(
-  context: CommandContext,
-  source: string,
-  point: string | undefined,
-  {
-    table: tables,
-    into,
-    by: requestedBy,
-    time,
-    timeline,
-    repository,
-  }: TableOptions & { time?: string; timeline?: number; repository?: string },
-): Promise<void> {
-  if (time !== undefined && point !== undefined)
-    throw errors.inputInvalid('--time cannot be combined with a recovery point', { object: point, next: `leave ${point} out` })
-  if (into !== undefined && tables.length > 1)
-    throw errors.inputInvalid('--into takes the rows of one table only', { object: '--into', next: 'name one --table' })
-  const type = time === undefined ? 'restore' : 'pointInTimeRecovery'
-  const moment = time === undefined ? { recoveryPoint: point ?? 'latest', requestedBy } : { target: { time, timeline } }
-  const { result: restored } = await runWorkflow(context, type, { source, tables, repository, ...moment })
-  if (into === undefined || !restored?.tables?.length) return context.output.result(restored, formatWorkflowResult(type, restored))
-  const place = { source, instance: restored.instance, host: restored.host }
-  const { result } = await runWorkflow(context, 'copyBack', { ...place, tables, into, requestedBy }).catch((error: unknown) => {
-    context.output.note(`to try again: ${restored.tables?.[0]?.copyBack} --into ${quoteShellArg(into)}\n${formatDiscardHint(place)}`)
-    throw error
-  })
-  await runWorkflow(context, 'discardInstance', place)
-  const combined = result && { ...result, warnings: [...(restored.warnings ?? []), ...result.warnings] }
-  context.output.result(combined, combined ? formatCopyBackResult(combined) : [])
 }

@@ -1,96 +1,88 @@
-/** Implements the commands that act on a running workflow: `follow`, `cancel`, and one command per update, such as `approve`. */
-import type { Command } from 'commander'
+/** Implements `run`, which shows, follows and steers workflow runs. */
+import type { OptionValues } from 'commander'
 import { type RunView, UPDATES, viewQuery } from '../../contract/messages.ts'
 import { errors, EXIT } from '../../core/errors.ts'
-import { byOption, type CommandContext, withTemporalClient } from '../context.ts'
-import type { ActionWrapper } from '../build-program.ts'
-import { awaitRunResult } from '../follow.ts'
 import { cancelRun, updateRun } from '../../temporal/runs/control.ts'
+import { describeRun, formatProgress } from '../../temporal/runs/describe.ts'
+import { formatWarnings } from '../../temporal/runs/format.ts'
+import type { CliCommand } from '../build-program.ts'
+import { byOption, type CommandContext, REASON_OPTION, withTemporalClient } from '../context.ts'
+import { followRun, formatRunPhase, formatStep } from '../follow.ts'
 
-interface UpdateCommandOptions {
-  by: string
-  reason: string
-  plan?: string
-  second?: string
-}
-type UpdateInputBuilder = (options: UpdateCommandOptions, step: string | undefined, view: () => Promise<RunView>) => Promise<object>
-
-/** Registers `follow`, `cancel` and the update commands. */
-export function addRunCommands(program: Command, action: ActionWrapper): void {
-  program
-    .command('follow <run>')
-    .description('watch a run until it ends; Ctrl-C does not stop the run')
-    .action(
-      action((context, run: string) =>
-        withTemporalClient(context, async (client) => {
-          const result = await awaitRunResult<CommonRunResult>(context, client.workflow.getHandle(run))
-          context.output.result(result, formatRunResult(run, result, context.lacking === true))
-          return result?.ok === false ? EXIT.integrity : EXIT.ok
-        }),
-      ),
-    )
-  program
+/** Registers `run show`, `run follow`, `run cancel`, and one subcommand per workflow update, such as `run approve`. */
+export function addRunCommands(program: CliCommand): void {
+  const runs = program.command('run').description('show, follow, approve, pause or stop a run')
+  runs.command('show <run>').description('show the phase and steps of a run, and what it waits for').handle(showRun)
+  runs.command('follow <run>').description('watch a run until it ends; Ctrl-C does not stop the run').handle(followToEnd)
+  runs
     .command('cancel <run>')
-    .description('stop a run and undo its steps; for a failover use abort')
-    .action(
-      action((context, run: string) =>
-        withTemporalClient(context, async (client) => {
-          await cancelRun(client, run)
-          context.output.result({ workflowId: run, cancelRequested: true }, [`${run} is stopping. To watch it: holdfast follow ${run}`])
-        }),
-      ),
-    )
-  addUpdateCommands(program, action)
-}
+    .description('stop a run and roll back its steps; for a failover, use abort')
+    .handle(async (context, { run }) => {
+      await withTemporalClient(context, (client) => cancelRun(client, run))
+      context.output.result({ workflowId: run, cancelRequested: true }, [`${run} is stopping. To watch it: holdfast run follow ${run}`])
+    })
 
-/** Result fields that several workflow types share. */
-interface CommonRunResult {
-  id?: string
-  /** Set by verifications only. */
-  ok?: boolean
-  warnings?: string[]
-  failures?: string[]
-  guaranteesLost?: string[]
-}
-
-function formatRunResult(run: string, end: CommonRunResult | undefined, degraded: boolean): (string | undefined)[] {
-  const needsAttention = degraded || end?.ok === false
-  return [
-    `${run} has finished${needsAttention ? ', but something needs attention' : ''}`,
-    end?.id && `recovery point ${end.id}`,
-    ...(end?.failures ?? []).map((failure) => `FAILED ${failure}`),
-    ...(end?.warnings ?? []).map((warning) => `warning: ${warning}`),
-    ...(end?.guaranteesLost ?? []).map((guarantee) => `LOST ${guarantee}`),
-  ]
-}
-
-function addUpdateCommands(program: Command, action: ActionWrapper): void {
-  const add = (name: keyof typeof UPDATES, args = '', input: UpdateInputBuilder = async () => ({})) =>
-    program
-      .command(`${name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)} <run>${args}`)
-      .description(UPDATES[name].description)
-      .requiredOption('--reason <text>', 'give the reason, which is kept in the record')
+  const addUpdate = (update: keyof typeof UPDATES, usage: string) =>
+    runs
+      .command(usage)
+      .description(UPDATES[update].description)
+      .requiredOption(...REASON_OPTION)
       .addOption(byOption())
-      .action(
-        action((context: CommandContext, run: string, ...rest: unknown[]) =>
-          withTemporalClient(context, async (client) => {
-            const step = typeof rest[0] === 'string' ? rest[0] : undefined
-            const options = rest[step === undefined ? 0 : 1] as UpdateCommandOptions
-            const body = await input(options, step, () => client.workflow.getHandle(run).query(viewQuery))
-            const update = { actor: options.by, reason: options.reason, ...body }
-            const answer = await updateRun(client, run, name, update)
-            context.output.result(answer, [`${name}: ${answer.message}`])
-          }),
-        ),
-      )
-  add('approve', '', buildApprovalInput).option('--plan <hash>', 'approve only this plan; by default the one that is shown now')
-  for (const name of ['reject', 'pause', 'resume', 'abort'] as const) add(name)
-  for (const name of ['retryStep', 'skipStep'] as const) add(name, ' <step>', async (_, step) => ({ step }))
-  add('attestFenced', '', async ({ second }) => ({ secondPerson: second })).requiredOption('--second <name>', 'name the second person')
+      .handle((context, values) => sendUpdate(context, update, values))
+  addUpdate('approve', 'approve <run>').option('--plan <hash>', 'approve only this plan (default: the current plan)')
+  for (const update of ['reject', 'pause', 'resume', 'abort'] as const) addUpdate(update, `${update} <run>`)
+  addUpdate('retryStep', 'retry-step <run> <step>')
+  addUpdate('skipStep', 'skip-step <run> <step>')
+  addUpdate('attestFenced', 'attest-fenced <run>').requiredOption('--second <name>', 'name of the second person')
 }
 
-const buildApprovalInput: UpdateInputBuilder = async ({ plan }, _, view) => {
-  const hash = plan ?? (await view()).plan?.hash
-  if (!hash) throw errors.approvalRefused('Cannot approve this run: it has no plan', { next: 'holdfast status --run <run>' })
-  return { planHash: hash }
+function sendUpdate(context: CommandContext, update: keyof typeof UPDATES, values: OptionValues): Promise<void> {
+  const { run, requestedBy: actor, reason, step, second: secondPerson, plan } = values
+  return withTemporalClient(context, async (client) => {
+    let planHash: string | undefined
+    if (update === 'approve') {
+      planHash = plan ?? (await client.workflow.getHandle(run).query(viewQuery)).plan?.hash
+      if (!planHash) throw errors.approvalRefused('Cannot approve this run: it has no plan', { next: `holdfast run show ${run}` })
+    }
+    const answer = await updateRun(client, run, update, { actor, reason, step, secondPerson, planHash })
+    context.output.result(answer, [`${update}: ${answer.message}`])
+  })
+}
+
+/** Result fields that several workflow types share. Only verifications have `ok`. */
+type CommonRunResult = Partial<{ id: string; ok: boolean; warnings: string[]; failures: string[]; guaranteesLost: string[] }>
+
+async function followToEnd(context: CommandContext, { run }: OptionValues): Promise<number> {
+  const result = await withTemporalClient(context, (client) => followRun<CommonRunResult>(context, client.workflow.getHandle(run)))
+  const { id, ok, failures = [], warnings, guaranteesLost = [] } = result ?? {}
+  context.output.result(result, [
+    `${run} has finished${context.isDegraded || ok === false ? ', but something needs attention' : ''}`,
+    id && `recovery point ${id}`,
+    ...failures.map((failure) => `FAILED ${failure}`),
+    ...formatWarnings(warnings),
+    ...guaranteesLost.map((guarantee) => `LOST ${guarantee}`),
+  ])
+  return ok === false ? EXIT.integrity : EXIT.ok
+}
+
+async function showRun(context: CommandContext, { run }: OptionValues): Promise<void> {
+  if (run.trim() === '') throw errors.inputInvalid('The ID of the run is empty', { object: 'run', next: 'list the runs: holdfast status' })
+  const { startedAt, endedAt, view, result: _, ...description } = await withTemporalClient(context, (client) => describeRun(client, run))
+  const { status, failure, viewProblem, progress = [] } = description
+  context.output.result({ ...description, started: startedAt, ended: endedAt, ...view }, [
+    `${run}: ${status}, ${endedAt === undefined ? `since ${startedAt}` : `ended ${endedAt}`}`,
+    ...(failure ? [`${failure.code}: ${failure.message}`, `next: ${failure.next}`] : []),
+    ...(view ? formatRunView(view) : [`Cannot read its steps: ${viewProblem}`]),
+    ...progress.map(formatProgress).filter(Boolean),
+  ])
+}
+
+function formatRunView(view: RunView): string[] {
+  return [
+    formatRunPhase(view),
+    ...view.steps.map(formatStep),
+    ...view.log.map(
+      ({ at, actor, action, reason, refused }) => `  ${at} ${actor}: ${action} (${reason})${refused ? ` REFUSED: ${refused}` : ''}`,
+    ),
+  ]
 }

@@ -1,67 +1,50 @@
-/** Implements the commands for sets of sources that are backed up together: `backup-set`, `recover-site` and `sets`. */
-import type { Command } from 'commander'
+/** Implements `set`, for sets of sources that are backed up and restored together. */
 import { getConfigEntry } from '../../config/lookup.ts'
-import type { BackupSetResult } from '../../contract/results.ts'
+import type { BackupSetResult, WorkflowResult } from '../../contract/results.ts'
 import type { SetRecord } from '../../core/sets.ts'
+import { formatWarnings } from '../../temporal/runs/format.ts'
+import type { CliCommand } from '../build-program.ts'
 import { byOption, type CommandContext, DETACH_OPTION, withServices } from '../context.ts'
 import { formatColumns } from '../output.ts'
-import type { ActionWrapper } from '../build-program.ts'
-import { runWorkflow } from '../follow.ts'
 
-/** Registers the commands for recovery sets. */
-export function addSetCommands(program: Command, action: ActionWrapper): void {
-  program
-    .command('backup-set <set>')
-    .description('back up the sources of a set at one moment')
+/** Registers `set backup`, `set restore` and `set list`. */
+export function addSetCommands(program: CliCommand): void {
+  const sets = program.command('set').description('back up and restore several sources together')
+  sets
+    .command('backup <set>')
+    .description('back up all sources of a set at the same time')
     .option(...DETACH_OPTION)
-    .action(
-      action(async (context, set: string, { detach }: { detach: boolean }) => {
-        const { workflowId, result } = await runWorkflow(context, 'backupSet', { set }, { detach })
-        context.output.result(result ?? { workflowId }, result ? formatBackupSetResult(result) : [workflowId])
-      }),
-    )
-  program
-    .command('recover-site <set> [recovery-set]')
-    .description('restore a whole set in place after a total loss (the newest complete one)')
-    .option('--confirm <digest>', 'confirm the systems to restore; without it they are only shown')
+    .startsWorkflow('backupSet', formatBackupSetResult)
+  sets
+    .command('restore <set> [recovery-set]')
+    .description('restore a set in place after a total loss; by default the newest complete one')
+    .option('--confirm <digest>', 'confirm the systems to overwrite; without it, they are only listed')
     .addOption(byOption())
     .option(...DETACH_OPTION)
-    .action(action(runRecoverSite))
-  program
-    .command('sets [set]')
-    .description('list recovery sets, newest first')
-    .action(action((context, set: string | undefined) => listRecoverySets(context, set)))
+    .startsWorkflow('recoverSite', formatSiteRecovery)
+  sets.command('list [set]').description('list recovery sets, newest first').handle(listRecoverySets)
 }
 
-async function runRecoverSite(
-  context: CommandContext,
-  set: string,
-  recoverySet: string | undefined,
-  { confirm, by, detach }: { confirm?: string; by: string; detach: boolean },
-): Promise<void> {
-  const input = { set, recoverySet, confirm, requestedBy: by }
-  const { workflowId, result } = await runWorkflow(context, 'recoverSite', input, { detach })
-  const rows = (result?.members ?? []).map(
-    ({ source, recoveryPoint, seconds, problem }) =>
-      `  ${source}  ${problem ? `FAILED ${problem}` : `${recoveryPoint} in ${seconds.toFixed(1)} s`}`,
-  )
-  const lines = result && [
-    `recovered ${result.recoverySet} in ${result.seconds.toFixed(1)} s`,
-    ...rows,
-    ...result.warnings.map((warning) => `warning: ${warning}`),
+function formatSiteRecovery({ recoverySet, seconds, members, warnings }: WorkflowResult<'recoverSite'>): string[] {
+  return [
+    `recovered ${recoverySet} in ${seconds.toFixed(1)} s`,
+    ...members.map(
+      ({ source, recoveryPoint, seconds, problem }) =>
+        `  ${source}  ${problem ? `FAILED ${problem}` : `${recoveryPoint} in ${seconds.toFixed(1)} s`}`,
+    ),
+    ...formatWarnings(warnings),
   ]
-  context.output.result(result ?? { workflowId }, lines ?? [workflowId])
 }
 
 function formatBackupSetResult({ id, members, warnings }: BackupSetResult): string[] {
   return [
     id,
     ...members.map(({ source, id: point, problem }) => `  ${source}  ${point ?? `FAILED ${problem}`}`),
-    ...warnings.map((warning) => `warning: ${warning}`),
+    ...formatWarnings(warnings),
   ]
 }
 
-async function listRecoverySets(context: CommandContext, set: string | undefined): Promise<void> {
+async function listRecoverySets(context: CommandContext, { set }: { set?: string }): Promise<void> {
   await withServices(context, async (services, config) => {
     if (set !== undefined) getConfigEntry('set', config.sets, set)
     const repositories = Object.keys(config.repositories)

@@ -1,9 +1,6 @@
-/**
- * Implements `wal-push`, `wal-fetch`, `wal-list` and `wal-prune`. They do not need Temporal. A database calls them once per WAL segment, so
- * keep the imports light.
- */
+/** Implements `wal`. Its subcommands do not need Temporal. A database calls them once per WAL segment, so keep the imports light. */
 import { constants } from 'node:os'
-import { type Command, InvalidArgumentError } from 'commander'
+import { InvalidArgumentError, type OptionValues } from 'commander'
 import { createVerifier } from '../../repository/catalog/signing.ts'
 import { listRecipients, openSigner } from '../../config/keys.ts'
 import { loadConfig } from '../../config/load.ts'
@@ -19,77 +16,84 @@ import { listWalFiles, summarizeWalArchive, type WalArchiveSummary } from '../..
 import { fetchWal } from '../../repository/wal/fetch.ts'
 import type { ReadableWalArchive } from '../../repository/wal/layout.ts'
 import { pushWal } from '../../repository/wal/push.ts'
-import type { ActionWrapper, CommandGroup } from '../build-program.ts'
-import type { CommandContext } from '../context.ts'
-import { formatColumns } from '../output.ts'
+import { buildProgram, type CliCommand, type Program } from '../build-program.ts'
+import type { CliWiring, CommandContext } from '../context.ts'
+import { type CommandOutput, formatColumns } from '../output.ts'
 
 /** The exit code that PostgreSQL interprets as "the file is not in the archive". */
 const EXIT_NOT_ARCHIVED = 1
 
-/** The WAL commands under their help heading. */
-export const WAL_COMMAND_GROUP: Readonly<Record<string, CommandGroup>> = { 'A log that an engine ships:': addWalCommands }
+/** Creates a program with only the WAL commands, which starts much faster than the complete program. */
+export const createProgram = (wiring: CliWiring): Program => buildProgram({ 'Backup:': [addWalCommands] }, wiring)
 
-function addWalCommands(program: Command, action: ActionWrapper): void {
-  program
-    .command('wal-push <archive> <path>')
-    .description('archive one file of a log; for archive_command')
-    .action(
-      action((context, archive: string, path: string) =>
-        withArchive(context, archive, async ({ reading, store, config, signal }) => {
-          const { signing, encryption } = config
-          const recipients = listRecipients(encryption)
-          const { compressionLevel } = getArchiveConfig(config, archive)
-          const signer = await openSigner(signing)
-          const pushed = await pushWal({ ...reading, store, signer, recipients, compressionLevel }, path, signal)
-          context.output.result(pushed, [])
-          return EXIT.ok
-        }),
-      ),
-    )
+/** Registers `wal push`, `wal fetch`, `wal list` and `wal prune`. */
+export function addWalCommands(program: CliCommand): void {
+  const wal = program.command('wal').description('archive, fetch, list and prune WAL segments')
+  wal.command('push <archive> <path>').description('archive one file; for archive_command').handle(withArchive(pushFile))
+  wal.command('fetch <archive> <name> <destination>').description('fetch one file; for restore_command').handle(withArchive(fetchFile))
+  wal
+    .command('list <archive>')
+    .description('summarize an archive; exits with 3 if segments are missing')
+    .option('--within <duration>', 'also exit with 3 if the newest file is older than this, such as 5m', parseDurationOption)
+    .option('--records', 'read every record, and also exit with 3 if one is unreadable', false)
+    .handle(withArchive(listArchive))
+  wal
+    .command('prune <archive> <oldest>')
+    .description('delete the segments before the oldest one to keep; for archive_cleanup_command')
+    .option('--dry-run', 'show what would be deleted', false)
+    .handle(withArchive(pruneArchive))
+}
 
-  program
-    .command('wal-fetch <archive> <name> <destination>')
-    .description('fetch one file of a log; for restore_command')
-    .action(
-      action((context, archive: string, name: string, destination: string) =>
-        withArchive(context, archive, async ({ reading, config, signal }) => {
-          const { identityFile } = config.encryption
-          const record = await fetchWal({ ...reading, identityFile }, name, destination, signal)
-          if (record) {
-            context.output.result({ name, destination, plainBytes: record.artifact.plainBytes }, [])
-            return EXIT.ok
-          }
-          const next = `see what it has: holdfast wal-list ${archive}`
-          const failure = createFailure('NOT_FOUND', `${archive} has no ${name}`, { object: name, next })
-          context.output.failure({ ...failure, exitCode: EXIT_NOT_ARCHIVED })
-          return EXIT_NOT_ARCHIVED
-        }),
-      ),
-    )
+interface OpenedArchive {
+  wal: ReadableWalArchive & { store: Store }
+  config: Config
+  output: CommandOutput
+  signal: AbortSignal
+}
 
-  program
-    .command('wal-list <archive>')
-    .description('list what a log archive has; exit code 3 if segments are missing')
-    .option('--within <duration>', 'exit code 3 also if the newest file is older, like 5m', parseDurationOption)
-    .option('--records', 'read every record; exit code 3 also if one cannot be read', false)
-    .action(
-      action((context, archive: string, options: { within?: number; records: boolean }) =>
-        withArchive(context, archive, async ({ reading, config, signal }) => {
-          const { records } = options
-          const contents = await summarizeWalArchive(reading, { names: getSegmentNamePattern(config, archive), records, signal })
-          const stale = isStale(contents, options.within)
-          const staleLines = stale
-            ? [`STALE ${contents.newestAt === null ? 'nothing is archived' : `nothing since ${contents.newestAt}`}`]
-            : []
-          context.output.result({ archive, ...contents, stale }, [...formatArchiveContents(contents), ...staleLines])
-          const gaps = [contents, ...contents.series].some((one) => one.gaps.length > 0)
-          const unreadable = (contents.unreadable ?? []).length > 0
-          return gaps || stale || unreadable ? EXIT.degraded : EXIT.ok
-        }),
-      ),
-    )
+async function pushFile({ wal, config, output, signal }: OpenedArchive, { path }: OptionValues): Promise<number> {
+  const recipients = listRecipients(config.encryption)
+  const { compressionLevel } = getArchiveConfig(config, wal.archive)
+  const signer = await openSigner(config.signing)
+  output.result(await pushWal({ ...wal, signer, recipients, compressionLevel }, path, signal), [])
+  return EXIT.ok
+}
 
-  addWalPruneCommand(program, action)
+async function fetchFile({ wal, config, output, signal }: OpenedArchive, { archive, name, destination }: OptionValues): Promise<number> {
+  const record = await fetchWal({ ...wal, identityFile: config.encryption.identityFile }, name, destination, signal)
+  if (record) {
+    output.result({ name, destination, plainBytes: record.artifact.plainBytes }, [])
+    return EXIT.ok
+  }
+  const failure = createFailure('NOT_FOUND', `${archive} has no ${name}`, { object: name, next: `holdfast wal list ${archive}` })
+  output.failure({ ...failure, exitCode: EXIT_NOT_ARCHIVED })
+  return EXIT_NOT_ARCHIVED
+}
+
+async function listArchive({ wal, config, output, signal }: OpenedArchive, { archive, within, records }: OptionValues): Promise<number> {
+  const summary = await summarizeWalArchive(wal, { names: getSegmentNamePattern(config, archive), records, signal })
+  const { newestAt, series, unreadable = [] } = summary
+  const stale = within !== undefined && (newestAt === null || Date.now() - Date.parse(newestAt) > within * 1000)
+  const staleLine = newestAt === null ? 'STALE nothing is archived' : `STALE nothing since ${newestAt}`
+  output.result({ archive, ...summary, stale }, [...formatArchiveContents(summary), stale ? staleLine : undefined])
+  const hasGaps = [summary, ...series].some(({ gaps }) => gaps.length > 0)
+  return hasGaps || stale || unreadable.length > 0 ? EXIT.degraded : EXIT.ok
+}
+
+async function pruneArchive({ wal, config, output, signal }: OpenedArchive, { archive, oldest, dryRun }: OptionValues): Promise<number> {
+  requireNoOwner(config, archive)
+  await wal.store.checkId?.()
+  const files = selectWalFilesBefore((await listWalFiles(wal)).held, oldest, archive)
+  const locked = dryRun ? undefined : await deleteWalFiles(wal, files, () => signal.throwIfAborted())
+  const removed = files.slice(0, locked === undefined ? undefined : files.findIndex(({ name }) => name === locked))
+  const storedBytes = removed.reduce((sum, file) => sum + file.storedBytes, 0)
+  const [first, last] = [removed[0]?.name, removed.at(-1)?.name]
+  const summary = `${removed.length} files, ${formatBytes(storedBytes)}, ${dryRun ? 'would be deleted' : 'removed'}: ${first} to ${last}`
+  output.result({ archive, oldest, dryRun, files: removed.length, storedBytes, first, last, locked }, [
+    first === undefined ? 'nothing is older' : summary,
+    locked && `LOCKED ${locked}: it and all later files are kept until its object lock expires`,
+  ])
+  return locked === undefined ? EXIT.ok : EXIT.degraded
 }
 
 /** Parses a duration to seconds. Runs during argument parsing, so an invalid value fails before the repository is opened. */
@@ -99,37 +103,6 @@ function parseDurationOption(text: string): number {
   } catch (error) {
     throw new InvalidArgumentError(messageOf(error))
   }
-}
-
-const isStale = ({ newestAt }: WalArchiveSummary, limit: number | undefined): boolean =>
-  limit !== undefined && (newestAt === null || Date.now() - Date.parse(newestAt) > limit * 1000)
-
-/** Registers `wal-prune`, which deletes segments older than a given one from an archive that belongs to no source. */
-function addWalPruneCommand(program: Command, action: ActionWrapper): void {
-  program
-    .command('wal-prune <archive> <oldest>')
-    .description('delete the log before the oldest segment to keep; for archive_cleanup_command')
-    .option('--dry-run', 'show what would be deleted', false)
-    .action(
-      action((context, archive: string, oldest: string, { dryRun }: { dryRun: boolean }) =>
-        withArchive(context, archive, async ({ store, config, signal }) => {
-          requireNoOwner(config, archive)
-          await store.checkId?.()
-          const files = selectWalFilesBefore((await listWalFiles({ archive, store })).held, oldest, archive)
-          const locked = dryRun ? undefined : await deleteWalFiles({ archive, store }, files, () => signal.throwIfAborted())
-          const removed = files.slice(0, locked === undefined ? undefined : files.findIndex(({ name }) => name === locked))
-          const storedBytes = removed.reduce((sum, file) => sum + file.storedBytes, 0)
-          const [first, last] = [removed[0]?.name, removed.at(-1)?.name]
-          context.output.result({ archive, oldest, dryRun, files: removed.length, storedBytes, first, last, locked }, [
-            first === undefined
-              ? 'nothing is older'
-              : `${removed.length} files, ${formatBytes(storedBytes)}, ${dryRun ? 'would go' : 'removed'}: ${first} to ${last}`,
-            ...(locked === undefined ? [] : [`LOCKED ${locked}: it and what comes after it stay until its object lock ends`]),
-          ])
-          return locked === undefined ? EXIT.ok : EXIT.degraded
-        }),
-      ),
-    )
 }
 
 /**
@@ -154,7 +127,9 @@ function formatArchiveContents({ timelines, gaps, series, unread, others, unreco
     ...(rows.length + series.length + unread === 0 ? ['no segments'] : []),
     ...(unread > 0 ? [`${unread} files without numbers in their names: Holdfast cannot tell whether any are missing`] : []),
     ...(rest > 0 ? [`${rest} other files`] : []),
-    ...(unrecorded > 0 ? [`${unrecorded} unfinished files: they are being archived now, or their wal-push was killed`] : []),
+    ...(unrecorded > 0
+      ? [`${unrecorded} unfinished files: they are being archived now, or the process that archived them was killed`]
+      : []),
     ...(unreadable ?? []).map(({ name, code, message }) => `UNREADABLE ${name}: ${code}: ${message}`),
     ...(unreadable?.length === 0 ? ['every record was read'] : []),
   ]
@@ -171,40 +146,43 @@ function formatSeries({ form, counts, files, first, last, gaps }: WalArchiveSumm
   ]
 }
 
-export interface OpenedArchive {
-  reading: ReadableWalArchive
-  store: Store
-  config: Config
-  signal: AbortSignal
-}
+const STOP_SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP'] as const
 
 /**
- * Opens the repository of an archive, runs `use`, and closes the repository.
+ * Returns a command handler that opens the repository of the archive, runs `use`, and closes the repository. After a termination signal,
+ * the exit code is 128 plus the signal number, as in a shell, because PostgreSQL uses it to recognize its own shutdown.
  *
- * @returns The exit code of `use`, or 128 plus the signal number if a signal interrupted it.
  * @throws NOT_FOUND if the archive or its repository is not configured.
  */
-async function withArchive(context: CommandContext, archive: string, use: (opened: OpenedArchive) => Promise<number>): Promise<number> {
-  const config = await loadConfig(context.options.config)
-  const { repository: name } = getArchiveConfig(config, archive)
-  const repository = config.repositories[name]
-  if (!repository) throw errors.notFound(`the archive "${archive}" has no repository in holdfast.yaml`, { object: archive })
-  const stop = listenForStopSignals()
-  try {
-    const store = await openStore(name, repository)
-    try {
-      const verifier = createVerifier(config.signing.publicKeys)
-      return await use({ reading: { archive, store, verifier }, store, config, signal: stop.signal })
-    } finally {
-      store.close()
+function withArchive(use: (opened: OpenedArchive, values: OptionValues) => Promise<number>) {
+  return async ({ options, output }: CommandContext, values: OptionValues): Promise<number> => {
+    const { archive } = values
+    const config = await loadConfig(options.config)
+    const { repository: name } = getArchiveConfig(config, archive)
+    const repository = config.repositories[name]
+    if (!repository) throw errors.notFound(`the archive "${archive}" has no repository in holdfast.yaml`, { object: archive })
+
+    const controller = new AbortController()
+    let signalNumber = 0
+    const onSignal = (signal: NodeJS.Signals) => {
+      signalNumber ||= constants.signals[signal]
+      controller.abort()
     }
-  } catch (error) {
-    if (!stop.signal.aborted) throw error
-    const exitCode = stop.exitCode()
-    context.output.failure({ ...createFailure('CANCELLED', `stopped before ${archive} was finished`), exitCode })
-    return exitCode
-  } finally {
-    stop.end()
+    for (const signal of STOP_SIGNALS) process.once(signal, onSignal)
+    let store: Store | undefined
+    try {
+      store = await openStore(name, repository)
+      const wal = { archive, store, verifier: createVerifier(config.signing.publicKeys) }
+      return await use({ wal, config, output, signal: controller.signal }, values)
+    } catch (error) {
+      if (!controller.signal.aborted) throw error
+      const exitCode = 128 + signalNumber
+      output.failure({ ...createFailure('CANCELLED', `stopped before ${archive} was finished`), exitCode })
+      return exitCode
+    } finally {
+      store?.close()
+      for (const signal of STOP_SIGNALS) process.off(signal, onSignal)
+    }
   }
 }
 
@@ -213,27 +191,4 @@ function getArchiveConfig({ archives }: Config, name: string): Config['archives'
   if (archive) return archive
   const next = `choose one of archives in holdfast.yaml: ${Object.keys(archives).join(', ') || 'it has none'}`
   throw errors.notFound(`there is no archive "${name}"`, { object: name, next })
-}
-
-const STOP_SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP'] as const
-
-/**
- * Turns termination signals into an abort signal. The exit code is 128 plus the signal number, as in a shell, because PostgreSQL uses it to
- * recognize its own shutdown.
- */
-function listenForStopSignals(): { signal: AbortSignal; exitCode(): number; end(): void } {
-  const stop = new AbortController()
-  let number = 0
-  const onSignal = (name: NodeJS.Signals) => {
-    number ||= constants.signals[name]
-    stop.abort()
-  }
-  for (const name of STOP_SIGNALS) process.once(name, onSignal)
-  return {
-    signal: stop.signal,
-    exitCode: () => 128 + number,
-    end: () => {
-      for (const name of STOP_SIGNALS) process.off(name, onSignal)
-    },
-  }
 }

@@ -155,7 +155,7 @@ async function selectManifest(catalog: Catalog, request: OfflineRequest): Promis
   throw errors.notFound(`${repository} has no recovery point of ${source}`, { object: source, next: CHECK_ADDRESS_HINT })
 }
 
-/** If the ID is unknown, the error suggests existing IDs, because `holdfast list` does not work without a configuration. */
+/** If the ID is unknown, the error suggests existing IDs, because `holdfast point list` does not work without a configuration. */
 async function readManifestById(catalog: Catalog, { source, point, repository }: OfflineRequest): Promise<Manifest> {
   try {
     return (await catalog.readManifest(source, point)).manifest

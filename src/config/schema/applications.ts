@@ -36,7 +36,7 @@ export type CommandApplicationConfig = z.infer<typeof commands>
 export const projectionSchema = z.strictObject({
   host: taskHost.optional(),
   rebuild: z.url().describe('address that starts the rebuild by POST, like http://shop:8000/admin/replay'),
-  body: z.record(z.string(), z.json()).default({}).describe('JSON to send; holdfast rebuild --set overrides values'),
+  body: z.record(z.string(), z.json()).default({}).describe('JSON to send; holdfast projection rebuild --set overrides values'),
   token: secret.optional().describe('bearer token to send'),
   status: z
     .strictObject({

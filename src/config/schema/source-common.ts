@@ -20,7 +20,7 @@ const replicaTarget = z.union([
     kinds: z.array(z.enum(POINT_KINDS)).min(1).optional().describe('copy only backups of these kinds; by default all except pre_restore'),
     newest: z.number().int().positive().optional().describe('copy only so many of the newest'),
     schedule: replicaSchedule.optional().describe('when to copy; by default right after each backup'),
-    log: z.boolean().default(true).describe('also copy the log that the source archives with wal-push, for recovery to a point in time'),
+    log: z.boolean().default(true).describe('also copy the log that the source archives with wal push, for recovery to a point in time'),
     verify: z.enum(['list', 'read']).default('read').describe('how to verify each copy'),
   }),
 ])
@@ -99,7 +99,7 @@ export const commonSourceFields = {
     })
     .optional(),
   autoVerify: z.boolean().default(false).describe('verify every backup right away, by a full comparison with the source'),
-  sizeLimit: size.optional().describe('holdfast stats warns if all backups together are larger, like 100GB'),
+  sizeLimit: size.optional().describe('holdfast point stats warns if all backups together are larger, like 100GB'),
   stallTimeout: buildStallTimeoutSchema(DEFAULT_STALL_TIMEOUT),
   windows: windowsSchema.optional(),
   applications: z.array(name).default([]).describe('applications to stop, in this order, during a restore in place'),

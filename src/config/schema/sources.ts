@@ -31,7 +31,7 @@ const member = z.union([
 
 const fact = z.strictObject({
   source: name,
-  item: z.string().describe('a table, or another item that `holdfast show` lists, like "stream EVENTS"'),
+  item: z.string().describe('a table, or another item that `holdfast point show` lists, like "stream EVENTS"'),
   fact: z.string().default('rows').describe('number to compare: rows of a table, or for example messages of a stream'),
 })
 

@@ -27,7 +27,7 @@ export const retrievalSchema = z
   .optional()
   .describe('how to retrieve backups from GLACIER and DEEP_ARCHIVE')
 
-/** An entry of `archives`: storage for the log segments that an engine ships with `holdfast wal-push`. */
+/** An entry of `archives`: storage for the log segments that an engine ships with `holdfast wal push`. */
 export const archiveSchema = z.strictObject({
   repository: name.describe('repository for its segments'),
   keep: duration.optional().describe('how long to keep segments. Those that a recovery point needs are kept longer. Default: for ever'),

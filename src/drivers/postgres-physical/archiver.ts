@@ -64,14 +64,14 @@ export interface ArchiveExpectations {
   rpoSeconds?: number
   /** The `archive_command` to recommend. */
   command: string
-  /** Name of the archiving program. Its first word must appear in `archive_command`. */
+  /** Name of the archiving program, which must appear in `archive_command`. */
   program?: string
 }
 
 /** Returns one preflight check per archiving setting. Each failed check says how to correct the setting. */
 export function checkArchiveHealth(
   health: ArchiveHealth,
-  { rpoSeconds, command, program = 'pgbackrest archive-push' }: ArchiveExpectations,
+  { rpoSeconds, command, program = 'pgbackrest' }: ArchiveExpectations,
 ): (HealthCheckResult & { required: boolean })[] {
   const mode = health.archiveMode !== 'off'
   return [
@@ -109,7 +109,7 @@ function checkArchiveCommand(
       `set archive_command = '${command}' and reload`,
     )
   }
-  if (!archiveCommand.includes(program.split(' ')[0] ?? '')) {
+  if (!archiveCommand.includes(program)) {
     return requiredCheck(
       name,
       false,

@@ -37,14 +37,14 @@ export const pgbackrestSource = z.strictObject({
 })
 export type PgbackrestConfig = z.infer<typeof pgbackrestSource>
 
-/** Schema of a source that is backed up with pg_basebackup and archives its WAL with `holdfast wal-push`. */
+/** Schema of a source that is backed up with pg_basebackup and archives its WAL with `holdfast wal push`. */
 export const basebackupSource = z.strictObject({
   ...clusterFields,
   engine: z.literal('basebackup'),
   schedules: buildSchedulesSchema('full', 'incremental', 'walSwitch'),
   wal: z
     .strictObject({
-      archive: name.describe('name of the archive in archives, which the server fills with archive_command and holdfast wal-push'),
+      archive: name.describe('name of the archive in archives, which the server fills with archive_command and holdfast wal push'),
       earlier: z.array(name).default([]).describe('archives from before an upgrade of PostgreSQL'),
     })
     .describe('the WAL archive'),

@@ -50,7 +50,7 @@ function isValidRegExp(text: string): boolean {
 
 const wal = z.union([
   z.strictObject({
-    archive: name.describe('name in archives, where the nodes archive their log with holdfast wal-push'),
+    archive: name.describe('name in archives, where the nodes archive their log with holdfast wal push'),
     earlier: z.array(name).default([]).describe('archives from before the cluster was restored'),
     names,
   }),

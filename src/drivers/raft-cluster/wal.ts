@@ -248,7 +248,7 @@ export function requireTimeOrLatest(to: ReplayStopTarget): void {
   if (to.time !== undefined || to.latest) return
   throw errors.inputInvalid('Cannot recover to this target: a Raft log is replayed to a time, or to its end', {
     object: Object.keys(to)[0] ?? 'target',
-    next: 'use --time, like --time 2026-01-15T12:00:00Z, or --latest',
+    next: 'use --time, like --time 2026-01-15T12:00:00Z, or --end-of-log',
   })
 }
 

@@ -112,7 +112,7 @@ async function terminateBlockedWrite(site: Site, pid: number, timeoutMs: number)
   return errors.checkFailed(`a test write on ${site.name} did not finish within ${timeoutMs / 1000} s${waits}`, {
     object: site.name,
     ...(names !== '' && {
-      next: `on ${site.name}: alter system set synchronous_standby_names = ''; select pg_reload_conf(); then run: holdfast retry-step <run> checks --reason <text>`,
+      next: `on ${site.name}: alter system set synchronous_standby_names = ''; select pg_reload_conf(); then run: holdfast run retry-step <run> checks --reason <text>`,
     }),
   })
 }

@@ -228,7 +228,7 @@ async function verifyStartFails(site: Site, epoch: number): Promise<{ exitCode: 
 function fenceUnprovenError(site: Site, why: string): HoldfastError {
   return errors.fenceUnproven(`Cannot prove that site ${site.name} is fenced: ${why}`, {
     object: site.dataDir,
-    next: 'repair what the message names, then run: holdfast retry-step <run> <step> --reason <text>; or stop the host by hand, and confirm that with a second person: holdfast attest-fenced <run> --second <name> --reason <text>',
+    next: 'repair what the message names, then run: holdfast run retry-step <run> <step> --reason <text>; or stop the host by hand, and confirm that with a second person: holdfast run attest-fenced <run> --second <name> --reason <text>',
   })
 }
 

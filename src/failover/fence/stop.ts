@@ -105,7 +105,7 @@ async function stopTimeoutError(site: Site, timeoutMs: number): Promise<Holdfast
   return errors.fenceUnproven(`site ${site.name} did not stop within ${timeoutMs / 1000} s: these processes still run: ${names}`, {
     object: site.dataDir,
     details: { pids: left.map(({ pid }) => pid) },
-    next: 'find out what it waits for (often a standby that hangs), then run: holdfast retry-step <run> <step> --reason <text>; or abort, and fail over without --planned, which stops it by force and may lose writes',
+    next: 'find out what it waits for (often a standby that hangs), then run: holdfast run retry-step <run> <step> --reason <text>; or abort, and fail over without --planned, which stops it by force and may lose writes',
   })
 }
 

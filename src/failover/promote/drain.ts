@@ -189,7 +189,7 @@ async function readReplayPosition(standby: Site): Promise<ReplayEnd> {
   )
   const unhealthy = (why: string, next: string) => errors.standbyUnhealthy(`site ${standby.name}: ${why}`, { object: standby.name, next })
   if (!row?.standby || !row.replayed)
-    throw unhealthy('it is not a standby', 'read its log; if it was promoted by hand, rebuild it: holdfast rebuild-standby <group>')
+    throw unhealthy('it is not a standby', 'read its log; if it was promoted by hand, rebuild it: holdfast standby rebuild <group>')
   if (row.paused !== 'not paused')
     throw unhealthy(`its replay is ${row.paused}`, `run select pg_wal_replay_resume() on ${standby.address}:${standby.port}`)
   return { replayedLsn: row.replayed, reached: false, ...(row.received ? { receivedLsn: row.received } : {}) }

@@ -162,7 +162,7 @@ export async function awaitReplayPast(
     throw standbyUnhealthyError(
       site,
       `is on timeline ${seen.timeline}, but the old primary stopped on ${timeline}`,
-      'rebuild it: holdfast rebuild-standby <group>',
+      'rebuild it: holdfast standby rebuild <group>',
     )
   const reached = () => parseLsn(seen.lsn ?? '0/0') > parseLsn(lsn)
   await until(
@@ -177,7 +177,7 @@ export async function awaitReplayPast(
       object: site.name,
       cause: error,
       details: { replayed: seen.lsn, mustReach: lsn },
-      next: 'wait for the standby, then run: holdfast retry-step <run> <step> --reason <text>; or abort, and fail over again with --accept-loss',
+      next: 'wait for the standby, then run: holdfast run retry-step <run> <step> --reason <text>; or abort, and fail over again with --accept-loss',
     })
   })
   return seen.lsn as string

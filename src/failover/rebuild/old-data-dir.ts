@@ -146,7 +146,7 @@ async function requireUntouchedOldData(site: Site, folders: RebuildPaths, fork: 
   const running = await processesIn(folders.data)
   if (running.length > 0) throw refuse(`is used by process ${running.map((one) => one.pid).join(', ')}`, 'stop that process first')
   if (await exists(folders.mark))
-    throw refuse('is being rebuilt, and its copy is missing', 'copy the site anew from the primary: holdfast rebuild-standby <group>')
+    throw refuse('is being rebuilt, and its copy is missing', 'copy the site anew from the primary: holdfast standby rebuild <group>')
   const control = await readSiteControlData({ ...site, dataDir: folders.data })
   if (control.timeline > fork.timeline)
     throw refuse(`is already on timeline ${control.timeline}, not on ${fork.timeline}`, 'nothing: the old data is no longer there')

@@ -103,7 +103,10 @@ async function appendAnnotation<T extends object & Annotation>(
 ): Promise<string> {
   const { store } = context
   if (!(await store.head(manifestKey(note.source, note.id)))) {
-    throw errors.notFound(`${note.source} has no recovery point ${note.id}`, { object: note.id, next: `holdfast list ${note.source}` })
+    throw errors.notFound(`${note.source} has no recovery point ${note.id}`, {
+      object: note.id,
+      next: `holdfast point list ${note.source}`,
+    })
   }
   const { bytes } = signRecord(context, schema, note)
   for (let attempt = 1; ; attempt++) {

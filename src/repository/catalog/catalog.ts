@@ -143,5 +143,5 @@ export function createCatalog(context: CatalogContext): Catalog {
 
 function explainMissingPoint(error: unknown, source: string, id: string): unknown {
   if (!(error instanceof HoldfastError) || error.code !== 'NOT_FOUND') return error
-  return errors.notFound(`${source} has no recovery point ${id}`, { object: id, next: `holdfast list ${source}`, cause: error })
+  return errors.notFound(`${source} has no recovery point ${id}`, { object: id, next: `holdfast point list ${source}`, cause: error })
 }

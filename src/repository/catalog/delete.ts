@@ -31,13 +31,13 @@ export async function deletePoint(context: CatalogContext, source: string, id: s
   if (!published && objects.some(({ kind }) => kind === 'reservation')) {
     throw errors.notFound(`Cannot delete ${source} ${id}: it was never published, and a run may still be writing it`, {
       object: id,
-      next: `holdfast list ${source}`,
+      next: `holdfast point list ${source}`,
     })
   }
   if (published && hasManualHold(await listHolds(context, source, id))) {
     throw errors.pointProtected(`Cannot delete ${source} ${id}: it is on hold`, {
       object: id,
-      next: `holdfast hold ${source} ${id} --release --reason "…"`,
+      next: `holdfast point hold ${source} ${id} --release --reason "…"`,
     })
   }
   await requireNoDependents(context, source, id)

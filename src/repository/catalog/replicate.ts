@@ -53,7 +53,7 @@ export async function replicatePoint(
     if (!(await to.head(manifestKey(source, parent))))
       throw errors.notFound(`Cannot copy ${id}: it needs ${parent}, and ${to.name} has no copy of that`, {
         object: parent,
-        next: `holdfast copy ${source}`,
+        next: `holdfast point replicate ${source}`,
       })
   const isReplicated = await hasSameManifest(to, key, bytes)
   if (isReplicated && !options.again)

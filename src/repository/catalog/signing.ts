@@ -101,7 +101,7 @@ interface KeyLabel {
 
 function parsePrivateKey(pem: string, { keyId, file }: KeyLabel): KeyObject {
   const what = `the private signing key "${keyId}"${file === undefined ? '' : ` in ${file}`} is not an ed25519 key in PKCS#8 PEM format`
-  const next = 'use the right file, or create a new key: holdfast new-signing-key <file> --id <name>'
+  const next = 'use the right file, or create a new key: holdfast keys generate <file> --id <name>'
   try {
     const key = createPrivateKey(pem)
     if (key.asymmetricKeyType === 'ed25519') return key

@@ -77,7 +77,7 @@ export async function findRepositoryId(config: RepositoryConfig): Promise<string
   return store && readRepositoryId(store).finally(() => store.close())
 }
 
-/** Bypasses the store, which would create a staging directory and a file that only the current user can use. `wal-push` runs as another user. */
+/** Bypasses the store, which would create a staging directory and a file that only the current user can use. `wal push` runs as another user. */
 async function initFolder(path: string, id: string): Promise<void> {
   const file = join(path, REPOSITORY_ID_KEY)
   try {

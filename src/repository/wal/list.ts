@@ -29,7 +29,7 @@ export interface WalGap {
   segments: number
 }
 
-/** A summary of a WAL archive, as `holdfast wal-list` shows it. */
+/** A summary of a WAL archive, as `holdfast wal list` shows it. */
 export interface WalArchiveSummary {
   segmentBytes: number
   timelines: TimelineSummary[]

@@ -97,7 +97,7 @@ export function addDestructiveTools(server: McpServer, parts: McpContext): void 
           unwrapRunResult(run)
           return { success: false, run: run.run, running: true }
         }
-        pending.pending.confirm_by_command = `holdfast delete ${name} ${quoteShellArg(recoveryPoint)} --confirm ${quoteShellArg(recoveryPoint)}`
+        pending.pending.confirm_by_command = `holdfast point delete ${name} ${quoteShellArg(recoveryPoint)} --confirm ${quoteShellArg(recoveryPoint)}`
         return { success: false, run: run.run, ...pending }
       }),
   )

@@ -33,7 +33,7 @@ export function runPage(run: RunDescription, act: FormContext, temporalUi?: stri
 !${view && view.steps.length > 0 ? stepTable(view.steps) : ''}!${progressLines.map((line) => html`<p>${line}</p>`)}
 !${endedAt === undefined && !view ? html`<p class="note">Its steps are unknown, because no worker answers: ${viewProblem ?? ''}</p>` : ''}
 !${view && view.log.length > 0 ? renderActionLog(view.log) : ''}
-<h2>Elsewhere</h2><p>!${commandSnippet(`holdfast ${endedAt === undefined ? 'follow' : 'status --run'} ${quoteShellArg(workflowId)}`)}!${temporalUi === undefined ? '' : html` <a href="${temporalUi}">This run in the Temporal UI</a>`}</p>`
+<h2>Elsewhere</h2><p>!${commandSnippet(`holdfast run ${endedAt === undefined ? 'follow' : 'show'} ${quoteShellArg(workflowId)}`)}!${temporalUi === undefined ? '' : html` <a href="${temporalUi}">This run in the Temporal UI</a>`}</p>`
   const events = endedAt === undefined ? { events: `${runApiPath(workflowId)}/events` } : {}
   return renderPage({ title: formatRunHeadline(run), at, person: act.person, ...events }, main)
 }

@@ -38,7 +38,7 @@ function omissionSection(omissions: readonly Omission[]): string {
 function renderActions({ source, newest, reasons }: SourceOverview, act: FormContext): string {
   const backUp = startForm(act, 'backup', 'Back up now', { source })
   if (backUp === '')
-    return html`<p class="actions">!${[`holdfast backup ${source}`, `holdfast restore ${source}`, `holdfast list ${source}`].map(commandSnippet)}</p>`
+    return html`<p class="actions">!${[`holdfast backup ${source}`, `holdfast restore ${source}`, `holdfast point list ${source}`].map(commandSnippet)}</p>`
   const verify = newest === undefined ? '' : startForm(act, 'verifyRestore', 'Verify the newest', { source, recoveryPoint: newest })
   const restore = newest === undefined ? '' : html`<a class="button" href="/sources/${encodeURIComponent(source)}/restore">Restore</a>`
   // Omit the backup button if the first reason already shows it.

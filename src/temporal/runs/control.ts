@@ -59,7 +59,7 @@ export async function startRun(
     if (same) return same
     throw errors.busy(`Cannot start ${workflowId}: it already runs`, {
       object: workflowId,
-      next: `holdfast follow ${quoteShellArg(workflowId)}`,
+      next: `holdfast run follow ${quoteShellArg(workflowId)}`,
       cause: error,
     })
   }
@@ -170,11 +170,11 @@ async function requireCancellable(handle: WorkflowHandle): Promise<void> {
   if (status.name !== 'RUNNING')
     throw errors.notFound(`Cannot change ${workflowId}: it has already ended (${status.name})`, {
       object: workflowId,
-      next: `holdfast status --run ${quoteShellArg(workflowId)}`,
+      next: `holdfast run show ${quoteShellArg(workflowId)}`,
     })
   if (type === 'failover' || type === 'failback' || type === 'rebuildStandby')
     throw errors.inputInvalid(`Cannot cancel a ${type}: it must be aborted, with a reason`, {
       object: workflowId,
-      next: `holdfast abort ${quoteShellArg(workflowId)} --reason <text>`,
+      next: `holdfast run abort ${quoteShellArg(workflowId)} --reason <text>`,
     })
 }

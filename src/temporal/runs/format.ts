@@ -4,6 +4,7 @@ import type { WorkflowType } from '../../contract/inputs.ts'
 import type {
   BackupResult,
   CopyBackResult,
+  PruneSummary,
   RecoveryReport,
   RestoreReport,
   RestoredTable,
@@ -14,63 +15,68 @@ import { formatBytes, plural, formatDuration } from '../../core/format.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import { doubleQuote, formatCopyBackCommand } from '../../core/shell.ts'
 
-type ResultFormatter<T extends WorkflowType> = (result: WorkflowResults[T]) => (string | undefined)[]
+/** Lines of output. Undefined entries are skipped. */
+export type Lines = (string | undefined)[]
 
-const RESULT_FORMATTERS: { [T in WorkflowType]?: ResultFormatter<T> } = {
-  backup: (result) => formatBackupResult(result),
-  verifyRestore: (result) => formatVerificationResult(result),
-  restore: (result) => formatRestoreReport(result),
-  pointInTimeRecovery: (result) => formatRecoveryReport(result),
+const RESULT_FORMATTERS: { [T in WorkflowType]?: (result: WorkflowResults[T]) => Lines } = {
+  backup: formatBackupResult,
+  verifyRestore: formatVerificationResult,
+  restore: formatRestoreReport,
+  pointInTimeRecovery: formatRecoveryReport,
   copyBack: (result) => [...formatCopyBackResult(result), formatDiscardHint(result)],
-  failover: (result) => formatFailoverReport(result),
-  failback: (result) => formatFailbackReport(result),
-  rebuildStandby: (result) => formatStandbyReport(result),
+  failover: formatFailoverReport,
+  failback: formatFailbackReport,
+  rebuildStandby: formatStandbyReport,
 }
 
 /** Formats the result of a run. Returns an empty list if the result is undefined or the workflow type has no formatter. */
 export function formatWorkflowResult(type: string, result: unknown): string[] {
-  const lines = RESULT_FORMATTERS[type as WorkflowType] as ((result: unknown) => (string | undefined)[]) | undefined
-  return result === undefined || !lines ? [] : lines(result).filter((line) => line !== undefined)
+  const format = RESULT_FORMATTERS[type as WorkflowType] as ((result: unknown) => Lines) | undefined
+  return result === undefined || !format ? [] : format(result).filter((line) => line !== undefined)
 }
 
-function formatBackupResult({
-  id,
-  storedBytes,
-  seconds,
-  warnings,
-  omissions,
-  notes = [],
-  verification,
-  replicas = [],
-}: BackupResult): (string | undefined)[] {
+/** Formats one line per warning. */
+export const formatWarnings = (warnings: readonly string[] = []): string[] => warnings.map((warning) => `warning: ${warning}`)
+
+function formatBackupResult(result: BackupResult): Lines {
+  const { id, storedBytes, seconds, warnings, omissions, notes = [], verification, replicas = [], pruned } = result
   return [
     `Recovery point ${id}: ${formatBytes(storedBytes)} stored in ${formatDuration(seconds)}`,
-    verification && `Verification ${verification.ok ? 'passed' : 'FAILED'}`,
-    replicas.length > 0 ? `Copied to ${replicas.join(', ')}` : undefined,
-    ...warnings.map((warning) => `Warning: ${warning}`),
+    ...formatWarnings(warnings),
     ...omissionLines(omissions),
-    ...notes.map((note) => `Note: ${note}`),
+    ...notes.map((note) => `note: ${note}`),
+    verification && `Verification (${verification.depth}): ${verification.ok ? 'passed' : 'FAILED'}`,
+    replicas.length > 0 ? `Copied to ${replicas.join(', ')}` : undefined,
+    ...formatPruned(pruned),
   ]
+}
+
+/** Returns one line per deleted recovery point, and one for deleted WAL or log segments. */
+export function formatPruned(pruned: readonly PruneSummary[] = []): string[] {
+  return pruned.flatMap(({ repository, recoveryPoints, segments }) => {
+    const location = repository === undefined ? '' : ` in ${repository}`
+    const lines = recoveryPoints.map(({ id, reason }) => `Pruned ${id}${location}: ${reason}`)
+    return segments > 0 ? [...lines, `Pruned ${plural(segments, 'log segment')}${location}`] : lines
+  })
 }
 
 function formatVerificationResult(result: VerificationResult): string[] {
-  const { id, depth, passed, checks, seconds, failures, notes = [], warnings = [] } = result
+  const { id, repository, depth, passed, checks, seconds, failures = [], notes = [], warnings } = result
   const action = depth === 'list' || depth === 'read' ? 'was checked without a restore' : 'was restored and compared'
   return [
-    `${id} ${action}: ${passed} of ${checks} checks passed, in ${formatDuration(seconds)}`,
+    `${id}${repository ? ` in ${repository}` : ''} ${action}: ${passed} of ${checks} checks passed, in ${formatDuration(seconds)} (${depth})`,
     ...failures.map((failure) => `FAILED ${failure}`),
-    ...notes.map((note) => `Note: ${note}`),
-    ...warnings.map((warning) => `Warning: ${warning}`),
+    ...notes.map((note) => `note: ${note}`),
+    ...formatWarnings(warnings),
   ]
 }
 
-/** Formats the report of a restore. Undefined entries are skipped on output. */
-export function formatRestoreReport(result: RestoreReport): (string | undefined)[] {
-  const { source, id, target, repository, warnings = [], host, connection, connect, safetyBackup, notes = [], instance } = result
+function formatRestoreReport(result: RestoreReport): Lines {
+  const { source, id, target, repository, warnings, host, connection, connect, safetyBackup, notes = [], instance } = result
   const isInPlace = target === 'in-place'
   return [
     `restored ${id} ${repository ? `from ${repository} ` : ''}${isInPlace ? 'in place' : 'to a new instance'}`,
-    ...warnings.map((warning) => `warning: ${warning}`),
+    ...formatWarnings(warnings),
     connection && `connect${formatHostSuffix(host)}: ${connect ?? `psql ${doubleQuote(connection)}`}`,
     ...formatRestoredTables(result),
     safetyBackup && `safety backup ${safetyBackup}`,
@@ -98,25 +104,25 @@ export const formatCopyBackResult = ({ tables, warnings }: CopyBackResult): stri
   ...tables.map(({ way, target, rows }) =>
     way === 'merge' ? `inserted ${plural(rows, 'missing row')} into ${target}` : `created ${target} with ${plural(rows, 'row')}`,
   ),
-  ...warnings.map((warning) => `warning: ${warning}`),
+  ...formatWarnings(warnings),
 ]
 
 /** Returns the hint for removing a restored instance. */
 export const formatDiscardHint = ({ source, instance }: { source: string; instance: string }): string =>
-  `to remove the restored instance: holdfast discard ${source} ${instance}`
+  `to remove the restored instance: holdfast instance discard ${source} ${instance}`
 
 /** Returns ` on <host>`, or an empty string. Restored instances listen only on a Unix socket, so the user needs the host name. */
 export const formatHostSuffix = (host: string | undefined) => (host === undefined ? '' : ` on ${host}`)
 
 /** Formats the report of a point-in-time recovery. */
 export function formatRecoveryReport(recovered: RecoveryReport): string[] {
-  const { source, base, repository, stoppedAt, seconds, connection, notes = [], warnings = [], instance, host } = recovered
+  const { source, base, repository, stoppedAt, seconds, connection, notes = [], warnings, instance, host } = recovered
   return [
     `recovered from ${base} ${repository ? `in ${repository} ` : ''}to ${formatStopPosition(stoppedAt)} in ${seconds.toFixed(1)} s`,
     `connect${formatHostSuffix(host)}: psql ${doubleQuote(connection)}`,
     ...formatRestoredTables(recovered),
     ...notes,
-    ...warnings.map((warning) => `warning: ${warning}`),
+    ...formatWarnings(warnings),
     formatDiscardHint({ source, instance }),
   ]
 }
@@ -145,12 +151,11 @@ export function runName({ type, about }: { type: string; about?: string | undefi
   return about === undefined ? name : name.endsWith(' set') ? `${name} ${about}` : `${name} of ${about}`
 }
 
-function formatRtoObjective({ rtoObjective: wanted }: FailoverReport): string {
-  return wanted ? `, ${wanted.met ? 'within' : 'OVER'} the objective of ${wanted.seconds} s` : ''
+function formatRtoObjective({ rtoObjective: objective }: FailoverReport): string {
+  return objective ? `, ${objective.met ? 'within' : 'OVER'} the objective of ${objective.seconds} s` : ''
 }
 
-/** Formats the report of a failover. */
-export function formatFailoverReport(report: FailoverReport): string[] {
+function formatFailoverReport(report: FailoverReport): string[] {
   const phases = Object.entries(report.phases).map(([name, seconds]) => `${name} ${seconds.toFixed(1)} s`)
   return [
     `${report.to} is the primary of ${report.group}; RTO ${report.rtoSeconds.toFixed(1)} s${formatRtoObjective(report)} (${phases.join(', ')})`,
@@ -163,8 +168,7 @@ export function formatFailoverReport(report: FailoverReport): string[] {
   ]
 }
 
-/** Formats the report of a standby rebuild. Undefined entries are skipped on output. */
-export function formatStandbyReport(report: StandbyReport): (string | undefined)[] {
+function formatStandbyReport(report: StandbyReport): Lines {
   const { group, primary, standby, method, lost, kept } = report
   const streams = `${standby} streams from ${primary} in ${group}`
   if (method === 'none') return [`${streams}: there was nothing to do`, formatOldDataDir(standby, kept)]
@@ -188,8 +192,7 @@ const formatLostWrites = (lost: LostWrites): string[] => [
   ...(lost.warnings ?? []).map((warning) => `  not exported: ${warning}`),
 ]
 
-/** Formats the report of a failback. Undefined entries are skipped on output. */
-export function formatFailbackReport(report: FailbackReport): (string | undefined)[] {
+function formatFailbackReport(report: FailbackReport): Lines {
   const { kept, backup } = report
   return [
     `${report.to} is the primary of ${report.group} again, ${formatRebuildMethod(report)}`,

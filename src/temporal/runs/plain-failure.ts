@@ -1,7 +1,7 @@
 /**
  * Defines the `Failure` that users see. Unlike failure.ts, this module does not load the Temporal client, so the WAL commands can use it.
  */
-import { ERRORS, type ErrorCode, type HoldfastError } from '../../core/errors.ts'
+import { ERRORS, type ErrorCode } from '../../core/errors.ts'
 
 /** An error as the CLI, the API and MCP report it. `next` tells the user how to proceed. */
 export interface Failure {
@@ -24,6 +24,3 @@ export function createFailure(
   const { exitCode, next: defaultHint } = ERRORS[code]
   return { code, message, next: next ?? defaultHint, object: object ?? null, exitCode }
 }
-
-/** Converts a `HoldfastError` to a `Failure`. */
-export const failureFromHoldfastError = (error: HoldfastError): Failure => createFailure(error.code, error.message, error)

@@ -156,7 +156,11 @@ describe('reading a manifest fails', () => {
   })
 
   it('if it does not exist, or the source name or ID is invalid', async () => {
-    await expect(catalog.readManifest('orders', ID)).rejects.toMatchObject({ code: 'NOT_FOUND', object: ID, next: 'holdfast list orders' })
+    await expect(catalog.readManifest('orders', ID)).rejects.toMatchObject({
+      code: 'NOT_FOUND',
+      object: ID,
+      next: 'holdfast point list orders',
+    })
     expect(await catalog.findManifest('orders', ID)).toBeUndefined()
     await expect(catalog.readManifest('orders', '../../etc')).rejects.toMatchObject({ code: 'INPUT_INVALID' })
     await expect(catalog.readManifest('index', ID)).rejects.toMatchObject({ code: 'INPUT_INVALID' })

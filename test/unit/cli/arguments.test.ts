@@ -1,6 +1,7 @@
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import type { Command } from 'commander'
 import { describe, expect, it } from 'vitest'
 import { renderCliReference } from '../../../scripts/cli-reference.ts'
 import { createProgram, EXIT_MEANINGS } from '../../../src/cli/program.ts'
@@ -12,22 +13,37 @@ import { holdfast } from './support.ts'
 const { command: program } = createProgram({ serve: async () => {}, dev: async () => {}, openServices: () => ({}) as never })
 const NOWHERE = ['--config', '/nowhere/holdfast.yaml']
 
+const listCommands = (command: Command): Command[] => command.commands.flatMap((inner) => [inner, ...listCommands(inner)])
+const commands = listCommands(program)
+
 describe('--help', () => {
-  it.each(['', ...program.commands.map((command) => command.name())])('for command [%s] documents every exit code', async (name) => {
-    const { code, stdout } = await holdfast(...(name ? [name] : []), '--help')
+  it('documents every exit code at the top level', async () => {
+    const { code, stdout } = await holdfast('--help')
     expect(code).toBe(EXIT.ok)
     for (const [key, meaning] of Object.entries(EXIT_MEANINGS)) expect(stdout).toContain(`${EXIT[key as keyof typeof EXIT]}  ${meaning}`)
   })
 
+  it.each(program.commands.map((command) => command.name()))('of %s does not repeat the exit codes', async (name) => {
+    const { code, stdout } = await holdfast(name, '--help')
+    expect(code).toBe(EXIT.ok)
+    expect(stdout).toContain(`Usage: holdfast ${name}`)
+    expect(stdout).not.toContain('Exit codes')
+  })
+
+  it('is suggested for the subcommand that was misused', async () => {
+    expect((await holdfast('run', 'approve', 'x')).stderr).toContain('next: holdfast run approve --help')
+    expect((await holdfast('run', 'aprove')).stderr).toContain('next: holdfast run --help')
+  })
+
   it('has a description of every command and option', () => {
-    for (const command of program.commands) {
+    for (const command of commands) {
       expect(command.description(), command.name()).not.toBe('')
       for (const option of command.options) expect(option.description, `${command.name()} ${option.flags}`).not.toBe('')
     }
   })
 
   it('keeps every description within 80 characters', () => {
-    const texts = program.commands.flatMap((command) => [command.description(), ...command.options.map(({ description }) => description)])
+    const texts = commands.flatMap((command) => [command.description(), ...command.options.map(({ description }) => description)])
     expect(texts.filter((text) => text.length > 80)).toEqual([])
   })
 
@@ -36,7 +52,7 @@ describe('--help', () => {
   })
 
   it('has a command for every workflow update', () => {
-    const verbs = program.commands.map((command) => command.name().replace(/-(.)/g, (_, letter: string) => letter.toUpperCase()))
+    const verbs = commands.map((command) => command.name().replace(/-(.)/g, (_, letter: string) => letter.toUpperCase()))
     for (const update of Object.keys(UPDATES)) expect(verbs).toContain(update)
   })
 })
@@ -55,10 +71,10 @@ describe('invalid arguments', () => {
     [[], /a command is missing/],
     [['backup'], /missing required argument 'source'/],
     [['backup', 'orders', '--bogus'], /unknown option/],
-    [['list', '--kind', 'weekly'], /one of manual, /],
-    [['delete', 'orders', 'x'], /--confirm/],
+    [['point', 'list', '--kind', 'weekly'], /one of manual, /],
+    [['point', 'delete', 'orders', 'x'], /--confirm/],
     [['failover', 'orders'], /--reason/],
-    [['attest-fenced', 'run', '--reason', 'gone'], /--second/],
+    [['run', 'attest-fenced', 'run', '--reason', 'gone'], /--second/],
   ])('%j are refused with exit code 2', async (args, message) => {
     const plain = await holdfast(...args)
     expect(plain).toMatchObject({ code: EXIT.usage, stdout: '' })
@@ -72,9 +88,8 @@ describe('invalid arguments', () => {
   it.each([
     [['backup', 'orders', '--kind', 'nope'], 'backup'],
     [['verify', 'orders', '--depth', 'deep'], 'verifyRestore'],
-    [['pitr', 'orders'], 'pointInTimeRecovery'],
-    [['pitr', 'orders', '--time', '2026-01-15 12:00'], 'pointInTimeRecovery'],
-    [['pitr', 'orders', '--latest', '--xid', '7'], 'pointInTimeRecovery'],
+    [['restore', 'orders', '--time', '2026-01-15 12:00'], 'pointInTimeRecovery'],
+    [['restore', 'orders', '--end-of-log', '--xid', '7'], 'pointInTimeRecovery'],
     [['failover', 'orders', '--reason', 'x', '--failed-at', 'noon'], 'failover'],
   ] as const)('%j are refused before connecting to a server, with a valid example', async (args, type) => {
     const { code, stderr } = await holdfast('--json', ...NOWHERE, ...args)
@@ -97,6 +112,11 @@ describe('invalid arguments', () => {
     [['--offline', '--part', 'x'], '--part cannot be combined with --offline, which restores the whole recovery point'],
     [['--repository', 'folder:/b'], '--repository needs --offline'],
     [['--timeline', '2'], '--timeline needs --time'],
+    [['--time', '2026-01-15T12:00:00Z', '--in-place'], '--in-place cannot be combined with --time'],
+    [['--lsn', '0/1', '--part', 'x'], '--part cannot be combined with --lsn'],
+    [['--xid', '7', '--into', 'x'], '--into cannot be combined with --xid'],
+    [['20260115_120000_manual', '--end-of-log'], '--end-of-log cannot be combined with a recovery point'],
+    [['--offline', '--sequence', '0'], '--sequence cannot be combined with --offline, which restores the whole recovery point'],
     [['--identity', 'i'], '--identity needs --offline'],
     [['--public-key', 'a=YQ=='], '--public-key needs --offline'],
     [['--engine-setting', 'a=b'], '--engine-setting needs --offline'],
@@ -113,17 +133,17 @@ describe('invalid arguments', () => {
   it.each([
     [['--lsn', 'zz'], '16/B374D848'],
     [['--xid', 'zz'], 'like 7431'],
-    [['--latest', '--timeline', 'x'], 'a timeline must be a whole number from 1, like 2'],
-    [['--latest', '--timeline', '0'], 'a timeline must be a whole number from 1, like 2'],
-  ])('pitr with %j shows the expected format', async (args, looksLike) => {
-    const { stderr } = await holdfast('--json', ...NOWHERE, 'pitr', 'orders', ...args)
+    [['--end-of-log', '--timeline', 'x'], 'a timeline must be a whole number from 1, like 2'],
+    [['--end-of-log', '--timeline', '0'], 'a timeline must be a whole number from 1, like 2'],
+  ])('restore with %j shows the expected format', async (args, looksLike) => {
+    const { stderr } = await holdfast('--json', ...NOWHERE, 'restore', 'orders', ...args)
     const { message } = JSON.parse(stderr).error
     expect(message).toContain(looksLike)
     expect(message).not.toMatch(/NaN|pattern/)
   })
 
   it('an empty run ID is refused before connecting to a server', async () => {
-    const { code, stderr } = await holdfast('--json', ...NOWHERE, 'status', '--run', '')
+    const { code, stderr } = await holdfast('--json', ...NOWHERE, 'run', 'show', '')
     expect([code, JSON.parse(stderr).error.code]).toEqual([EXIT.usage, 'INPUT_INVALID'])
   })
 
@@ -132,7 +152,7 @@ describe('invalid arguments', () => {
     const file = join(dir, 'other.yaml')
     try {
       writeFileSync(file, 'sauces: {}\n')
-      const { stderr } = await holdfast('--json', '--config', file, 'list')
+      const { stderr } = await holdfast('--json', '--config', file, 'point', 'list')
       expect(JSON.parse(stderr).error).toMatchObject({
         code: 'CONFIG_INVALID',
         next: `correct the named keys in ${file} and run holdfast doctor --config ${file}`,
@@ -143,7 +163,7 @@ describe('invalid arguments', () => {
   })
 
   it('a missing configuration file is named, with a hint to use --config', async () => {
-    const { code, stderr } = await holdfast('--json', ...NOWHERE, 'list')
+    const { code, stderr } = await holdfast('--json', ...NOWHERE, 'point', 'list')
     expect(code).toBe(EXIT.usage)
     expect(JSON.parse(stderr).error).toMatchObject({
       code: 'CONFIG_INVALID',
@@ -159,7 +179,7 @@ describe('invalid arguments', () => {
 
 describe('argument order', () => {
   it('global options may follow the command', async () => {
-    const { stderr } = await holdfast('list', '--json', ...NOWHERE)
+    const { stderr } = await holdfast('point', 'list', '--json', ...NOWHERE)
     expect(JSON.parse(stderr).error.object).toBe('/nowhere/holdfast.yaml')
   })
 

@@ -55,14 +55,14 @@ async function run(...args: string[]) {
 describe('list', () => {
   it('shows each recovery point once, with its repositories', async () => {
     await fill()
-    const { code, stdout } = await run('list', 'orders')
+    const { code, stdout } = await run('point', 'list', 'orders')
     expect(code).toBe(0)
     const lines = stdout.trim().split('\n')
     expect(lines[0]).toMatch(/tags\s+in$/)
     expect(lines[1]).toMatch(new RegExp(`${OLD}.* dr$`))
     expect(lines[2]).toMatch(new RegExp(`${YOUNG}.* hot,dr$`))
     expect(lines).toHaveLength(4)
-    const { points, replicas } = JSON.parse((await run('--json', 'list')).stdout)
+    const { points, replicas } = JSON.parse((await run('--json', 'point', 'list')).stdout)
     expect(points).toMatchObject([
       { id: OLD, repositories: ['dr'] },
       { id: YOUNG, repositories: ['hot', 'dr'] },
@@ -73,27 +73,27 @@ describe('list', () => {
   it('lists replicas and exits as degraded if the source repository is missing', async () => {
     await fill()
     await rename(join(dir, 'hot'), join(dir, 'gone'))
-    const { code, stdout } = await run('list', 'orders')
+    const { code, stdout } = await run('point', 'list', 'orders')
     expect(code).toBe(3)
     expect(stdout).toContain(OLD)
     expect(stdout).toMatch(/^NOT TRUSTED hot: NOT_FOUND: .*hot/m)
     await rename(join(dir, 'dr'), join(dir, 'gone too'))
-    expect((await run('list', 'orders')).code).toBe(6)
+    expect((await run('point', 'list', 'orders')).code).toBe(6)
   })
 
   it('filters by signing key with --signed-by, and show names the signer', async () => {
     await fill()
     const { keyId } = SIGNING
-    expect(JSON.parse((await run('--json', 'list', 'orders', '--signed-by', keyId)).stdout)).toMatchObject({ total: 2 })
-    const mistyped = await run('list', 'orders', '--signed-by', `${keyId}0`)
+    expect(JSON.parse((await run('--json', 'point', 'list', 'orders', '--signed-by', keyId)).stdout)).toMatchObject({ total: 2 })
+    const mistyped = await run('point', 'list', 'orders', '--signed-by', `${keyId}0`)
     expect(mistyped).toMatchObject({ code: 2, stderr: expect.stringContaining(keyId) })
-    expect((await run('show', 'orders', YOUNG)).stdout).toContain(`signed by ${keyId}`)
+    expect((await run('point', 'show', 'orders', YOUNG)).stdout).toContain(`signed by ${keyId}`)
   })
 
   it('takes the verification state from the source repository, not from a replica', async () => {
     await fill()
     await recordVerification('dr', YOUNG, false, '2100-01-01T00:00:00Z')
-    expect(JSON.parse((await run('--json', 'list', 'orders')).stdout).points[1]).toMatchObject({ id: YOUNG, verified: true })
+    expect(JSON.parse((await run('--json', 'point', 'list', 'orders')).stdout).points[1]).toMatchObject({ id: YOUNG, verified: true })
   })
 })
 
@@ -114,7 +114,7 @@ describe('status', () => {
     await recordVerification('dr', YOUNG, false)
     expect(await run('status', '--repo-only')).toMatchObject({
       code: 3,
-      stdout: expect.stringContaining(`orders: the verification of ${YOUNG} in dr failed\n  next: holdfast copy orders --to dr`),
+      stdout: expect.stringContaining(`orders: the verification of ${YOUNG} in dr failed\n  next: holdfast point replicate orders --to dr`),
     })
   })
 })
@@ -122,11 +122,14 @@ describe('status', () => {
 describe('show', () => {
   it('lists the other repositories of a recovery point, and finds one that exists only as a replica', async () => {
     await fill()
-    expect((await run('show', 'orders', YOUNG)).stdout).toContain('in hot; also in dr')
-    expect((await run('show', 'orders', YOUNG, '--repository', 'dr')).stdout).toContain('in dr; also in hot')
-    expect(JSON.parse((await run('--json', 'show', 'orders', OLD)).stdout)).toMatchObject({ repository: 'dr', replicas: [] })
-    expect(await run('show', 'orders', OLD, '--repository', 'hot')).toMatchObject({ code: 6 })
-    expect(await run('show', 'orders', OLD, '--repository', 'cold')).toMatchObject({ code: 6, stderr: expect.stringContaining('hot, dr') })
+    expect((await run('point', 'show', 'orders', YOUNG)).stdout).toContain('in hot; also in dr')
+    expect((await run('point', 'show', 'orders', YOUNG, '--repository', 'dr')).stdout).toContain('in dr; also in hot')
+    expect(JSON.parse((await run('--json', 'point', 'show', 'orders', OLD)).stdout)).toMatchObject({ repository: 'dr', replicas: [] })
+    expect(await run('point', 'show', 'orders', OLD, '--repository', 'hot')).toMatchObject({ code: 6 })
+    expect(await run('point', 'show', 'orders', OLD, '--repository', 'cold')).toMatchObject({
+      code: 6,
+      stderr: expect.stringContaining('hot, dr'),
+    })
   })
 })
 

@@ -1,4 +1,4 @@
-/** Tests `holdfast diff`, which shows what a restore would change without using Temporal or writing anything. */
+/** Tests `holdfast point diff`, which shows what a restore would change without using Temporal or writing anything. */
 import { cp, mkdir, mkdtemp, readdir, rename, rm, stat, truncate, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -79,7 +79,7 @@ async function holdfast(...args: string[]): Promise<{ code: number; stdout: stri
 
 it('lists the files that a restore would add, change and remove, and writes nothing', async () => {
   const before = await describeTree(dir)
-  const { code, stdout } = await holdfast('diff', 'conf')
+  const { code, stdout } = await holdfast('point', 'diff', 'conf')
   expect(code).toBe(0)
   expect(stdout).toMatch(new RegExp(`^Restoring ${ID} over ${root()} on \\S+: 1 added, 1 changed, 1 removed, 1 the same\n`))
   expect(stdout.split('\n').slice(1, 4)).toEqual(['~ changed  (10 bytes instead of 4)', '- "new\\nfile"', '+ removed'])
@@ -87,7 +87,7 @@ it('lists the files that a restore would add, change and remove, and writes noth
 })
 
 it('prints one JSON document for a given recovery point and part', async () => {
-  const { code, stdout } = await holdfast('--json', 'diff', 'conf', ID, '--part', 'changed')
+  const { code, stdout } = await holdfast('--json', 'point', 'diff', 'conf', ID, '--part', 'changed')
   expect(code).toBe(0)
   expect(JSON.parse(stdout)).toMatchObject({ id: ID, target: root(), added: 0, changed: 1, removed: 0, changes: [{ name: 'changed' }] })
 })
@@ -97,7 +97,7 @@ it.each([
   ['empty', 6, 'NOT_FOUND: empty has no recovery point'],
   ['orders', 2, 'Cannot compare orders with the live data'],
 ])('for source %s exits with %d', async (source, exitCode, message) => {
-  const { code, stderr } = await holdfast('diff', source)
+  const { code, stderr } = await holdfast('point', 'diff', source)
   expect(code).toBe(exitCode)
   expect(stderr).toContain(message)
 })
@@ -115,11 +115,11 @@ it.each([
   await cp(hot(), `${hot()}-whole`, { recursive: true })
   await harm()
   try {
-    const { code, stdout } = await holdfast('diff', 'conf')
+    const { code, stdout } = await holdfast('point', 'diff', 'conf')
     expect(code).toBe(0)
     expect(stdout).toMatch(new RegExp(`^Restoring ${ID} over ${root()} on \\S+: 1 added, 1 changed, 1 removed, 1 the same\n`))
     expect(stdout).toMatch(/^warning: hot: .*; the copy in dr is used$/m)
-    expect((await holdfast('diff', 'conf', ID, '--repository', 'hot')).code).not.toBe(0)
+    expect((await holdfast('point', 'diff', 'conf', ID, '--repository', 'hot')).code).not.toBe(0)
   } finally {
     await rm(hot(), { recursive: true, force: true })
     await rename(`${hot()}-whole`, hot())
@@ -127,19 +127,19 @@ it.each([
 })
 
 it('compares two recovery points from different repositories', async () => {
-  const { code, stdout } = await holdfast('--json', 'diff', 'conf', OLD, ID)
+  const { code, stdout } = await holdfast('--json', 'point', 'diff', 'conf', OLD, ID)
   expect(code).toBe(0)
   expect(JSON.parse(stdout)).toMatchObject({
     from: OLD,
     to: ID,
     warnings: [expect.stringContaining(`no recovery point ${OLD}; the copy in dr`)],
   })
-  expect((await holdfast('diff', 'conf', OLD, ID, '--repository', 'dr')).stdout).not.toContain('warning')
+  expect((await holdfast('point', 'diff', 'conf', OLD, ID, '--repository', 'dr')).stdout).not.toContain('warning')
 })
 
 it('refuses a repository that the source does not use', async () => {
   for (const points of [[ID], [OLD, ID]])
-    expect(await holdfast('diff', 'conf', ...points, '--repository', 'far')).toMatchObject({
+    expect(await holdfast('point', 'diff', 'conf', ...points, '--repository', 'far')).toMatchObject({
       code: 6,
       stderr: expect.stringContaining('it has them in hot, dr'),
     })

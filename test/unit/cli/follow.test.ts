@@ -1,4 +1,4 @@
-/** Tests the end of `holdfast follow` with a fake run that answers queries in a fixed order. */
+/** Tests the end of `holdfast run follow` with a fake run that answers queries in a fixed order. */
 import type { WorkflowHandle } from '@temporalio/client'
 import { expect, test } from 'vitest'
 import type { CommandContext } from '../../../src/cli/context.ts'

@@ -178,7 +178,10 @@ describe('a forged recovery point', () => {
         sources: { orders: { driver: 'postgres-logical', connection: 'host=/nowhere', repository: 'hot' } },
       }),
     )
-    for (const verb of [['list'], ['status', '--repo-only']]) {
+    for (const verb of [
+      ['point', 'list'],
+      ['status', '--repo-only'],
+    ]) {
       const streams = catchStreams()
       const code = await createProgram({ serve: async () => {}, dev: async () => {}, openServices }, streams).run([
         ...verb,

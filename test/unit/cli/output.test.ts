@@ -1,7 +1,8 @@
 import { describe, expect, it } from 'vitest'
 import { formatBytes } from '../../../src/core/format.ts'
 import { formatColumns, createOutput } from '../../../src/cli/output.ts'
-import { Detached, formatRunPhase, formatStep } from '../../../src/cli/follow.ts'
+import { Detached } from '../../../src/cli/context.ts'
+import { formatRunPhase, formatStep } from '../../../src/cli/follow.ts'
 import { formatProgress } from '../../../src/temporal/runs/describe.ts'
 import type { RunView } from '../../../src/contract/messages.ts'
 import { catchStreams } from './support.ts'
@@ -92,14 +93,14 @@ describe('the progress of a run', () => {
 describe('a detached run', () => {
   it('prints the commands to follow and cancel it', () => {
     expect(new Detached('backup/orders/1').answer().lines).toEqual([
-      'backup/orders/1 continues without you',
-      'to watch it: holdfast follow backup/orders/1',
-      'to stop it:  holdfast cancel backup/orders/1',
+      'backup/orders/1 continues in the background',
+      'to watch it: holdfast run follow backup/orders/1',
+      'to stop it:  holdfast run cancel backup/orders/1',
     ])
   })
 
   it.each(['failover/shop', 'failback/shop', 'rebuild-standby/shop'])('suggests abort instead of cancel for %s', (id) => {
-    expect(new Detached(id).answer().value).toMatchObject({ stop: `holdfast abort ${id} --reason <text>` })
+    expect(new Detached(id).answer().value).toMatchObject({ stop: `holdfast run abort ${id} --reason <text>` })
   })
 })
 

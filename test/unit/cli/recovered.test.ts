@@ -2,7 +2,7 @@ import { expect, it } from 'vitest'
 import { formatRecoveryReport } from '../../../src/temporal/runs/format.ts'
 
 it('a recovery report prints runnable commands, and only a warning for a table that did not exist', () => {
-  const copyBack = 'holdfast copy-back shop pitr-1 --table public.kept'
+  const copyBack = 'holdfast instance copy-back shop pitr-1 --table public.kept'
   const lines = formatRecoveryReport({
     source: 'shop',
     target: { latest: true },
@@ -21,6 +21,6 @@ it('a recovery report prints runnable commands, and only a warning for a table t
     '  It is gone',
     `to copy back: ${copyBack}`,
     'warning: there was no table nope at that time',
-    'to remove the restored instance: holdfast discard shop pitr-1',
+    'to remove the restored instance: holdfast instance discard shop pitr-1',
   ])
 })

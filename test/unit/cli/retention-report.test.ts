@@ -1,6 +1,6 @@
 /** Tests the WAL lines in the report of `holdfast prune`. */
 import { expect, it } from 'vitest'
-import { formatRetentionReport } from '../../../src/cli/commands/backup.ts'
+import { formatRetentionReport } from '../../../src/cli/commands/prune.ts'
 import type { RetentionReport } from '../../../src/contract/results.ts'
 
 const LOG = { archive: 'pages-1', keep: '30d', segments: 0, bytes: 0 }

@@ -18,7 +18,7 @@ beforeEach(async () => {
 afterEach(() => rm(dir, { recursive: true, force: true }))
 
 const file = () => join(dir, 'signing-next.pem')
-const make = (...words: string[]) => holdfast('--config', config, '--json', 'new-signing-key', file(), ...words)
+const make = (...words: string[]) => holdfast('--config', config, '--json', 'keys', 'generate', file(), ...words)
 async function rotate(publicKey: string, privateKeyFile: string): Promise<void> {
   const settings = parse(await readFile(config, 'utf8')) as { signing: { publicKeys: object } }
   const publicKeys = { ...settings.signing.publicKeys, next: publicKey }

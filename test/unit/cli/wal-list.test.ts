@@ -1,4 +1,4 @@
-/** Tests how `holdfast wal-list` reports stalled archiving, missing segments and unreadable records. */
+/** Tests how `holdfast wal list` reports stalled archiving, missing segments and unreadable records. */
 import { mkdir, mkdtemp, readFile, rm, utimes, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -37,7 +37,7 @@ afterAll(async () => {
   await under?.destroy()
   if (folder) await rm(join(folder, '..'), { recursive: true, force: true })
 })
-const list = (...more: string[]) => holdfast('--config', config, 'wal-list', 'pages', ...more)
+const list = (...more: string[]) => holdfast('--config', config, 'wal', 'list', 'pages', ...more)
 
 it('--within exits with 3 if the archive is empty or stale, and with 0 if a segment is recent', async () => {
   expect(await list('--within', '5m')).toMatchObject({ code: 3, stdout: expect.stringContaining('STALE nothing is archived') })
@@ -95,7 +95,7 @@ describe('with --records', () => {
       at,
       JSON.stringify({ ...JSON.parse(await readFile(config, 'utf8')), sources: {}, archives: { shop: { repository: 'near' } } }),
     )
-    return holdfast('--config', at, 'wal-list', 'shop', ...more)
+    return holdfast('--config', at, 'wal', 'list', 'shop', ...more)
   }
   beforeAll(async () => {
     const store = await openStore('near', await initFolderRepository(folder))

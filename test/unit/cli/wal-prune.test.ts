@@ -1,4 +1,4 @@
-/** Tests `holdfast wal-prune`, which prunes an archive that no source uses. The user gives the start of the oldest base backup. */
+/** Tests `holdfast wal prune`, which prunes an archive that no source uses. The user gives the start of the oldest base backup. */
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -44,7 +44,7 @@ const configure = (more: object = {}) =>
       ...more,
     }),
   )
-const prune = (...more: string[]) => holdfast('--config', join(dir, 'holdfast.yaml'), 'wal-prune', 'pages', ...more)
+const prune = (...more: string[]) => holdfast('--config', join(dir, 'holdfast.yaml'), 'wal', 'prune', 'pages', ...more)
 const names = async () => {
   const store = await openStore('near', near)
   const { held } = await listWalFiles({ archive: 'pages', store })
@@ -53,7 +53,7 @@ const names = async () => {
 }
 
 it('deletes nothing if the oldest segment to keep is invalid or not in the archive', async () => {
-  expect(await prune(at(40))).toMatchObject({ code: 6, stderr: expect.stringContaining('wal-list pages') })
+  expect(await prune(at(40))).toMatchObject({ code: 6, stderr: expect.stringContaining('wal list pages') })
   expect(await prune('latest')).toMatchObject({ code: 2, stderr: expect.stringContaining('oldest segment to keep') })
   expect(await names()).toHaveLength(5)
 })
@@ -67,7 +67,10 @@ it('refuses an archive that a source uses', async () => {
 })
 
 it('deletes the segments that a dry run lists, and keeps the first segment of the base backup', async () => {
-  expect(await prune(LABEL, '--dry-run')).toMatchObject({ code: 0, stdout: expect.stringContaining(`would go: ${at(1)} to ${at(2)}`) })
+  expect(await prune(LABEL, '--dry-run')).toMatchObject({
+    code: 0,
+    stdout: expect.stringContaining(`would be deleted: ${at(1)} to ${at(2)}`),
+  })
   expect(await names()).toHaveLength(5)
   expect(await prune(LABEL)).toMatchObject({ code: 0, stdout: expect.stringContaining(`removed: ${at(1)} to ${at(2)}`) })
   expect(await names()).toEqual([at(3), LABEL, at(4)])

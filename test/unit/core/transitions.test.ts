@@ -87,7 +87,7 @@ describe('a recovery point', () => {
     const { points, skipped } = selectPointsToReplicate([cold, warm], [], { rules: { ...NONE, keepWithin: '365d' }, most: 9 }, NOW)
     expect(points).toEqual([{ id: warm.id }])
     expect(skipped).toEqual([
-      { id: cold.id, why: expect.stringContaining('it is in DEEP_ARCHIVE. To retrieve it: holdfast copy --retrieve') },
+      { id: cold.id, why: expect.stringContaining('it is in DEEP_ARCHIVE. To retrieve it: holdfast point replicate --retrieve') },
     ])
     const asked = selectPointsToReplicate(
       [cold, warm],

@@ -47,3 +47,8 @@ test('a cluster that has archived no WAL yet fails only an optional check', () =
   expect([lastArchivedWal, lastArchivedAt]).toHaveLength(2)
   expect(checkArchiveHealth(fresh, { command }).find(({ name }) => name === 'archiver')).toMatchObject({ ok: false, required: false })
 })
+
+test('a command that only copies to a folder named wal is not mistaken for wal push', () => {
+  const checks = checkArchiveHealth({ ...healthy, archiveCommand: 'cp %p /mnt/wal/%f' }, { command, program: 'wal push' })
+  expect(checks.find(({ name }) => name === 'archive_command')).toMatchObject({ ok: false })
+})

@@ -43,7 +43,7 @@ describe('e-mail', () => {
     for (const part of [
       message.what,
       message.meaning,
-      '  holdfast status --run backup/orders',
+      '  holdfast run show backup/orders',
       message.link,
       'Owner: Ana',
       'contact: Bo, +49 30 1234',

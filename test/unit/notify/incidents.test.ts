@@ -21,7 +21,7 @@ describe('a source whose backup failed', () => {
       text: {
         what: 'orders: the last backup failed: the disk is full.',
         meaning: expect.stringContaining('it could be restored as it was on'),
-        commands: ['holdfast status --run x'],
+        commands: ['holdfast run show x'],
         path: 'sources/orders',
         owner: 'Ana',
       },
@@ -105,7 +105,7 @@ it('reports WAL gaps and an unreadable WAL archive', () => {
 })
 
 describe('a failover', () => {
-  const group: GroupOverview = { group: 'shop', command: 'holdfast readiness shop' }
+  const group: GroupOverview = { group: 'shop', command: 'holdfast standby check shop' }
   const failover = (more = {}) =>
     runOf('failover', { workflowId: 'failover/shop', about: 'shop', endedAt: undefined, outcome: 'running', ...more } as object)
   const told = (more: object, groups = [group], reasons = new Map<string, string>()) =>
@@ -118,7 +118,7 @@ describe('a failover', () => {
 
   it('that awaits approval is reported only to operators, with the approval command', () => {
     const run = failover({ phase: 'approval', outcome: 'waiting' })
-    const waiting = [{ run, text: ['east to west'], commands: ['holdfast approve failover/shop --plan ab --reason <text>'] }]
+    const waiting = [{ run, text: ['east to west'], commands: ['holdfast run approve failover/shop --plan ab --reason <text>'] }]
     const incidents = groupIncidents(overviewOf({ groups: [group], runs: [run], waiting }), config, new Map())
     expect(incidents).toMatchObject([{ id: 'switch/shop', state: 'waiting', text: { commands: [expect.stringContaining('approve')] } }])
     expect(
@@ -175,7 +175,7 @@ describe('a failover group that is not ready', () => {
     ...{ lag: '0', maxLagBytes: 0 },
     failing: [{ name: 'host answers', detail: 'west does not' }],
   }
-  const group: GroupOverview = { group: 'shop', command: 'holdfast readiness shop', checked }
+  const group: GroupOverview = { group: 'shop', command: 'holdfast standby check shop', checked }
 
   const told = (seen: GroupOverview, errors = new Map<string, string>()) =>
     healthIncidents(overviewOf({ groups: [seen] }), config, errors).map(({ text }) => text.what)

@@ -72,7 +72,7 @@ export const message: NotificationMessage = {
   title: 'orders: the last backup failed',
   what: 'orders: the last backup failed: the bucket does not answer.',
   meaning: 'Later changes may be gone.',
-  commands: ['holdfast status --run backup/orders'],
+  commands: ['holdfast run show backup/orders'],
   link: 'https://backups.example.com/sources/orders',
   owner: 'Ana',
   contacts: ['Bo, +49 30 1234'],

@@ -27,7 +27,7 @@ describe('a failover group', () => {
   it('that is not ready shows the failed checks', () => {
     const { checked, command } = buildGroupOverview('shop', [run('evaluateReadiness', 'degraded')], { plan: plan(false) })
     expect(checked?.failing).toEqual([{ name: 'slots', detail: 'a slot keeps WAL' }])
-    expect(command).toBe('holdfast readiness shop')
+    expect(command).toBe('holdfast standby check shop')
   })
 
   it('that failed over after its last check shows the new primary, and counts as unchecked', () => {
@@ -46,12 +46,12 @@ describe('a failover group', () => {
   it('is not ready if its last readiness run failed, regardless of earlier results', () => {
     const failed = { ...run('evaluateReadiness', 'failed'), endedAt: '2026-03-10T10:00:00Z' }
     const seen = buildGroupOverview('shop', [failed, run('evaluateReadiness')], { plan: plan(true) })
-    expect([isGroupReady(seen), seen.command]).toEqual([false, 'holdfast readiness shop'])
+    expect([isGroupReady(seen), seen.command]).toEqual([false, 'holdfast standby check shop'])
     expect(isGroupReady(buildGroupOverview('shop', [run('evaluateReadiness')], { plan: plan(true) }))).toBe(true)
   })
 
   it('that was never checked shows the readiness command', () => {
-    expect(buildGroupOverview('shop', [])).toEqual({ group: 'shop', command: 'holdfast readiness shop' })
+    expect(buildGroupOverview('shop', [])).toEqual({ group: 'shop', command: 'holdfast standby check shop' })
   })
 })
 
@@ -63,13 +63,13 @@ describe('a run that waits for an operator', () => {
     const shown: RunView = { ...view, plan: { hash: 'ab12', text: ['east to west'], approvals: ['bo'], needed: 2 } }
     expect(describeWaitingRun(waiting, shown)).toMatchObject({
       text: ['east to west', 'Approved by bo; 2 needed'],
-      commands: ['holdfast approve failover/shop --plan ab12 --reason <text>', 'holdfast reject failover/shop --reason <text>'],
+      commands: ['holdfast run approve failover/shop --plan ab12 --reason <text>', 'holdfast run reject failover/shop --reason <text>'],
     })
   })
 
   it('shows the reason for waiting, or the status command if no worker responds', () => {
     const parked: RunView = { ...view, awaiting: { what: 'fence', why: 'the host does not answer', can: ['attestFenced'] } }
     expect(describeWaitingRun(waiting, parked).text).toEqual(['fence: the host does not answer'])
-    expect(describeWaitingRun(waiting)).toMatchObject({ text: [], commands: ['holdfast status --run failover/shop'] })
+    expect(describeWaitingRun(waiting)).toMatchObject({ text: [], commands: ['holdfast run show failover/shop'] })
   })
 })

@@ -68,7 +68,7 @@ describe('a recovery objective', () => {
     ['a backup that was not verified yet', { points: [point(5, false), point(20)] }, 'holdfast verify orders point-5'],
     ['no newer backup', { points: [point(20)] }, 'holdfast backup orders --verify full'],
     ['a log that is no longer shipped', { points: [point(90)], log: log(90, 60) }, 'holdfast doctor --only sources'],
-    ['a slow restore', { points: [point(1)], restoreSeconds: 7200 }, 'holdfast show orders point-1'],
+    ['a slow restore', { points: [point(1)], restoreSeconds: 7200 }, 'holdfast point show orders point-1'],
   ])('that is missed because of %s raises an incident with the next command', (_, seen, command) => {
     const source = buildSourceFacts('orders', { driver: 'x', objectives: { rpo: '15m', rto: '1h' }, runs: [], now: NOW, ...seen })
     const state = stateOf({ sources: [source] })

@@ -47,12 +47,17 @@ describe('a source', () => {
       known({ points: [point(2), point(400, true)] }),
       `holdfast verify orders ${point(2).id}`,
     ],
-    ['failing', 'a failed verification', known({ points: [point(2, false), point(30, true)] }), `holdfast show orders ${point(2).id}`],
+    [
+      'failing',
+      'a failed verification',
+      known({ points: [point(2, false), point(30, true)] }),
+      `holdfast point show orders ${point(2).id}`,
+    ],
     [
       'failing',
       'a last backup that failed',
       known({ points: [point(2, true)], runs: [backup(1, 'failed'), backup(2, 'success')] }),
-      'holdfast status --run backup/orders/1',
+      'holdfast run show backup/orders/1',
     ],
     [
       'recoverable',
@@ -64,7 +69,7 @@ describe('a source', () => {
       'failing',
       'a failed backup followed by a cancelled one',
       known({ points: [point(3, true)], runs: [backup(1, 'cancelled'), backup(2, 'failed')] }),
-      'holdfast status --run backup/orders/2',
+      'holdfast run show backup/orders/2',
     ],
     [
       'recoverable',

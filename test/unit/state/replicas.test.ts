@@ -27,7 +27,7 @@ const WEEKLY = 'replicas: [{ to: dr, newest: 1, schedule: { calendar: "Sun 04:00
 
 it('a replica that stopped receiving copies degrades the source', async () => {
   expect(await replicaReasons('replicas: [dr]', { hot: [96, 72, 48, 1], dr: [96] })).toMatchObject([
-    { health: 'degraded', text: 'The replica dr has been behind for 3 days', command: 'holdfast copy orders --to dr' },
+    { health: 'degraded', text: 'The replica dr has been behind for 3 days', command: 'holdfast point replicate orders --to dr' },
   ])
 })
 

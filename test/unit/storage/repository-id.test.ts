@@ -64,7 +64,7 @@ async function holdfast(...args: string[]) {
   return { code, output: streams.stdout + streams.stderr }
 }
 
-const push = async (name = SEGMENT) => holdfast('wal-push', 'shop', await archive.file(name))
+const push = async (name = SEGMENT) => holdfast('wal', 'push', 'shop', await archive.file(name))
 const configuredId = async (name = 'hot') => (await loadConfig(configFile)).repositories[name]?.id
 const filesIn = async (path: string) => (existsSync(path) ? (await readdir(path, { recursive: true })).sort() : undefined)
 
@@ -96,13 +96,17 @@ describe.each([
     expect(await store.put('small', BODY, { ifAbsent: true })).toBe('created')
   })
 
-  it('wal-push, wal-prune and doctor fail, and write nothing', async () => {
+  it('wal push, wal prune and doctor fail, and write nothing', async () => {
     await initRepositories(configFile)
     expect(await push()).toMatchObject({ code: 0 })
     expect(await holdfast('doctor', '--only', 'repositories')).toMatchObject({ code: 0 })
     await replaceDisk(hot, createReplacement)
     const before = await filesIn(hot)
-    for (const result of [await push(), await holdfast('wal-prune', 'shop', SEGMENT), await holdfast('doctor', '--only', 'repositories')]) {
+    for (const result of [
+      await push(),
+      await holdfast('wal', 'prune', 'shop', SEGMENT),
+      await holdfast('doctor', '--only', 'repositories'),
+    ]) {
       expect(result.code).not.toBe(0)
       expect(result.output).toMatch(/mount (its|the) disk/)
     }
@@ -138,14 +142,14 @@ it('a write fails if the disk was unmounted between the check and the write', as
   await expect(store.put('small', BODY, { ifAbsent: true })).rejects.toMatchObject(REFUSED)
 })
 
-it('a repository without its ID can be read, but wal-push does not accept a segment that it already has', async () => {
+it('a repository without its ID can be read, but wal push does not accept a segment that it already has', async () => {
   await initRepositories(configFile)
   const segment = await archive.file(SEGMENT)
-  await holdfast('wal-push', 'shop', segment)
+  await holdfast('wal', 'push', 'shop', segment)
   await rm(join(hot, REPOSITORY_ID_KEY))
-  expect(await holdfast('wal-fetch', 'shop', SEGMENT, join(dir, 'fetched'))).toMatchObject({ code: 0 })
+  expect(await holdfast('wal', 'fetch', 'shop', SEGMENT, join(dir, 'fetched'))).toMatchObject({ code: 0 })
   expect((await readFile(join(dir, 'fetched'))).equals(await readFile(segment))).toBe(true)
-  expect(await holdfast('wal-push', 'shop', segment)).toMatchObject({ code: 4, output: expect.stringContaining('has no repository ID') })
+  expect(await holdfast('wal', 'push', 'shop', segment)).toMatchObject({ code: 4, output: expect.stringContaining('has no repository ID') })
 })
 
 describe('holdfast repository init', () => {

@@ -1,4 +1,4 @@
-/** Concurrent wal-push on a store that ignores "create only", in each order that matters. */
+/** Concurrent wal push on a store that ignores "create only", in each order that matters. */
 import { randomBytes } from 'node:crypto'
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'

@@ -188,7 +188,7 @@ export function describeRewind(config: EventsSourceConfig, manifest: Manifest, s
   return [
     ...ahead.map(
       ({ lens, projector, seen, projection }) =>
-        `${lens} had processed events ${seen === undefined ? 'that its watermark does not show' : `up to ${seen}`}, so it was emptied, and the watermark of ${projector} is 0. To rebuild it: ${projection === undefined ? 'run its projector' : `holdfast rebuild ${projection} --set from_global_seq=0 --set world_id=all`}`,
+        `${lens} had processed events ${seen === undefined ? 'that its watermark does not show' : `up to ${seen}`}, so it was emptied, and the watermark of ${projector} is 0. To rebuild it: ${projection === undefined ? 'run its projector' : `holdfast projection rebuild ${projection} --set from_global_seq=0 --set world_id=all`}`,
     ),
     ...others.map((projector) => `${projector} was set back to ${sequence}. If it keeps data elsewhere, that still has the removed events`),
     `event numbers are not used twice: the next event follows the removed ones`,

@@ -288,7 +288,7 @@ function resolveTableNames(
     if (!one || called.length > 1)
       throw errors.inputInvalid(`${source}/${id} has ${called.length > 1 ? 'several tables' : 'no table'} ${name}`, {
         object: name,
-        next: `write it as holdfast show ${source} ${id} lists it. If it was dropped before this backup, name an older recovery point: holdfast list ${source}`,
+        next: `write it as holdfast point show ${source} ${id} lists it. If it was dropped before this backup, name an older recovery point: holdfast point list ${source}`,
       })
     found.add(one)
   }

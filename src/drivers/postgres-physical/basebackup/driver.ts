@@ -1,5 +1,5 @@
 /**
- * Physical PostgreSQL driver that uses only pg_basebackup and pg_combinebackup, with `holdfast wal-push` as the WAL archiver.
+ * Physical PostgreSQL driver that uses only pg_basebackup and pg_combinebackup, with `holdfast wal push` as the WAL archiver.
  *
  * The backup files are artifacts of the recovery point, so they are replicated, pruned and encrypted like all other artifacts.
  */

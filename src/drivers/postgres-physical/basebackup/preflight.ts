@@ -16,9 +16,9 @@ const FIRST_INCREMENTAL_VERSION = 17
 export async function preflight(config: BasebackupConfig, connection: string, signal: AbortSignal): Promise<PreflightResult> {
   return withClient(connection, {}, async (client) => {
     const server = await describeServer(client)
-    const command = `holdfast --config /etc/holdfast/holdfast.yaml wal-push ${config.wal.archive} "%p"`
+    const command = `holdfast --config /etc/holdfast/holdfast.yaml wal push ${config.wal.archive} "%p"`
     const rpo = config.objectives?.rpo
-    const archive = { command, program: 'wal-push', ...(rpo !== undefined && { rpoSeconds: parseDurationSeconds(rpo) }) }
+    const archive = { command, program: 'wal push', ...(rpo !== undefined && { rpoSeconds: parseDurationSeconds(rpo) }) }
     return {
       versions: { postgresql: server.version, ...(await readContentVersions(client)) },
       estimateBytes: server.bytes,

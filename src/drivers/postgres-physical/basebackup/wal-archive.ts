@@ -1,4 +1,4 @@
-/** Read access to the WAL archive that `holdfast wal-push` fills. */
+/** Read access to the WAL archive that `holdfast wal push` fills. */
 import { errors } from '../../../core/errors.ts'
 import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, formatLsn, parseSegmentName } from '../../../core/wal.ts'
 import { listWalFiles, readPostgresArchive } from '../../../repository/wal/list.ts'

@@ -48,7 +48,7 @@ const ERROR_RULES: ErrorRule[] = [
     next: 'check that the pgBackRest repository can be reached from this host',
   },
   { code: 'POINT_PROTECTED', says: /cannot be expired until/, next: 'take another full backup first' },
-  { code: 'NOT_FOUND', says: /backup set .* is not valid/, next: 'run holdfast list to see what exists' },
+  { code: 'NOT_FOUND', says: /backup set .* is not valid/, next: 'run holdfast point list to see what exists' },
   {
     code: 'ARCHIVE_UNHEALTHY',
     exits: [82, 68, 87],

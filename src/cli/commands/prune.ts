@@ -1,0 +1,63 @@
+/** Implements `prune`, which applies the retention rules on demand. */
+import type { RetentionReport } from '../../contract/results.ts'
+import { formatBytes } from '../../core/format.ts'
+import type { LogPrunePlan } from '../../core/log-segments.ts'
+import type { CliCommand } from '../build-program.ts'
+
+/** Registers `prune`. */
+export function addPruneCommand(program: CliCommand): void {
+  program
+    .command('prune [source]')
+    .description('delete the recovery points and WAL that the retention rules do not keep')
+    .option('--dry-run', 'show what would be deleted', false)
+    .option('--repository <name>', 'prune the replicas in this repository, by its own rules')
+    .startsWorkflow('retention', (reports, { dryRun }) => reports.flatMap((report) => formatRetentionReport(report, dryRun)))
+}
+
+/** Formats the decision for each recovery point of a source, and the pruning of its WAL. */
+export function formatRetentionReport(report: RetentionReport, dryRun: boolean): string[] {
+  return [
+    `${report.source}${report.repository ? ` in ${report.repository}` : ''}: ${report.keep.length} kept, ${report.delete.length} ${dryRun ? 'would be deleted' : 'deleted'}`,
+    ...(report.failed ?? []).map(
+      (id) =>
+        `  FAILED ${id}  its verification: nothing is deleted until a newer one passes: holdfast backup ${report.source} --verify full`,
+    ),
+    ...report.keep.map(({ id, reasons }) => `  keep   ${id}  ${reasons.join(', ')}`),
+    ...report.delete.map(({ id, reason }) => `  delete ${id}  ${reason}`),
+    ...report.locked.map((id) => `  locked ${id}`),
+    ...report.held.map((id) => `  held   ${id}`),
+    ...(report.needed ?? []).map(
+      ({ id, by }) => `  needed ${id}  by ${by.join(', ')}, which Holdfast did not take. To delete one: pgbackrest expire --set=…`,
+    ),
+    ...(report.move ?? []).map(({ id, storageClass }) => `  ${dryRun ? 'move  ' : 'moved '} ${id}  to ${storageClass}`),
+    ...(report.stay ?? []).map(({ id, why }) => `  stays  ${id}  not moved to the archive storage class: ${why}`),
+    ...(report.moved ? formatMovedObjects(report.moved) : []),
+    ...(report.archive ? [formatWalPruning(report.archive, dryRun)] : []),
+    ...(report.logs ?? []).map((log) => formatLogPruning(log, dryRun)),
+  ]
+}
+
+function formatMovedObjects({ objects, bytes: size, locked, unlike }: NonNullable<RetentionReport['moved']>): string[] {
+  const remaining = locked > 0 ? `; ${locked} objects are moved when their lock ends` : ''
+  const left = unlike
+    ? [`  left   ${unlike.objects} objects that differ from what was stored; verify their recovery points: ${unlike.first}`]
+    : []
+  return [`  moved  ${objects} objects, ${formatBytes(size)}${remaining}`, ...left]
+}
+
+function formatWalPruning({ segments, bytes: size, left }: NonNullable<RetentionReport['archive']>, dryRun: boolean): string {
+  if (left !== undefined) return `  WAL    nothing deleted: ${left}`
+  return `  WAL    ${segments} segments, ${formatBytes(size)}, ${dryRun ? 'would be deleted' : 'deleted'}`
+}
+
+function formatLogPruning(log: LogPrunePlan, dryRun: boolean): string {
+  const { archive, keep, segments, bytes: size, first, last, needed, left, locked } = log
+  if (left !== undefined) return `  log    ${archive}: nothing deleted: ${left}`
+  const range = first && last ? `, ${first} to ${last}` : ''
+  const remaining = needed ? `; ${needed.segments} more are older than ${keep}, but ${needed.by} needs them` : ''
+  const outcome =
+    locked === undefined
+      ? `${dryRun ? 'would be deleted unless locked' : 'deleted'}${range}`
+      : `LOCKED at ${locked}, so only older ones were deleted`
+  return `  log    ${archive}: ${segments} segments, ${formatBytes(size)}, ${outcome}${remaining}`
+}
