@@ -27,7 +27,7 @@ export function createImportActivities(services: Services) {
     if (importer) return importer
     throw errors.inputInvalid(`Cannot import backups into ${source}: its driver ${kind} has no import`, {
       object: source,
-      next: 'choose a source with the driver postgres-logical, postgres-events, postgres-physical or rocksdb',
+      next: 'choose a source with the driver postgres-logical, postgres-physical or rocksdb',
     })
   }
 

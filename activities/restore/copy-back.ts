@@ -73,7 +73,7 @@ export async function prepareCopyBack(
   const { tables, unknown } = restored.tables
     ? await previewTables({ ...databases, live: () => services.liveConnection(source) }, restored.tables)
     : { tables: [], unknown: [] }
-  const isPartial = restored.tables && config.driver === 'postgres-logical'
+  const isPartial = restored.tables && (await services.driver(source)).restoreOptions.includes('tables')
   const note: InstanceMetadata = { source, connection, ...(isPartial && { restoredTables: tables.map(({ name }) => name) }) }
   await writeFile(join(instanceDir(services, source, instance), METADATA_FILE), JSON.stringify(note))
   return {

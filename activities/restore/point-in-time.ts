@@ -161,7 +161,7 @@ export async function findBaseBackup(
   if (!plan)
     throw errors.inputInvalid(`Cannot recover ${source} to a point in time: its driver ${driver.kind} keeps no log`, {
       object: source,
-      next: 'restore a recovery point instead: holdfast restore; the drivers postgres-physical, raft-cluster and postgres-events can do it',
+      next: 'restore a recovery point instead: holdfast restore; the drivers postgres-physical, raft-cluster and postgres-logical with events can do it',
     })
   // Replay can only confirm that it reached the target if the WAL after the target is archived too.
   const walSwitched = await trySwitchWal(services, source)

@@ -22,9 +22,10 @@ sources:
     freshness: 25h
 
   nexus: # everything
-    driver: postgres-events
+    driver: postgres-logical
     connection: ${env:NEXUS_DSN}
     repository: local
+    events: {} # an event store with the default table names
     schedules:
-      scheduled: { calendar: "Sun 02:30", retention: 7d }
+      logical: { calendar: "Sun 02:30", retention: 7d }
     freshness: 8d

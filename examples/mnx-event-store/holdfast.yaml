@@ -20,7 +20,7 @@ signing:
 
 sources:
   nexus: # log, outbox, watermarks, lenses and schema, all from one moment
-    driver: postgres-events
+    driver: postgres-logical
     connection: ${file:/run/secrets/nexus-backup-dsn} # a role that may only read
     repository: near
     replicas: [far]
@@ -29,14 +29,14 @@ sources:
       sequence: global_seq
       outbox: { table: event_core.outbox, sequence: global_seq }
       watermarks: { table: event_core.projector_watermarks, projector: projector_name, sequence: last_processed_seq }
-    lenses:
-      lens_rel: { projector: rel, projection: rel }
-      lens_sem: { projector: sem, projection: sem }
-      lens_graph: { projector: graph, projection: graph }
-      lens_emo: { projector: emo, projection: emo }
-    baseline: { run: [make, baseline], in: /srv/mnx }
+      lenses:
+        lens_rel: { projector: rel, projection: rel }
+        lens_sem: { projector: sem, projection: sem }
+        lens_graph: { projector: graph, projection: graph }
+        lens_emo: { projector: emo, projection: emo }
+      baseline: { run: [make, baseline], in: /srv/mnx }
     schedules:
-      scheduled: { calendar: "daily 02:00", retention: 30d, weekly: 52 }
+      logical: { calendar: "daily 02:00", retention: 30d, weekly: 52 }
     windows: { open: ["daily 02:00-05:00"] } # the maintenance window
     applications: [services]
     verify:

@@ -1,16 +1,13 @@
 /** Measures how long a logical backup blocks the readers of a table that is truncated and refilled twice a second. */
 import { setTimeout as pause } from 'node:timers/promises'
 import pg from 'pg'
-import { logicalSource } from '../../src/config/schema.ts'
-import { createPostgresLogical } from '../../src/drivers/postgres-logical/driver.ts'
-import { fromLegacy } from '../../src/drivers/legacy.ts'
 import { run } from '../../src/process/run.ts'
 import { OS_USER, postgresCommand } from '../toolbox/postgres.ts'
 import type { Bench } from './bench.ts'
 import { connectionArgs } from './logical.ts'
 import { measureInRounds, type Variant } from './rounds.ts'
 import { buildComparisonRow } from './rows.ts'
-import type { BenchSource } from './source.ts'
+import { type BenchSource, openLogicalSource } from './source.ts'
 
 const DATABASE = 'busy'
 const TABLES = 200
@@ -25,8 +22,7 @@ export async function benchReaders(bench: Bench, source: BenchSource): Promise<v
   const tables = Array.from({ length: TABLES }, (_, n) => `create table t${n} as select generate_series(1, 5000) n; `).join('')
   await cluster.query(`${tables} create table stage (n int)`, DATABASE)
   const connection = cluster.connection(DATABASE)
-  const config = logicalSource.parse({ driver: 'postgres-logical', connection: 'given', repository: 'hot', osUser: OS_USER })
-  const driver = createPostgresLogical(config, connection)
+  const driver = openLogicalSource(connection, { connection: 'given', repository: 'hot', osUser: OS_USER })
   const longest: Record<string, number[]> = { 'pg_dump alone': [], backup: [] }
   const variant = (name: string, backup: () => Promise<unknown>): Variant => ({
     name,
@@ -43,13 +39,10 @@ export async function benchReaders(bench: Bench, source: BenchSource): Promise<v
     },
   })
   const dump = postgresCommand('pg_dump', ['-Fc', '-Z0', '--no-sync', '-f', '/dev/null', ...connectionArgs(source, DATABASE)])
-  await measureInRounds(
-    [variant('pg_dump alone', () => run(dump)), variant('backup', () => source.take(fromLegacy(driver)).then(source.forget))],
-    {
-      ...bench,
-      warm: false,
-    },
-  )
+  await measureInRounds([variant('pg_dump alone', () => run(dump)), variant('backup', () => source.take(driver).then(source.forget))], {
+    ...bench,
+    warm: false,
+  })
   bench.add(
     buildComparisonRow(
       {

@@ -2,21 +2,22 @@
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { logicalSource } from '../../src/config/schema.ts'
-import { type PointKind, formatPointId } from '../../src/core/ids.ts'
+import { resolveSecret } from '../../src/config/secrets.ts'
+import { formatPointId, type PointKind } from '../../src/core/ids.ts'
+import type { DriverContext } from '../../src/core/progress.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { VERSION } from '../../src/core/version.ts'
 import { fromLegacy } from '../../src/drivers/legacy.ts'
-import type { Source } from '../../src/drivers/source.ts'
-import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import type { DriverContext } from '../../src/core/progress.ts'
-import { createPostgresLogical } from '../../src/drivers/postgres-logical/driver.ts'
+import { driver as logicalDriver } from '../../src/drivers/postgres-logical/driver.ts'
+import { pgbackrestSource } from '../../src/drivers/postgres-physical/config.ts'
 import { createPostgresPhysical } from '../../src/drivers/postgres-physical/driver.ts'
-import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
-import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
+import { openSource, type Source } from '../../src/drivers/source.ts'
 import { run } from '../../src/process/run.ts'
 import { createRetryingStore } from '../../src/repository/stores/retrying.ts'
 import { createS3Store } from '../../src/repository/stores/s3.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
+import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
+import { type ArtifactSource, createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { findProgram } from '../toolbox/find.ts'
 import { archiveCommand, createStanza, writePgbackrestConfig } from '../toolbox/pgbackrest.ts'
 import { type Cluster, createCluster, OS_USER } from '../toolbox/postgres.ts'
@@ -24,7 +25,6 @@ import { type S3Server, startS3 } from '../toolbox/s3.ts'
 import type { Bench } from './bench.ts'
 import { fillOrderTables } from './fill.ts'
 import { BUCKET, DATABASE, STANZA } from './names.ts'
-import { pgbackrestSource } from '../../src/drivers/postgres-physical/config.ts'
 
 export interface BenchSource {
   cluster: Cluster
@@ -84,9 +84,7 @@ export async function startSource(bench: Bench, tables = 4): Promise<BenchSource
     identityFile,
     backrestConfig,
     context,
-    logical: fromLegacy(
-      createPostgresLogical(logicalSource.parse({ ...common, driver: 'postgres-logical' }), cluster.connection(DATABASE)),
-    ),
+    logical: openLogicalSource(cluster.connection(DATABASE), common),
     physical: fromLegacy(createPostgresPhysical(pgbackrestSource.parse(physical), cluster.connection(DATABASE))),
     physicalBarrier: fromLegacy(
       createPostgresPhysical(pgbackrestSource.parse({ ...physical, barrier: true }), cluster.connection(DATABASE)),
@@ -179,4 +177,11 @@ export async function takeBackup(
     versions,
     ...{ tags: [], parents: [], encryption: { recipients: [recipient] } },
   } as Manifest
+}
+
+/** Binds the logical driver to a database. `settings` are keys of a source in holdfast.yaml. */
+export function openLogicalSource(connection: string, settings: object): Source {
+  const config = logicalSource.parse({ ...settings, driver: 'postgres-logical' })
+  const orchestrator = { address: '127.0.0.1:1', namespace: 'holdfast' }
+  return openSource(logicalDriver, { source: 'bench', config, connection, secret: resolveSecret, orchestrator })
 }

@@ -14,8 +14,9 @@ export const openEvents: OpenSample = async (dir) => {
     throw error
   }
   return {
-    driver: 'postgres-events',
+    driver: 'postgres-logical',
     config: {
+      events: {},
       connection: '${env:EVENTS_DSN}',
       binDir: POSTGRES_BIN,
       ...(OS_USER && { osUser: OS_USER }),

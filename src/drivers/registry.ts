@@ -4,7 +4,6 @@ import { bucketSource } from './bucket/config.ts'
 import { commandSource } from './command/config.ts'
 import { filesSource } from './files/config.ts'
 import { natsSource } from './nats/config.ts'
-import { eventsSource } from './postgres-logical/event-store/config.ts'
 import { logicalSource } from './postgres-logical/config.ts'
 import { physicalSource } from './postgres-physical/config.ts'
 import { qdrantSource } from './qdrant/config.ts'
@@ -26,7 +25,6 @@ export const DRIVERS = {
   command: { config: commandSource, load: () => import('./command/driver.ts') },
   files: { config: filesSource, load: () => import('./files/driver.ts') },
   nats: { config: natsSource, load: () => import('./nats/driver.ts') },
-  'postgres-events': { config: eventsSource, load: () => import('./postgres-logical/event-store/driver.ts') },
   'postgres-logical': { config: logicalSource, load: () => import('./postgres-logical/driver.ts') },
   'postgres-physical': { config: physicalSource, load: () => import('./postgres-physical/driver.ts') },
   qdrant: { config: qdrantSource, staged: true, load: () => import('./qdrant/driver.ts') },

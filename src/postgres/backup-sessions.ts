@@ -1,15 +1,13 @@
 /** Names the sessions of a backup, so that a retry can terminate the sessions that a killed worker left behind. */
-import { createHash } from 'node:crypto'
-import { withClient } from './client.ts'
+import { hash } from 'node:crypto'
+import { queryRows } from './client.ts'
 
 /**
  * Returns a name that is stable across the attempts of a run. It includes a hash of the source, because backups of two sources that start
  * in the same second have the same id.
  */
 export function buildRunName({ name, connection, config }: { name: string; connection: string; config: object }, id: string): string {
-  const source = createHash('sha256')
-    .update(JSON.stringify([name, connection, config]))
-    .digest('hex')
+  const source = hash('sha256', JSON.stringify([name, connection, config]))
   return `${id}-${source.slice(0, 8)}`
 }
 
@@ -19,12 +17,11 @@ export function buildRunName({ name, connection, config }: { name: string; conne
  */
 export async function terminateNamedSessions(connection: string, applicationNames: readonly string[]): Promise<void> {
   if (applicationNames.length === 0) return
-  await withClient(connection, {}, async (client) => {
-    await client.query(
-      `select pg_catalog.pg_terminate_backend(a.pid) from pg_catalog.pg_stat_activity a
+  await queryRows(
+    connection,
+    `select pg_catalog.pg_terminate_backend(a.pid) from pg_catalog.pg_stat_activity a
        where a.pid <> pg_catalog.pg_backend_pid()
          and exists (select from unnest($1::text[]) as name where pg_catalog.starts_with(a.application_name || ' ', name || ' '))`,
-      [applicationNames],
-    )
-  })
+    applicationNames,
+  )
 }

@@ -2,11 +2,12 @@
 import { join } from 'node:path'
 import { errors, messageOf } from '../core/errors.ts'
 import type { DatabaseContent, VerificationCheck } from '../core/records.ts'
-import { run } from '../process/run.ts'
 import type { UserDefinedCheck } from '../drivers/job.ts'
-import { type Client, type ConnectOptions, withClient } from './client.ts'
-import { longRunningEnvironment, NO_EVENT_TRIGGERS, USER_SEARCH_PATH } from './session.ts'
+import { equalCheck } from '../drivers/kit/checks.ts'
+import { run } from '../process/run.ts'
+import { type Client, type ConnectOptions, queryRow, queryRows, withClient } from './client.ts'
 import { databaseArgument } from './conninfo.ts'
+import { longRunningEnvironment, NO_EVENT_TRIGGERS, USER_SEARCH_PATH } from './session.ts'
 
 const USER_CHECK_TIMEOUT_MS = 300_000
 
@@ -14,11 +15,7 @@ const USER_CHECK_TIMEOUT_MS = 300_000
  * Runs the user-defined SQL checks, each in its own read-only transaction with a timeout of five minutes. A check passes only if its query
  * returns the single value `true`. A query error fails the check and is not thrown.
  */
-export async function runUserChecks(
-  connection: string,
-  checks: readonly UserDefinedCheck[],
-  signal?: AbortSignal,
-): Promise<VerificationCheck[]> {
+export async function runUserChecks(connection: string, checks: readonly UserDefinedCheck[], signal?: AbortSignal) {
   const results: VerificationCheck[] = []
   for (const check of checks) {
     signal?.throwIfAborted()
@@ -29,7 +26,7 @@ export async function runUserChecks(
 
 async function runUserCheck(connection: string, sql: string, signal?: AbortSignal): Promise<{ ok: boolean; actual: string }> {
   try {
-    const rows = await runUserSql(connection, { sql, timeoutMs: USER_CHECK_TIMEOUT_MS, ...(signal && { signal }) })
+    const rows = await runUserSql(connection, { sql, timeoutMs: USER_CHECK_TIMEOUT_MS, signal })
     const [row] = rows
     if (rows.length !== 1 || row?.length !== 1)
       return { ok: false, actual: `${rows.length} rows of ${row?.length ?? 0} columns instead of one boolean` }
@@ -46,39 +43,26 @@ async function runUserCheck(connection: string, sql: string, signal?: AbortSigna
  *
  * `--heapallindexed` is not used, because the restore has just built all indexes.
  */
-export async function runAmcheck({
-  connection,
-  binDir,
-  signal,
-}: {
-  connection: string
-  binDir: string
-  signal?: AbortSignal
-}): Promise<VerificationCheck> {
-  const { before, env } = await withClient(connection, {}, async (client) => {
-    const { rows } = await client.query<{ present: boolean; available: boolean; dbname: string }>(
+export async function runAmcheck(options: { connection: string; binDir: string; signal?: AbortSignal }): Promise<VerificationCheck> {
+  const { connection, binDir, signal } = options
+  const { before, env } = await withClient(connection, {}, async (client) => ({
+    before: await queryRow<{ present: boolean; available: boolean; dbname: string }>(
+      client,
       `select exists (select from pg_extension where extname = 'amcheck') as present,
          exists (select from pg_available_extensions where name = 'amcheck') as available, current_database() as dbname`,
-    )
-    const [found] = rows as [(typeof rows)[number]]
-    return { before: found, env: await longRunningEnvironment(client, connection, { writes: true }) }
-  })
+    ),
+    env: await longRunningEnvironment(client, connection, { writes: true }),
+  }))
   const expected = 'no damage'
   if (!before.available) return { name: 'amcheck', ok: false, expected, actual: 'the extension amcheck is not installed on this worker' }
   let dropped = true
-  const check = async () => {
-    const args = ['--install-missing', '--jobs=2', '--no-password', databaseArgument(before.dbname)]
-    return run({ program: join(binDir, 'pg_amcheck'), args, env }, { accept: [0, 1, 2], ...(signal ? { signal } : {}) })
-  }
-  const result = await check().finally(async () => {
+  const args = ['--install-missing', '--jobs=2', '--no-password', databaseArgument(before.dbname)]
+  const result = await run({ program: join(binDir, 'pg_amcheck'), args, env }, { accept: [0, 1, 2], signal }).finally(async () => {
+    if (before.present) return
     // If the extension cannot be dropped, corruption has probably crashed the server, so the check fails.
-    if (!before.present)
-      dropped = await withClient(connection, {}, (client) =>
-        client.query(`${NO_EVENT_TRIGGERS}; begin read write; drop extension if exists amcheck; commit`),
-      ).then(
-        () => true,
-        () => false,
-      )
+    await queryRows(connection, `${NO_EVENT_TRIGGERS}; begin read write; drop extension if exists amcheck; commit`).catch(() => {
+      dropped = false
+    })
   })
   const unchecked = result.stderr.trim() === '' ? parseUncheckedIndexes(result.stdout) : []
   const ok = (result.exitCode === 0 || unchecked.length > 0) && dropped
@@ -115,28 +99,22 @@ const SEQUENCE_WAL_RESERVE = 32n
  */
 export function compareContent(expected: DatabaseContent, actual: DatabaseContent, options: CompareOptions): VerificationCheck[] {
   const depth = options.depth ?? 'digests'
-  const table = (content: DatabaseContent['tables'][string] | undefined) =>
-    content === undefined ? 'missing' : depth === 'counts' ? `${content.rows} rows` : `${content.rows} rows, digest ${content.digest}`
+  const table = (content: DatabaseContent['tables'][string] | undefined) => {
+    if (!content) return 'missing'
+    return depth === 'counts' ? `${content.rows} rows` : `${content.rows} rows, digest ${content.digest}`
+  }
   const checks = Object.entries(expected.tables).map(([name, content]) =>
-    checkEqual(`table ${name}`, table(content), table(actual.tables[name])),
+    equalCheck(`table ${name}`, table(content), table(actual.tables[name])),
   )
   const extra = Object.keys(actual.tables).filter((name) => !expected.tables[name])
-  checks.push(checkEqual('no other tables', 'none', extra.length === 0 ? 'none' : extra.slice(0, 20).join(', ')))
+  checks.push(equalCheck('no other tables', 'none', extra.length === 0 ? 'none' : extra.slice(0, 20).join(', ')))
   for (const [name, sequence] of Object.entries(expected.sequences))
     checks.push(checkSequence(name, sequence, actual.sequences[name], options.sequences))
   const objects = ({ count, digest }: DatabaseContent['largeObjects']) =>
     depth === 'counts' || digest === '' ? `${count} objects` : `${count} objects, digest ${digest}`
-  checks.push(checkEqual('large objects', objects(expected.largeObjects), objects(actual.largeObjects)))
-  if (expected.schema !== '' && actual.schema !== '') checks.push(checkEqual('definitions', expected.schema, actual.schema))
+  checks.push(equalCheck('large objects', objects(expected.largeObjects), objects(actual.largeObjects)))
+  if (expected.schema !== '' && actual.schema !== '') checks.push(equalCheck('definitions', expected.schema, actual.schema))
   return checks
-}
-
-export function areAllPassed(checks: readonly VerificationCheck[]): boolean {
-  return checks.every(({ ok }) => ok)
-}
-
-function checkEqual(name: string, expected: string, actual: string): VerificationCheck {
-  return { name, ok: expected === actual, expected, actual }
 }
 
 type SequenceState = DatabaseContent['sequences'][string]
@@ -178,18 +156,15 @@ export interface UserQuery extends ConnectOptions {
 export async function runUserSql(connection: string, { sql, ...options }: UserQuery): Promise<unknown[][]> {
   return withClient(connection, options, async (client) => {
     await client.query(`set statement_timeout = ${options.timeoutMs}`)
-    const { superuser, replica, captors: shadowing } = (await client.query<SearchPathRisk>(SEARCH_PATH_RISK_SQL)).rows[0] as SearchPathRisk
+    const { superuser, replica, shadowing } = await queryRow<SearchPathRisk>(client, SEARCH_PATH_RISK_SQL)
     const [firstShadowing] = shadowing
     if (!superuser || !firstShadowing) {
       await client.query('begin read only; reset search_path')
       return (await client.query<unknown[]>({ text: sql, rowMode: 'array' })).rows
     }
     if (replica) return runWithoutSearchPath(client, sql, firstShadowing)
-    return runAsRole(
-      shadowing.every(({ owner }) => owner === firstShadowing.owner) ? firstShadowing.owner : 'pg_read_all_data',
-      client,
-      sql,
-    )
+    const hasOneOwner = shadowing.every(({ owner }) => owner === firstShadowing.owner)
+    return runAsRole(hasOneOwner ? firstShadowing.owner : 'pg_read_all_data', client, sql)
   })
 }
 
@@ -202,7 +177,7 @@ interface ShadowingObject {
 interface SearchPathRisk {
   superuser: boolean
   replica: boolean
-  captors: ShadowingObject[]
+  shadowing: ShadowingObject[]
 }
 
 const SEARCH_PATH_RISK_SQL = `select current_setting('is_superuser') = 'on' as superuser, pg_is_in_recovery() as replica, array(
@@ -212,15 +187,15 @@ const SEARCH_PATH_RISK_SQL = `select current_setting('is_superuser') = 'on' as s
     union all select pronamespace, proowner, proname from pg_proc p
       where exists (select from pg_proc own where own.proname = p.proname and own.pronamespace = 'pg_catalog'::regnamespace)
   ) found on found.namespace = n.oid join pg_roles r on r.oid = found.owner
-  where n.nspname <> 'pg_catalog' and not r.rolsuper) as captors`
+  where n.nspname <> 'pg_catalog' and not r.rolsuper) as shadowing`
 
 /** Fallback for a standby, where the temporary function of `runAsRole` cannot be created. */
 async function runWithoutSearchPath(client: Client, sql: string, { name, owner }: ShadowingObject): Promise<unknown[][]> {
   await client.query('begin read only')
   const query = client.query<unknown[]>({ text: sql, rowMode: 'array' })
   const { rows } = await query.catch((error: unknown) => {
-    const why = `${name}, which belongs to the role ${owner}, would run as a superuser`
-    throw errors.sourceUnfit(`${messageOf(error)}. Write tables with their schema, because ${why}`, { cause: error })
+    const reason = `${name}, which belongs to the role ${owner}, would run as a superuser`
+    throw errors.sourceUnfit(`${messageOf(error)}. Write tables with their schema, because ${reason}`, { cause: error })
   })
   return rows
 }

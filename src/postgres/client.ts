@@ -3,8 +3,8 @@ import { readFile } from 'node:fs/promises'
 import pg from 'pg'
 import { errors, type HoldfastError, messageOf } from '../core/errors.ts'
 import { currentWatchdog, watchRequest } from '../process/watchdog.ts'
+import { type ConnectionParams, describeConnection, parseConnection } from './conninfo.ts'
 import { beginSession, sessionName, setSessionQuery, startupOptions } from './session.ts'
-import { describeConnection, parseConnection, type ConnectionParams } from './conninfo.ts'
 
 export { describeConnection, formatConnection, parseConnection, pgEnvironment, withDatabase, type ConnectionParams } from './conninfo.ts'
 
@@ -100,7 +100,7 @@ export const queryRow = async <Row extends object>(target: QueryTarget, text: st
 export const queryColumn = <T = string>(target: QueryTarget, text: string, ...values: unknown[]): Promise<T[]> =>
   withSession(target, async (client) => (await client.query<[T]>({ text, values, rowMode: 'array' })).rows.map(([value]) => value))
 
-/** Runs a query that always returns a row, and returns its first value. */
+/** Runs a query and returns its first value. If the query may return no row, `T` must include undefined. */
 export const queryValue = async <T = string>(target: QueryTarget, text: string, ...values: unknown[]): Promise<T> =>
   (await queryColumn<T>(target, text, ...values))[0] as T
 
@@ -123,11 +123,12 @@ async function buildClientConfig(
   return {
     connectionTimeoutMillis: options.timeoutMs ?? (seconds > 0 ? seconds * 1000 : 15_000),
     keepAlive: true,
-    ...(params['host'] || params['hostaddr'] ? { host: params['hostaddr'] ?? params['host'] } : {}),
-    ...(params['port'] ? { port: Number(params['port']) } : {}),
-    ...(params['user'] ? { user: params['user'] } : {}),
-    ...(password === undefined ? {} : { password }),
-    ...((options.database ?? params['dbname']) ? { database: options.database ?? params['dbname'] } : {}),
+    // node-postgres uses its default for an undefined or empty value.
+    host: params['hostaddr'] ?? params['host'],
+    port: params['port'] ? Number(params['port']) : undefined,
+    user: params['user'],
+    password,
+    database: options.database ?? params['dbname'],
     options: startupOptions(params),
   }
 }
@@ -141,12 +142,7 @@ async function listTlsOptions(params: ConnectionParams): Promise<TlsOptions[]> {
   if (mode === 'disable' || mode === 'allow' || host.startsWith('/')) return [false]
   const file = async (word: string) => (params[word] ? await readFile(params[word], 'utf8') : undefined)
   const [ca, cert, key] = await Promise.all([file('sslrootcert'), file('sslcert'), file('sslkey')])
-  const base = {
-    ...(ca ? { ca } : {}),
-    ...(cert ? { cert } : {}),
-    ...(key ? { key } : {}),
-    ...(params['hostaddr'] && params['host'] ? { servername: params['host'] } : {}),
-  }
+  const base = { ca, cert, key, servername: params['hostaddr'] && params['host'] }
   const named = { ...base, rejectUnauthorized: true }
   const signed = { ...named, checkServerIdentity: () => undefined }
   if (mode === 'verify-full') return [named]
@@ -157,15 +153,11 @@ async function listTlsOptions(params: ConnectionParams): Promise<TlsOptions[]> {
 
 /** Returns the password from the first matching line of a libpq password file. */
 async function readPasswordFile(path: string, params: ConnectionParams, database: string | undefined): Promise<string | undefined> {
-  const wanted = [
-    params['host'] ?? 'localhost',
-    params['port'] ?? '5432',
-    database ?? params['dbname'] ?? params['user'] ?? '',
-    params['user'] ?? '',
-  ]
+  const { host = 'localhost', port = '5432', user = '', dbname = user } = params
+  const expected = [host, port, database ?? dbname, user]
   for (const line of (await readFile(path, 'utf8')).split('\n')) {
     const fields = [...line.matchAll(/((?:[^:\\]|\\.)*)(?::|$)/g)].map((found) => (found[1] ?? '').replace(/\\(.)/g, '$1'))
-    if (!line.startsWith('#') && wanted.every((value, index) => fields[index] === '*' || fields[index] === value)) return fields[4]
+    if (!line.startsWith('#') && expected.every((value, index) => fields[index] === '*' || fields[index] === value)) return fields[4]
   }
   return undefined
 }
@@ -174,10 +166,10 @@ function connectionError(server: string, cause: unknown): HoldfastError {
   if (POOLER_MESSAGE.test(messageOf(cause))) return poolerError(server, cause)
   const noPassword = /client password must be a string/.test(messageOf(cause))
   const code = noPassword ? '28P01' : ((cause as { code?: string }).code ?? '')
-  const why = noPassword ? 'the server needs a password, and the connection has none' : messageOf(cause) || code
+  const reason = noPassword ? 'the server needs a password, and the connection has none' : messageOf(cause) || code
   // SQLSTATE class 28 is an authorization failure and 3D000 is an unknown database. A retry fixes neither.
   const final = code.startsWith('28') || code === '3D000'
-  return errors.sourceUnreachable(`Cannot connect to ${server}: ${why}`, {
+  return errors.sourceUnreachable(`Cannot connect to ${server}: ${reason}`, {
     object: server,
     cause,
     retryable: !final,

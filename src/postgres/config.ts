@@ -1,6 +1,6 @@
 /** Configuration fields shared by all PostgreSQL sources. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildVerifySchema } from '../config/schema/source-common.ts'
+import { buildVerifySchema, checkNameSchema, commonSourceFields } from '../config/schema/source-common.ts'
 import { binDir, name, osUser, secret } from '../config/schema/values.ts'
 
 /** Zod fields that each PostgreSQL driver spreads into its source schema. */

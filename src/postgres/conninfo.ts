@@ -35,13 +35,10 @@ const ENV_BY_KEYWORD: Record<string, string> = {
  */
 export function parseConnection(connection: string): ConnectionParams {
   const params = /^postgres(ql)?:\/\//.test(connection) ? parseUrl(connection) : parseKeywordValues(connection)
-  for (const keyword of Object.keys(params)) {
-    if (!ENV_BY_KEYWORD[keyword])
-      throw invalidConnectionError(
-        `the connection has "${keyword}", which is not supported`,
-        `use only ${Object.keys(ENV_BY_KEYWORD).join(', ')}`,
-      )
-  }
+  const unknown = Object.keys(params).find((keyword) => !ENV_BY_KEYWORD[keyword])
+  const supported = Object.keys(ENV_BY_KEYWORD).join(', ')
+  if (unknown !== undefined)
+    throw invalidConnectionError(`the connection has "${unknown}", which is not supported`, `use only ${supported}`)
   if (params['host']?.includes(',')) throw invalidConnectionError('a connection can have only one host', 'create a source for each host')
   return params
 }
@@ -78,12 +75,8 @@ export function pgEnvironment(connection: string): Record<string, string> {
 }
 
 function parseUrl(connection: string): Record<string, string> {
-  let url: URL
-  try {
-    url = new URL(connection)
-  } catch {
-    throw invalidConnectionError('the connection URL is not valid', 'write it as postgresql://user:password@host:port/database')
-  }
+  const url = URL.parse(connection)
+  if (!url) throw invalidConnectionError('the connection URL is not valid', 'write it as postgresql://user:password@host:port/database')
   const params: Record<string, string> = {}
   const put = (word: string, value: string) => {
     if (value) params[word] = decodeURIComponent(value)
@@ -105,13 +98,8 @@ function parseKeywordValues(connection: string): Record<string, string> {
     params[found[1] as string] = (found[2] ?? found[3] ?? '').replace(/\\(.)/g, '$1')
     end = pair.lastIndex
   }
-  if (connection.slice(end).trim() !== '') {
-    throw invalidConnectionError(
-      'the connection string is not valid',
-      "write it as host=… port=… dbname=… user=…, values with spaces in '…'",
-    )
-  }
-  return params
+  if (connection.slice(end).trim() === '') return params
+  throw invalidConnectionError('the connection string is not valid', "write it as host=… port=… dbname=… user=…, values with spaces in '…'")
 }
 
 function invalidConnectionError(message: string, next: string): HoldfastError {

@@ -3,9 +3,10 @@
  * objects and a schema hash.
  */
 import type { DatabaseContent } from '../core/records.ts'
-import type { Client } from './client.ts'
+import { type Client, queryRow, queryRows, queryValue } from './client.ts'
 import { listRelations, type Relation, selectionCondition, type TableSelection } from './relations.ts'
 import { hashSchema, type SchemaHashOptions } from './schema-hash.ts'
+import { quoteLiteral } from './sql.ts'
 
 export interface ContentOptions {
   /** Defaults to the whole database. */
@@ -20,8 +21,6 @@ export interface ContentOptions {
   sequences?: boolean
   /** Options for `pg_dump --schema-only`. If omitted, the schema hash is empty. */
   schema?: Omit<SchemaHashOptions, 'selection' | 'signal'>
-  /** Called for each selected table that is skipped because it is unlogged. */
-  onLeftOut?(name: string, why: string): void
   onTable?(done: number, of: number): void
   signal?: AbortSignal
 }
@@ -42,16 +41,7 @@ const DIGEST_SETTINGS: Record<string, string> = {
   idle_in_transaction_session_timeout: '0',
 }
 
-/** Applies `DIGEST_SETTINGS` for the rest of the current transaction. */
-export async function applyDigestSettings(client: Client): Promise<void> {
-  const entries = Object.entries(DIGEST_SETTINGS)
-  await client.query(
-    `select ${entries.map((_, index) => `pg_catalog.set_config($${index * 2 + 1}, $${index * 2 + 2}, true)`).join(', ')}`,
-    entries.flat(),
-  )
-}
-
-/** Returns the settings that digests need as `set local` statements for a psql script. */
+/** Returns the `set local` statements that apply the settings that digests need for the rest of a transaction. */
 export function digestSettingsSql(): string {
   return Object.entries(DIGEST_SETTINGS)
     .map(([name, value]) => `set local ${name} = ${name === 'search_path' ? value : `'${value}'`}`)
@@ -69,20 +59,15 @@ export async function measureContent(clients: Client | readonly Client[], option
   // Resolve the selection first, because unqualified names refer to the user's search path.
   const selectedRelations = await listRelations(first, options.selection)
   const sequences = options.sequences === false ? [] : await listSequences(first, options.selection)
-  for (const reader of readers) await applyDigestSettings(reader)
-  const relations = selectedRelations.filter((relation) => isInBackup(relation, options) && (options.tables?.(relation) ?? true))
+  for (const reader of readers) await reader.query(digestSettingsSql())
+  const { selection, signal, carried = 'physical', tables: filter = () => true } = options
+  const relations = selectedRelations.filter(({ populated, unlogged }) => populated && (carried === 'logical' || !unlogged)).filter(filter)
   const [tables, schema] = await Promise.all([
     measureTables(readers, relations, options),
-    options.schema
-      ? hashSchema({
-          ...options.schema,
-          selection: options.selection ?? {},
-          ...(options.signal ? { signal: options.signal } : {}),
-        })
-      : '',
+    options.schema ? hashSchema({ ...options.schema, selection, signal }) : '',
   ])
   // pg_dump omits large objects when tables or schemas are selected.
-  const whole = !options.selection?.tables?.length && !options.selection?.schemas?.length
+  const whole = !selection?.tables?.length && !selection?.schemas?.length
   return {
     measure: 'sql-2',
     tables,
@@ -92,18 +77,7 @@ export async function measureContent(clients: Client | readonly Client[], option
   }
 }
 
-function isInBackup(relation: Relation, { carried = 'physical', onLeftOut }: ContentOptions): boolean {
-  if (!relation.populated) return false
-  if (carried === 'logical' || !relation.unlogged) return true
-  onLeftOut?.(relation.name, 'an unlogged table is empty after a recovery')
-  return false
-}
-
-async function measureTables(
-  readers: readonly Client[],
-  relations: Relation[],
-  options: ContentOptions,
-): Promise<DatabaseContent['tables']> {
+async function measureTables(readers: readonly Client[], relations: Relation[], options: ContentOptions) {
   const found: DatabaseContent['tables'] = {}
   const queue = [...relations]
   const read = async (client: Client): Promise<void> => {
@@ -117,17 +91,14 @@ async function measureTables(
   return Object.fromEntries(Object.entries(found).sort(([a], [b]) => (a < b ? -1 : 1)))
 }
 
-type TableContent = DatabaseContent['tables'][string]
-
 /** Avoids `::text`, because the table owner may have defined a cast for the row type, whose function would run in this session. */
 const TABLE_DIGEST_SQL = `coalesce(sum(hashtextextended(textin(record_out(holdfast_row.*)) collate "C", 0)), 0)::text`
 
-async function measureTable(client: Client, { kind, name }: Relation, depth: ContentOptions['depth'] = 'digests'): Promise<TableContent> {
+async function measureTable(client: Client, { kind, name }: Relation, depth: ContentOptions['depth'] = 'digests') {
   const digest = depth === 'digests' ? TABLE_DIGEST_SQL : `''`
-  const { rows } = await client.query<{ rows: string; digest: string }>(
-    `select count(*)::text as rows, ${digest} as digest from ${kind === 'table' ? 'only ' : ''}${name} as holdfast_row`,
-  )
-  return { rows: Number(rows[0]?.rows), digest: rows[0]?.digest ?? '' }
+  const sql = `select count(*) as rows, ${digest} as digest from ${kind === 'table' ? 'only ' : ''}${name} as holdfast_row`
+  const measured = await queryRow<{ rows: string; digest: string }>(client, sql)
+  return { rows: Number(measured.rows), digest: measured.digest }
 }
 
 /** Bytes of a large object to read at a time. */
@@ -144,27 +115,20 @@ const CHUNK_DIGEST_SQL =
  * equal objects (a hole is restored as zeros). Only objects that fill their first chunk are opened to get their length, because each open
  * object makes opening the next one slower.
  */
-export async function measureLargeObjects(
-  client: Client,
-  depth: 'counts' | 'digests' = 'digests',
-): Promise<DatabaseContent['largeObjects']> {
-  const {
-    rows: [counted],
-  } = await client.query<{ count: string }>('select count(*)::text as count from pg_catalog.pg_largeobject_metadata')
-  const count = Number(counted?.count)
+export async function measureLargeObjects(client: Client, depth: ContentOptions['depth'] = 'digests') {
+  const count = Number(await queryValue(client, 'select count(*) from pg_catalog.pg_largeobject_metadata'))
   if (count === 0 || depth === 'counts') return { count, digest: '' }
   let sum = 0n
   for (let after = '0'; ; ) {
-    const {
-      rows: [found],
-    } = await client.query<{ digest: string | null; last: string | null; long: string[] }>(
+    const found = await queryRow<{ digest: string | null; last: string | null; long: string[] }>(
+      client,
       `with next as materialized (select oid from pg_catalog.pg_largeobject_metadata where oid > $1::oid order by oid limit ${LARGE_OBJECTS_PER_QUERY})
        select sum(${CHUNK_DIGEST_SQL})::text as digest, max(oid::int8)::text as last,
          coalesce(pg_catalog.array_agg(oid::text) filter (where pg_catalog.length(chunk) = ${LARGE_OBJECT_CHUNK_BYTES}), '{}') as long
        from (select oid, 0 as at, pg_catalog.lo_get(oid, 0, ${LARGE_OBJECT_CHUNK_BYTES}) as chunk from next offset 0) as first`,
-      [after],
+      after,
     )
-    if (!found?.last) return { count, digest: String(sum) }
+    if (!found.last) return { count, digest: String(sum) }
     sum += BigInt(found.digest ?? 0)
     for (const oid of found.long) sum += await digestRemainingChunks(client, oid)
     after = found.last
@@ -184,7 +148,9 @@ async function digestRemainingChunks(client: Client, oid: string): Promise<bigin
   return BigInt(rows[0]?.digest ?? 0)
 }
 
-export interface SequenceDefinition {
+type Sequences = DatabaseContent['sequences']
+
+interface SequenceDefinition {
   name: string
   increment: string
 }
@@ -214,29 +180,22 @@ async function listSequences(client: Client, selection: TableSelection = {}): Pr
  * Returns the next value and increment of each selected sequence, by qualified name. Sequences are not transactional, so these are the
  * current values even inside a snapshot.
  */
-export async function readSequences(client: Client, selection: TableSelection = {}): Promise<DatabaseContent['sequences']> {
+export async function readSequences(client: Client, selection: TableSelection = {}): Promise<Sequences> {
   return readSequenceValues(client, await listSequences(client, selection))
 }
 
 const SEQUENCES_PER_QUERY = 200
 
 /** Returns for each sequence the value that the next `nextval` call would return. */
-async function readSequenceValues(client: Client, sequences: readonly SequenceDefinition[]): Promise<DatabaseContent['sequences']> {
-  const found: DatabaseContent['sequences'] = {}
+async function readSequenceValues(client: Client, sequences: readonly SequenceDefinition[]): Promise<Sequences> {
+  const found: Sequences = {}
   for (let at = 0; at < sequences.length; at += SEQUENCES_PER_QUERY) {
-    const some = sequences.slice(at, at + SEQUENCES_PER_QUERY)
-    const { rows } = await client.query<{ index: number; next: string }>(
-      some
-        .map(
-          ({ name, increment }, index) =>
-            `select ${index} as index, (last_value::numeric + case when is_called then ${increment} else 0 end)::text as next from ${name}`,
-        )
-        .join(' union all '),
+    const selects = sequences.slice(at, at + SEQUENCES_PER_QUERY).map(
+      ({ name, increment }) => `select ${quoteLiteral(name)}::text as name, '${increment}'::text as increment,
+        (last_value::numeric + case when is_called then ${increment} else 0 end)::text as value from ${name}`,
     )
-    for (const { index, next } of rows) {
-      const sequence = some[index]
-      if (sequence) found[sequence.name] = { value: next, increment: sequence.increment }
-    }
+    const rows = await queryRows<SequenceDefinition & { value: string }>(client, selects.join(' union all '))
+    for (const { name, value, increment } of rows) found[name] = { value, increment }
   }
   return found
 }
@@ -244,10 +203,7 @@ async function readSequenceValues(client: Client, sequences: readonly SequenceDe
 /**
  * Combines two readings of the sequences into ranges. Returns `before`, with `until` set to the later value for each sequence that changed.
  */
-export function mergeSequenceReadings(
-  before: DatabaseContent['sequences'],
-  after: DatabaseContent['sequences'],
-): DatabaseContent['sequences'] {
+export function mergeSequenceReadings(before: Sequences, after: Sequences): Sequences {
   return Object.fromEntries(
     Object.entries(before).map(([name, sequence]) => {
       const until = after[name]?.value

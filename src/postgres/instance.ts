@@ -4,16 +4,17 @@
  *
  * An instance can be found again after a worker crash. Stopping it leaves no processes or shared memory.
  */
-import { access, mkdir, readdir, readFile, rm, writeFile } from 'node:fs/promises'
+import { mkdir, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
-import { errors, HoldfastError, messageOf } from '../core/errors.ts'
-import { processesIn, signalAll, stopProcessesIn, type FolderProcess } from '../process/find-processes.ts'
+import { errors, hasErrorCode, messageOf } from '../core/errors.ts'
+import { quoteShellArg } from '../core/shell.ts'
+import { createMarkedDir, linkShortPath, removeMarkedDir, requireMarkedDir, shortPath } from '../drivers/kit/scratch-dir.ts'
+import { type FolderProcess, processesIn, signalAll, stopProcessesIn } from '../process/find-processes.ts'
 import { createUsageProbe } from '../process/proc.ts'
 import { run } from '../process/run.ts'
 import { until } from '../process/wait.ts'
 import { currentWatchdog } from '../process/watchdog.ts'
-import { ifMissing } from '../repository/stores/missing-files.ts'
-import { createMarkedDir, linkShortPath, removeMarkedDir, requireMarkedDir, shortPath } from '../drivers/kit/scratch-dir.ts'
+import { ifMissing, pathExists } from '../repository/stores/missing-files.ts'
 import { parseMajorVersion, readDataDirVersion } from './programs.ts'
 
 export interface InstanceOptions {
@@ -93,20 +94,14 @@ export async function startInstance(options: InstanceOptions): Promise<PostgresI
   const newer = version !== undefined && parseMajorVersion(version) >= 15 ? { archive_library: '' } : {}
   const settings = { ...ISOLATION_SETTINGS, ...newer, ...files, ...options.settings, ...own }
   const serverOptions = Object.entries(settings)
-    .map(([name, value]) => `-c ${quoteForShell(`${name}=${value}`)}`)
+    .map(([name, value]) => `-c ${quoteShellArg(`${name}=${value}`)}`)
     .join(' ')
   const seconds = Math.ceil((options.timeoutMs ?? 120_000) / 1000)
   watchInstance(dataDir)
   try {
-    await run(
-      {
-        program: join(options.binDir, 'pg_ctl'),
-        user: resolvePostgresUser(options.osUser),
-        cwd: dataDir,
-        args: ['start', '-D', dataDir, '-l', logFile, '-w', '-t', String(seconds), '-s', '-o', serverOptions],
-      },
-      { timeoutMs: seconds * 1000 + 15_000, mustProgress: true, ...(options.signal ? { signal: options.signal } : {}) },
-    )
+    const args = ['start', '-D', dataDir, '-l', logFile, '-w', '-t', String(seconds), '-s', '-o', serverOptions]
+    const pgCtl = { program: join(options.binDir, 'pg_ctl'), args, user: resolvePostgresUser(options.osUser), cwd: dataDir }
+    await run(pgCtl, { timeoutMs: seconds * 1000 + 15_000, mustProgress: true, signal: options.signal })
   } catch (error) {
     throw await startError(dataDir, logFile, error)
   }
@@ -144,8 +139,7 @@ export async function destroyInstance(dir: string): Promise<void> {
   await requireMarkedDir(dir)
   for (const entry of await readdir(dir).catch(ifMissing<string[]>([]))) {
     const dataDir = join(dir, entry)
-    const present = await access(join(dataDir, 'PG_VERSION')).then(() => true, ifMissing(false))
-    if (present) await stopPostmaster(dataDir, 20_000)
+    if (await pathExists(join(dataDir, 'PG_VERSION'))) await stopPostmaster(dataDir, 20_000)
   }
   await stopProcessesIn(dir)
   await removeMarkedDir(dir)
@@ -170,15 +164,14 @@ export async function readLogTail(logFile: string, lines = 12): Promise<string> 
 }
 
 async function stopPostmaster(dataDir: string, graceMs: number): Promise<void> {
-  const memory = parseSharedMemoryId(await readPidFile(dataDir))
+  const pidFile = await readPidFile(dataDir)
   const running = await findRunningInstance(dataDir)
   if (running) {
     const postmaster: FolderProcess = { pid: running.pid, cwd: dataDir, name: 'postgres' }
     const gone = async () => (await findRunningInstance(dataDir)) === undefined
-    for (const [signal, timeoutMs] of [
-      ['SIGINT', graceMs],
-      ['SIGQUIT', 10_000],
-    ] as const) {
+    const timeoutsBySignal = { SIGINT: graceMs, SIGQUIT: 10_000 }
+    for (const signal of ['SIGINT', 'SIGQUIT'] as const) {
+      const timeoutMs = timeoutsBySignal[signal]
       signalAll([postmaster], signal)
       const stopped = await until(gone, { timeoutMs, everyMs: 50, what: `PostgreSQL in ${dataDir} to stop` }).catch(() => false)
       if (stopped) break
@@ -186,7 +179,7 @@ async function stopPostmaster(dataDir: string, graceMs: number): Promise<void> {
   }
   // Backends can outlive a postmaster that was killed with SIGKILL.
   await stopProcessesIn(dataDir)
-  if (memory !== undefined) await removeSharedMemory(memory)
+  await removeSharedMemory(pidFile)
 }
 
 /**
@@ -197,8 +190,7 @@ async function cleanUpAfterCrash(dataDir: string, socket: string): Promise<void>
   const lines = await readPidFile(dataDir)
   if (!lines) return
   await stopProcessesIn(dataDir)
-  const memory = parseSharedMemoryId(lines)
-  if (memory) await removeSharedMemory(memory)
+  await removeSharedMemory(lines)
   for (const path of [join(dataDir, 'postmaster.pid'), `${socket}.lock`, socket]) await rm(path, { force: true })
 }
 
@@ -208,18 +200,15 @@ async function readPidFile(dataDir: string): Promise<string[] | undefined> {
 }
 
 /** Line 7 of the pid file has the key and id of the System V shared memory segment, which a killed postmaster leaves behind. */
-function parseSharedMemoryId(lines: string[] | undefined): { key: string; id: string } | undefined {
-  const found = /^\s*(\d+)\s+(\d+)/.exec(lines?.[6] ?? '')
-  return found ? { key: found[1] as string, id: found[2] as string } : undefined
-}
-
-async function removeSharedMemory(memory: { key: string; id: string }): Promise<void> {
+async function removeSharedMemory(pidFile: string[] | undefined): Promise<void> {
+  const [, ownKey, ownId] = /^\s*(\d+)\s+(\d+)/.exec(pidFile?.[6] ?? '') ?? []
+  if (ownId === undefined) return
   const table = await readFile('/proc/sysvipc/shm', 'utf8').catch(() => '')
   for (const line of table.split('\n').slice(1)) {
     const [key, id, , , , , attached] = line.trim().split(/\s+/)
     // Segment ids are reused, so also require the same key and no attached process.
-    if (id === memory.id && Number(key) === (Number(memory.key) | 0) && attached === '0')
-      await run({ program: 'ipcrm', args: ['-m', memory.id] }, { accept: [0, 1] })
+    if (id === ownId && Number(key) === (Number(ownKey) | 0) && attached === '0')
+      await run({ program: 'ipcrm', args: ['-m', id] }, { accept: [0, 1] })
   }
 }
 
@@ -245,23 +234,15 @@ async function writeConfigFiles(dataDir: string, osUser: string | undefined): Pr
 }
 
 async function startError(dataDir: string, logFile: string, cause: unknown): Promise<Error> {
-  if (cause instanceof HoldfastError && ['CANCELLED', 'TOOL_MISSING'].includes(cause.code)) return cause
+  if (hasErrorCode(cause, 'CANCELLED', 'TOOL_MISSING')) return cause
   const log = await readLogTail(logFile)
-  const why =
-    log
-      .split('\n')
-      .filter((line) => /(FATAL|PANIC|ERROR): /.test(line))
-      .at(-1) ?? messageOf(cause)
-  return errors.processFailed(`Cannot start PostgreSQL in ${dataDir}: ${why}`, {
+  const reason = log.split('\n').findLast((line) => /(FATAL|PANIC|ERROR): /.test(line)) ?? messageOf(cause)
+  return errors.processFailed(`Cannot start PostgreSQL in ${dataDir}: ${reason}`, {
     object: dataDir,
     cause,
     details: { log },
     next: `read the end of ${logFile}`,
   })
-}
-
-function quoteForShell(word: string): string {
-  return `'${word.replace(/'/g, `'\\''`)}'`
 }
 
 /**
@@ -320,9 +301,9 @@ export async function configurePreloadLibraries(
   versions: Readonly<Record<string, string>>,
   more: readonly string[] = [],
 ): Promise<void> {
-  const wanted = [...SAFE_PRELOAD_LIBRARIES, ...more].filter((name) => versions[`extension ${name}`] !== undefined)
-  const installed = wanted.length > 0 ? await listInstalledLibraries(binDir) : []
-  await writeFile(join(dataDir, PRELOAD_FILE), wanted.filter((name) => installed.includes(`${name}.so`)).join())
+  const used = [...SAFE_PRELOAD_LIBRARIES, ...more].filter((name) => versions[`extension ${name}`] !== undefined)
+  const installed = used.length > 0 ? await listInstalledLibraries(binDir) : []
+  await writeFile(join(dataDir, PRELOAD_FILE), used.filter((name) => installed.includes(`${name}.so`)).join())
 }
 
 export const readPreloadLibraries = (dataDir: string): Promise<string> => readFile(join(dataDir, PRELOAD_FILE), 'utf8').catch(() => '')

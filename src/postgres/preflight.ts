@@ -1,10 +1,11 @@
 /** Preflight checks shared by the PostgreSQL drivers: collation versions, and extensions that are missing on the worker. */
 import { readdir } from 'node:fs/promises'
 import { join } from 'node:path'
+import type { SourcePreflightCheck } from '../drivers/job.ts'
+import { warningCheck } from '../drivers/kit/checks.ts'
 import { run } from '../process/run.ts'
-import type { PreflightResult } from '../drivers/job.ts'
-import { type Client, withClient } from './client.ts'
-import { parseMajorVersion, findBinDir } from './programs.ts'
+import { type Client, queryColumn, withClient } from './client.ts'
+import { findBinDir, parseMajorVersion } from './programs.ts'
 
 /**
  * Compares the recorded collation versions with the versions installed on the server. After a version change, indexes on text may be in the
@@ -13,25 +14,22 @@ import { parseMajorVersion, findBinDir } from './programs.ts'
  * Covers the default collation of every database (recorded since PostgreSQL 15) and the collations that indexes of the current database
  * use.
  */
-export async function checkCollations(client: Client): Promise<PreflightResult['checks'][number]> {
+export async function checkCollations(client: Client): Promise<SourcePreflightCheck> {
   const noted = await client.query(`select from pg_attribute where attrelid = 'pg_database'::regclass and attname = 'datcollversion'`)
   const databases = `select format('database %I', datname), 'collation version', datcollversion, pg_database_collation_actual_version(oid)
     from pg_database where datallowconn union all`
-  const { rows } = await client.query<{ what: string; version: string; made: string; here: string }>(
+  const { rows } = await client.query<{ object: string; version: string; recorded: string; installed: string }>(
     `select * from (${noted.rowCount ? databases : ''}
        select format('collation %I.%I', nspname, collname), 'version', collversion, pg_collation_actual_version(c.oid)
        from pg_collation c join pg_namespace n on n.oid = collnamespace
        where c.oid in (select attcollation from pg_attribute join pg_class i on i.oid = attrelid where relkind = 'i' and i.oid >= 16384)
-     ) as collations (what, version, made, here) where made <> here order by 1`,
+     ) as collations (object, version, recorded, installed) where recorded <> installed order by 1`,
   )
-  const base = { name: 'collations', required: false, ok: rows.length === 0 }
-  if (base.ok) return { ...base, detail: 'indexes on text were made with the collation versions of this machine' }
-  const changed = rows.map(({ what, made, here }) => `${what} has ${made}, and the machine ${here}`)
-  return {
-    ...base,
-    detail: `indexes on text may be in the wrong order, so that queries miss rows: the collation version changed (${changed.join('; ')})`,
-    next: `in each of these databases run: reindex database; ${rows.map(({ what, version }) => `alter ${what} refresh ${version};`).join(' ')}`,
-  }
+  if (rows.length === 0) return warningCheck('collations', true, 'indexes on text were made with the collation versions of this machine')
+  const changed = rows.map(({ object, recorded, installed }) => `${object} has ${recorded}, and the machine ${installed}`).join('; ')
+  const refresh = rows.map(({ object, version }) => `alter ${object} refresh ${version};`).join(' ')
+  const detail = `indexes on text may be in the wrong order, so that queries miss rows: the collation version changed (${changed})`
+  return warningCheck('collations', false, detail, `in each of these databases run: reindex database; ${refresh}`)
 }
 
 /** Runs `checkCollations` on a restored instance, which may be on a different machine than the source. Returns a failure as a warning. */
@@ -39,8 +37,6 @@ export async function listCollationWarnings(client: Client): Promise<string[]> {
   const { ok, detail, next } = await checkCollations(client)
   return ok ? [] : [`${detail}. To mend it, ${next}`]
 }
-
-type PreflightCheck = PreflightResult['checks'][number]
 
 /**
  * Checks that the worker has the given extensions, because restores and verifications start a server from the worker's own installation.
@@ -51,21 +47,19 @@ export async function checkExtensions(
   extensions: readonly string[],
   version: string,
   signal: AbortSignal,
-): Promise<PreflightCheck | undefined> {
+): Promise<SourcePreflightCheck | undefined> {
   const shared = await run({ program: join(binDir, 'pg_config'), args: ['--sharedir'] }, { signal }).catch(() => undefined)
   const files = shared && (await readdir(join(shared.stdout.trim(), 'extension')).catch(() => undefined))
   if (!files) return undefined
   const missing = extensions.filter((name) => !files.includes(`${name}.control`))
-  return {
-    name: 'extensions',
-    ok: missing.length === 0,
-    required: false,
-    detail:
-      missing.length === 0
-        ? 'the worker has all extensions of the database'
-        : `the worker does not have ${missing.join(', ')}: a restore here lacks what needs ${missing.length > 1 ? 'them' : 'it'}`,
-    next: `install ${missing.length > 1 ? 'these extensions' : 'this extension'} for PostgreSQL ${parseMajorVersion(version)} on the worker; apt-cache search postgresql-${parseMajorVersion(version)} lists them`,
-  }
+  const [pronoun, noun] = missing.length > 1 ? ['them', 'these extensions'] : ['it', 'this extension']
+  const major = parseMajorVersion(version)
+  const detail =
+    missing.length === 0
+      ? 'the worker has all extensions of the database'
+      : `the worker does not have ${missing.join(', ')}: a restore here lacks what needs ${pronoun}`
+  const next = `install ${noun} for PostgreSQL ${major} on the worker; apt-cache search postgresql-${major} lists them`
+  return warningCheck('extensions', missing.length === 0, detail, next)
 }
 
 /**
@@ -76,14 +70,13 @@ export async function checkClusterExtensions(
   client: Client,
   { connection, binDir, version }: { connection: string; binDir: string | undefined; version: string },
   signal: AbortSignal,
-): Promise<PreflightCheck[]> {
+): Promise<SourcePreflightCheck[]> {
   const programs = binDir ?? (await findBinDir({ version, server: true }).catch(() => undefined))
   if (programs === undefined) return []
-  const namesOf = async (session: Client, sql: string) => (await session.query<{ name: string }>(sql)).rows.map(({ name }) => name)
   const extensions: string[] = []
   const unread: string[] = []
-  for (const database of await namesOf(client, 'select datname as name from pg_database where datallowconn and not datistemplate'))
-    await withClient(connection, { database, signal }, (other) => namesOf(other, 'select extname as name from pg_extension')).then(
+  for (const database of await queryColumn(client, 'select datname from pg_database where datallowconn and not datistemplate'))
+    await withClient(connection, { database, signal }, (other) => queryColumn(other, 'select extname from pg_extension')).then(
       (names) => extensions.push(...names),
       () => unread.push(database),
     )

@@ -38,15 +38,13 @@ export async function findBinDir(requirements: ProgramRequirements): Promise<str
   const found = selectInstallation(all, requirements)
   if (found) return found.folder
   const major = requirements.version === undefined ? '' : `-${parseMajorVersion(requirements.version)}`
-  const wanted = `PostgreSQL${major.replace('-', ' ')}`
-  const here = all.map(({ version, folder, server }) => `${version}${server ? '' : ' (client programs only)'} in ${folder}`)
-  throw errors.versionUnfit(
-    `The programs of ${wanted} are not installed on this machine${here.length > 0 ? `; it has ${here.join(', ')}` : ''}`,
-    {
-      object: wanted,
-      next: `apt-get install --no-install-recommends postgresql${requirements.server ? '' : '-client'}${major}; if Debian has no such package, see "Versions of PostgreSQL" in docs/sources.md`,
-    },
-  )
+  const required = `PostgreSQL${major.replace('-', ' ')}`
+  const installed = all.map(({ version, folder, server }) => `${version}${server ? '' : ' (client programs only)'} in ${folder}`)
+  const others = installed.length > 0 ? `; it has ${installed.join(', ')}` : ''
+  throw errors.versionUnfit(`The programs of ${required} are not installed on this machine${others}`, {
+    object: required,
+    next: `apt-get install --no-install-recommends postgresql${requirements.server ? '' : '-client'}${major}; if Debian has no such package, see "Versions of PostgreSQL" in docs/sources.md`,
+  })
 }
 
 /** Selects the closest matching major version, and its newest minor release if several are installed. */
@@ -54,28 +52,23 @@ export function selectInstallation(
   all: readonly PostgresInstallation[],
   { version, newer = false, server = false }: ProgramRequirements,
 ): PostgresInstallation | undefined {
-  const wanted = version === undefined ? undefined : parseMajorVersion(version)
-  const fits = (one: PostgresInstallation) => {
-    const major = parseMajorVersion(one.version)
-    return (one.server || !server) && (wanted === undefined || major === wanted || (newer && major > wanted))
+  const required = version === undefined ? undefined : parseMajorVersion(version)
+  const fits = (installation: PostgresInstallation) => {
+    const major = parseMajorVersion(installation.version)
+    return (installation.server || !server) && (required === undefined || major === required || (newer && major > required))
   }
-  const nearest = wanted === undefined ? -1 : 1
-  return all
-    .filter(fits)
-    .toSorted(
-      (a, b) =>
-        nearest * (parseMajorVersion(a.version) - parseMajorVersion(b.version)) ||
-        parseMinorVersion(b.version) - parseMinorVersion(a.version),
-    )[0]
+  const nearest = required === undefined ? -1 : 1
+  const byPreference = ({ version: a }: PostgresInstallation, { version: b }: PostgresInstallation) =>
+    nearest * (parseMajorVersion(a) - parseMajorVersion(b)) || parseMinorVersion(b) - parseMinorVersion(a)
+  return all.filter(fits).toSorted(byPreference)[0]
 }
 
 /** Lists the installations in the per-version directories of Debian and Red Hat, and on PATH. */
 export async function listInstallations(folders = BIN_DIR_PATTERNS, path = process.env['PATH'] ?? ''): Promise<PostgresInstallation[]> {
-  const places: string[] = []
-  for await (const place of glob(folders)) places.push(place)
+  const versioned = await Array.fromAsync(glob(folders))
   const onPath = path.split(delimiter).filter((folder) => folder.startsWith('/'))
-  const probed = await Promise.all([...new Set([...places.sort(), ...onPath])].map(probeInstallation))
-  return probed.filter((one) => one !== undefined)
+  const probed = await Promise.all([...new Set([...versioned.sort(), ...onPath])].map(probeInstallation))
+  return probed.filter((installation) => installation !== undefined)
 }
 
 async function probeInstallation(folder: string): Promise<PostgresInstallation | undefined> {
@@ -103,7 +96,7 @@ async function readCachedVersion(program: string): Promise<string> {
  * @throws VERSION_UNFIT if the output contains no version.
  */
 export async function readProgramVersion(program: string, signal?: AbortSignal): Promise<string> {
-  const { stdout } = await run({ program, args: ['--version'] }, signal ? { signal } : {})
+  const { stdout } = await run({ program, args: ['--version'] }, { signal })
   const found = /(\d+(?:\.\d+)*)/.exec(stdout.replace(/^\S+ /, ''))?.[1]
   if (found) return found
   throw errors.versionUnfit(`Cannot read the version of ${program}: it printed ${stdout.trim()}`, { object: program })

@@ -69,11 +69,13 @@ export function selectionArguments({ schemas = [], tables = [], excludeTables = 
  * @param values - Query parameters. The patterns are appended to this array.
  */
 export function selectionCondition({ schemas = [], tables = [], excludeTables = [] }: TableSelection, values: string[]): string {
-  const any = (patterns: readonly string[], one: (pattern: string) => string) => `(${patterns.map(one).join(' or ')})`
+  const any = (patterns: readonly string[], toSql: (pattern: string) => string) => `(${patterns.map(toSql).join(' or ')})`
   const table = (pattern: string) => tableCondition(pattern, values)
   const schema = (pattern: string) => regexCondition('n.nspname', parsePattern(pattern).at(-1) ?? '', values)
-  const wanted = tables.length > 0 ? any(tables, table) : schemas.length > 0 ? any(schemas, schema) : 'true'
-  return excludeTables.length > 0 ? `${wanted} and not ${any(excludeTables, table)}` : wanted
+  let included = 'true'
+  if (tables.length > 0) included = any(tables, table)
+  else if (schemas.length > 0) included = any(schemas, schema)
+  return excludeTables.length > 0 ? `${included} and not ${any(excludeTables, table)}` : included
 }
 
 /**
@@ -141,19 +143,12 @@ export async function recordUndumpedTables(
   const settings = (['schemas', 'tables', 'excludeTables'] as const).filter((setting) => selection[setting]?.length)
   if (settings.length > 0)
     omissions.add(excludedBy(settings.join(' or ')), await listTableNames(client, `c.relkind in ('r', 'm') and not ${isSelected}`, values))
-  omissions.add(
-    { cause: 'unsupported', reason: 'rows of foreign tables are stored outside the database' },
-    await listTableNames(client, `c.relkind = 'f' and ${isSelected}`, values),
-  )
-  if (isReplica)
-    omissions.add(
-      {
-        cause: 'unavailable',
-        reason: 'a replica has no rows of unlogged tables',
-        next: 'Back up the primary, or add these tables to excludeTables',
-      },
-      await listTableNames(client, `${UNLOGGED} and ${isSelected}`, values),
-    )
+  const foreign = await listTableNames(client, `c.relkind = 'f' and ${isSelected}`, values)
+  omissions.add({ cause: 'unsupported', reason: 'rows of foreign tables are stored outside the database' }, foreign)
+  if (!isReplica) return
+  const unlogged = await listTableNames(client, `${UNLOGGED} and ${isSelected}`, values)
+  const next = 'Back up the primary, or add these tables to excludeTables'
+  omissions.add({ cause: 'unavailable', reason: 'a replica has no rows of unlogged tables', next }, unlogged)
 }
 
 /**

@@ -29,6 +29,11 @@ export class RowDigest {
     }
   }
 
+  /** Like `update`, for all bytes of `chunk`. */
+  updateFrom(chunk: Buffer): void {
+    this.update(new DataView(chunk.buffer, chunk.byteOffset, chunk.length), 0, chunk.length)
+  }
+
   /** Adds the rows of `other`, as if both sets of rows were in one table. */
   add(other: RowDigest): void {
     this.rows += other.rows

@@ -1,11 +1,11 @@
 /** Computes a hash of a database's DDL that is stable across a dump and restore. */
-import { createHash } from 'node:crypto'
+import { hash } from 'node:crypto'
 import { join } from 'node:path'
 import { errors } from '../core/errors.ts'
 import { run } from '../process/run.ts'
 import { blankAttverOptions } from './attribute-options.ts'
+import { selectionArguments, type TableSelection } from './relations.ts'
 import { programEnvironment } from './session.ts'
-import { type TableSelection, selectionArguments } from './relations.ts'
 
 export interface SchemaHashOptions {
   connection: string
@@ -20,26 +20,15 @@ export interface SchemaHashOptions {
 const MAX_DDL_BYTES = 256 * 1024 * 1024
 
 /** Returns the SHA-256 of the normalised output of `pg_dump --schema-only`. */
-export async function hashSchema(options: SchemaHashOptions): Promise<string> {
-  const { stdout, truncated } = await run(
-    {
-      program: join(options.binDir, 'pg_dump'),
-      env: { ...programEnvironment(options.connection), PGTZ: 'UTC' },
-      args: [
-        '--schema-only',
-        `--lock-wait-timeout=${options.lockWaitMs ?? 60_000}`,
-        ...(options.snapshot ? [`--snapshot=${options.snapshot}`] : []),
-        ...selectionArguments(options.selection ?? {}),
-      ],
-    },
-    { maxOutputBytes: MAX_DDL_BYTES, ...(options.signal ? { signal: options.signal } : {}) },
-  )
+export async function hashSchema({ connection, binDir, snapshot, selection = {}, lockWaitMs = 60_000, signal }: SchemaHashOptions) {
+  const args = ['--schema-only', `--lock-wait-timeout=${lockWaitMs}`, ...selectionArguments(selection)]
+  if (snapshot) args.push(`--snapshot=${snapshot}`)
+  const env = { ...programEnvironment(connection), PGTZ: 'UTC' }
+  const { stdout, truncated } = await run({ program: join(binDir, 'pg_dump'), args, env }, { maxOutputBytes: MAX_DDL_BYTES, signal })
   if (truncated) throw errors.sourceUnfit(`the DDL of the database is larger than ${MAX_DDL_BYTES / 1024 / 1024} MiB`)
   const ddl = Buffer.from(stdout)
   blankAttverOptions(ddl)
-  return createHash('sha256')
-    .update(normaliseSchema(ddl.toString('utf8')))
-    .digest('hex')
+  return hash('sha256', normaliseSchema(ddl.toString('utf8')))
 }
 
 /**

@@ -1,6 +1,6 @@
 /** Checks free disk space on a PostgreSQL server. The server runs `df` itself, because it may be on another machine. */
 import { errors } from '../core/errors.ts'
-import type { Client } from './client.ts'
+import { type Client, queryRow } from './client.ts'
 import { NO_EVENT_TRIGGERS } from './session.ts'
 
 interface SpaceRequirement {
@@ -17,19 +17,18 @@ interface SpaceRequirement {
  * @throws SPACE_SHORT if a disk is too small, or if the role lacks `pg_execute_server_program`.
  */
 export async function requireServerSpace(client: Client, databaseBytes: number): Promise<void> {
-  const {
-    rows: [server],
-  } = await client.query<{ place: string; wal: string; may: boolean }>(
-    `select current_setting('data_directory') as place, pg_size_bytes(current_setting('max_wal_size'))::text as wal, pg_has_role('pg_execute_server_program', 'usage') as may`,
+  const { dataDir, wal, canRunDf } = await queryRow<{ dataDir: string; wal: string; canRunDf: boolean }>(
+    client,
+    `select current_setting('data_directory') as "dataDir", pg_size_bytes(current_setting('max_wal_size')) as wal,
+       pg_has_role('pg_execute_server_program', 'usage') as "canRunDf"`,
   )
-  const dataDir = server?.place ?? 'the data directory'
-  if (!server?.may) {
+  if (!canRunDf) {
     throw errors.spaceShort(`Cannot read the free space of ${dataDir}`, {
       object: dataDir,
       next: 'grant pg_execute_server_program to the role of the source, or restore to a new instance',
     })
   }
-  const requirements = [...(await listSpaceRequirements(client, databaseBytes)), { folder: '.', name: dataDir, bytes: Number(server.wal) }]
+  const requirements = [...(await listSpaceRequirements(client, databaseBytes)), { folder: '.', name: dataDir, bytes: Number(wal) }]
   for (const onDisk of await groupByDisk(client, requirements)) {
     const need = onDisk.reduce((sum, { bytes }) => sum + bytes, 0)
     const short = onDisk.find(({ free }) => free < need)
@@ -76,9 +75,9 @@ async function groupByDisk(client: Client, requirements: readonly SpaceRequireme
       `copy holdfast_space from program 'LC_ALL=C df -Pk ${requirements.map(({ folder }) => folder).join(' ')} | tail -n +2'`,
     )
     const { rows } = await client.query<{ line: string }>('select line from holdfast_space')
-    const found = requirements.map((place, index) => {
+    const found = requirements.map((requirement, index) => {
       const [, , , free, , ...disk] = rows[index]?.line.trim().split(/\s+/) ?? []
-      return { ...place, free: Number(free) * 1024, disk: disk.join(' ') }
+      return { ...requirement, free: Number(free) * 1024, disk: disk.join(' ') }
     })
     return [...Map.groupBy(found, ({ disk }) => disk).values()]
   } finally {

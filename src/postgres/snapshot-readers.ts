@@ -1,6 +1,6 @@
 /** Opens read-only sessions that share one exported snapshot, and reports their lock timeouts. */
 import { errors, messageOf } from '../core/errors.ts'
-import { type Client, closeSession, connect } from './client.ts'
+import { type Client, closeSession, connect, type ConnectOptions, queryRow, queryValue } from './client.ts'
 
 /** Open sessions that all see the same snapshot. */
 export interface SnapshotReaders {
@@ -21,51 +21,32 @@ const BEGIN = 'begin transaction isolation level repeatable read read only'
  */
 export async function withReaders<T>(
   connection: string,
-  options: {
-    count?: number
-    snapshot?: string | undefined
-    database?: string
-    signal?: AbortSignal
-    applicationName?: string
-    lockWaitMs?: number
-  },
+  options: ConnectOptions & { count?: number; snapshot?: string; lockWaitMs?: number },
   use: (readers: SnapshotReaders) => Promise<T>,
 ): Promise<T> {
   const clients: Client[] = []
-  const end = () => Promise.all(clients.map(closeSession))
-  // Closing the socket stops the query. The transactions are read-only, so no clean shutdown is needed.
-  const onAbort = () => {
-    for (const client of clients) client.connection.stream.destroy()
-  }
-  options.signal?.addEventListener('abort', onAbort, { once: true })
   try {
     const open = async (): Promise<Client> => {
       options.signal?.throwIfAborted()
-      const client = await connect(connection, {
-        ...(options.database ? { database: options.database } : {}),
-        ...(options.applicationName ? { applicationName: options.applicationName } : {}),
-      })
+      const client = await connect(connection, options)
       clients.push(client)
       // A snapshot can be imported only before the first query, and SHOW does not count as a query.
-      const { rows } = await client.query<{ server_version_num: string }>('show server_version_num')
-      const settings = readerSettings(Number(rows[0]?.server_version_num), options.lockWaitMs ?? 60_000)
+      const settings = readerSettings(Number(await queryValue(client, 'show server_version_num')), options.lockWaitMs ?? 60_000)
       await client.query([BEGIN, ...settings.map((setting) => `set local ${setting}`)].join('; '))
       return client
     }
     const first = await open()
-    const snapshot = options.snapshot ?? (await exportSnapshot(first))
+    const snapshot = options.snapshot ?? (await queryValue<string>(first, 'select pg_catalog.pg_export_snapshot()'))
     if (options.snapshot) await importSnapshot(first, snapshot)
-    const {
-      rows: [at],
-    } = await first.query<{ time: string; lsn: string }>(
+    const { time, lsn } = await queryRow<{ time: string; lsn: string | null }>(
+      first,
       `select pg_catalog.to_char(pg_catalog.timezone('UTC', pg_catalog.clock_timestamp()), 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as time,
          (case when pg_catalog.pg_is_in_recovery() then pg_catalog.pg_last_wal_replay_lsn() else pg_catalog.pg_current_wal_insert_lsn() end)::text as lsn`,
     )
     while (clients.length < (options.count ?? 1)) await importSnapshot(await open(), snapshot)
-    return await use({ clients: clients as [Client, ...Client[]], snapshot, time: at?.time ?? '', lsn: at?.lsn ?? '' })
+    return await use({ clients: clients as [Client, ...Client[]], snapshot, time, lsn: lsn ?? '' })
   } finally {
-    options.signal?.removeEventListener('abort', onAbort)
-    await end()
+    await Promise.all(clients.map(closeSession))
   }
 }
 
@@ -79,11 +60,6 @@ function readerSettings(version: number, lockWaitMs: number): string[] {
     ...(version >= 140_000 ? ['client_connection_check_interval = 2000'] : []),
     ...(version >= 170_000 ? ['transaction_timeout = 0'] : []),
   ]
-}
-
-async function exportSnapshot(client: Client): Promise<string> {
-  const { rows } = await client.query<{ snapshot: string }>('select pg_catalog.pg_export_snapshot() as snapshot')
-  return rows[0]?.snapshot ?? ''
 }
 
 async function importSnapshot(client: Client, snapshot: string): Promise<void> {

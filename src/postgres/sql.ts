@@ -1,4 +1,6 @@
-/** Helpers for SQL identifiers. `quoteIdentifier` returns `name` in double quotes, with embedded quotes escaped. */
+/** Quotes SQL identifiers and literals. */
+
+/** Returns `name` in double quotes, with embedded quotes escaped. */
 export function quoteIdentifier(name: string): string {
   return `"${name.replaceAll('"', '""')}"`
 }
@@ -16,3 +18,6 @@ export function appendIdentifierSuffix(name: string, suffix: string): string {
 export function quoteLiteral(value: string): string {
   return value.includes('\\') ? ` E'${value.replaceAll('\\', '\\\\').replaceAll("'", "''")}'` : `'${value.replaceAll("'", "''")}'`
 }
+
+/** Reverses `quoteIdentifier`. Returns a name without quotes unchanged. */
+export const unquoteIdentifier = (name: string): string => (name.startsWith('"') ? name.slice(1, -1).replaceAll('""', '"') : name)

@@ -1,9 +1,8 @@
 /** Restores the check constraints and foreign keys of a recreated table. */
 import { messageOf } from '../core/errors.ts'
-import type { Client } from '../postgres/client.ts'
+import { type Client, queryColumn, queryRows } from '../postgres/client.ts'
 import { runAsOwner } from './run-as-owner.ts'
 import { LIVE_LOCK_TIMEOUT, type TableRestoreSessions } from './sessions.ts'
-import { queryColumn } from '../postgres/client.ts'
 import type { TableInfo } from './table-info.ts'
 
 const UNVALIDATED_CHECKS_SQL = `select conrelid::regclass::text as table, quote_ident(conname) as name, pg_get_userbyid(relowner) as owner
@@ -19,8 +18,7 @@ const UNVALIDATED_CHECKS_SQL = `select conrelid::regclass::text as table, quote_
  */
 export async function validateCheckConstraints(live: Client, { tree }: TableInfo): Promise<string[]> {
   const warnings: string[] = []
-  for (const { table, name, owner } of (await live.query<{ table: string; name: string; owner: string }>(UNVALIDATED_CHECKS_SQL, [tree]))
-    .rows) {
+  for (const { table, name, owner } of await queryRows<Record<'table' | 'name' | 'owner', string>>(live, UNVALIDATED_CHECKS_SQL, tree)) {
     const validate = `alter table ${table} validate constraint ${name}`
     try {
       await live.query('begin')

@@ -1,17 +1,16 @@
 /** Entry points that preview and perform the copy of tables from a restored instance into the live database. */
 import pg from 'pg'
+import { errors, hasErrorCode, messageOf } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
-import { errors, HoldfastError, messageOf } from '../core/errors.ts'
 import { doubleQuote } from '../core/shell.ts'
-import type { Client } from '../postgres/client.ts'
+import { type Client, queryValue } from '../postgres/client.ts'
 import { NO_EVENT_TRIGGERS } from '../postgres/session.ts'
 import { addForeignKeys, validateCheckConstraints } from './constraints.ts'
 import { buildTableDdl, type SchemaDumpOptions } from './ddl.ts'
 import { compareRows, type NewTableNaming, planTableRestore, requireOwnerPrivileges, type TableRestorePlan } from './plan.ts'
-import { requireLiveDiskSpace, type RowsToCopy, selectRowsToCopy, type StagedRows, stageRows } from './stage-rows.ts'
 import { advanceSequences, requireNoReusedKeys } from './sequences.ts'
 import { countRows, type TableRestoreSessions, toSuperuserConnection, withLiveSession, withRestoredSession } from './sessions.ts'
-import { queryColumn } from '../postgres/client.ts'
+import { requireLiveDiskSpace, type RowsToCopy, selectRowsToCopy, stageRows } from './stage-rows.ts'
 import { findTable, listUserTables, type TableInfo } from './table-info.ts'
 import { type CopiedTables, findCommittedResult, INTO_HINT, type PreparedTable, writeReceipt, writeTables } from './transaction.ts'
 
@@ -45,7 +44,7 @@ export async function copyTablesBack(given: CopyTablesOptions): Promise<CopiedTa
       const copied =
         (await findCommittedResult<CopiedTables>(live, options.receipt)) ??
         (await planAndWrite(sessions, tables, options).catch(rethrowDatabaseError(options)))
-      const recreated = tables.filter(({ name }) => copied.tables.some((one) => one.name === name && one.way === 'recreate'))
+      const recreated = tables.filter(({ name }) => copied.tables.some((result) => result.name === name && result.way === 'recreate'))
       for (const table of recreated)
         copied.warnings.push(...(await addForeignKeys(sessions, table)), ...(await validateCheckConstraints(live, table)))
       for (const table of recreated) copied.warnings.push(...(await warnAboutLostDependents(live, table, options.restored)))
@@ -82,8 +81,8 @@ async function planAndWrite(
 ): Promise<CopiedTables> {
   const { live } = sessions
   const { triggers } = options
-  const [isSuperuser = false] = await queryColumn<boolean>(live, `select current_setting('is_superuser') = 'on'`)
-  const planned: (Omit<PreparedTable, 'rows'> & { wanted: RowsToCopy[] })[] = []
+  const isSuperuser = (await queryValue(live, 'show is_superuser')) === 'on'
+  const planned: (Omit<PreparedTable, 'rows'> & { selections: RowsToCopy[] })[] = []
   for (const table of tables) {
     const plan = await planTableRestore(live, table, options)
     await requireOwnerPrivileges(live, plan)
@@ -92,18 +91,15 @@ async function planAndWrite(
         object: table.name,
         next: `leave --no-triggers out. ${INTO_HINT}`,
       })
-    planned.push({ plan, ...(await buildTableDdl(sessions, plan, options)), wanted: await selectRowsToCopy(sessions, plan) })
+    planned.push({ plan, ...(await buildTableDdl(sessions, plan, options)), selections: await selectRowsToCopy(sessions, plan) })
   }
-  const everything = planned.flatMap(({ wanted }) => wanted)
+  const everything = planned.flatMap(({ selections }) => selections)
   if (isSuperuser) await requireLiveDiskSpace(sessions, everything)
   // Up to this line, the live database was only read.
   if (isSuperuser || !triggers) await live.query(NO_EVENT_TRIGGERS)
   const all: PreparedTable[] = []
-  for (const { wanted, ...table } of planned) {
-    const rows: StagedRows[] = []
-    for (const one of wanted) rows.push(await stageRows(sessions, one))
-    all.push({ ...table, rows })
-  }
+  for (const { selections, ...table } of planned)
+    all.push({ ...table, rows: await Array.fromAsync(selections, (rows) => stageRows(sessions, rows)) })
   for (const { plan } of all) await advanceSequences(sessions, plan)
   const beforeCommit = async (copied: CopiedTables) => {
     await options.beforeCommit()
@@ -114,7 +110,7 @@ async function planAndWrite(
 
 async function warnAboutLostDependents(live: Client, { name, dependents }: TableInfo, restored: string): Promise<string[]> {
   const present = (await findTable(live, name))?.dependents ?? []
-  const lost = dependents.filter((one) => !present.includes(one))
+  const lost = dependents.filter((dependent) => !present.includes(dependent))
   if (lost.length === 0) return []
   const print = `pg_dump --schema-only ${doubleQuote(restored)}`
   return [
@@ -195,14 +191,14 @@ async function previewChanges({ signal, suffix, ...connections }: TableRestoreDa
     })
   } catch (error) {
     if (signal.aborted) throw error
-    const isRefusal = error instanceof HoldfastError && error.code === 'SOURCE_UNFIT'
+    const isRefusal = hasErrorCode(error, 'SOURCE_UNFIT')
     changes.push(isRefusal ? `${error.message}. First ${error.next}` : `Cannot compare it with the live table: ${messageOf(error)}`)
   }
   return changes
 }
 
 async function describePlan(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<string[]> {
-  if (plan.way === 'new table') return [`Copying it back creates ${plan.target} and leaves the live table alone, because ${plan.why}`]
+  if (plan.way === 'new table') return [`Copying it back creates ${plan.target} and leaves the live table alone, because ${plan.reason}`]
   if (plan.way === 'recreate') {
     const { dependents } = plan.table
     return [

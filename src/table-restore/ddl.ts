@@ -3,18 +3,16 @@
  */
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
-import type { Client } from '../postgres/client.ts'
-import { findBinDir } from '../postgres/programs.ts'
 import { blankAttverOptions } from '../postgres/attribute-options.ts'
+import { type Client, queryColumn, queryValue } from '../postgres/client.ts'
+import { createTocParser, qualifiedEntryName, type TocEntry } from '../postgres/dump-toc.ts'
+import { resolveDumpPrograms } from '../postgres/programs.ts'
 import { programEnvironment } from '../postgres/session.ts'
 import { quoteIdentifier } from '../postgres/sql.ts'
-import { type TocEntry, createTocParser, qualifiedEntryName } from '../postgres/dump-toc.ts'
-import { readServerVersion } from '../postgres/programs.ts'
 import { startChain } from '../process/chain.ts'
 import { buildInheritedCheckSql } from './constraints.ts'
 import type { TableRestorePlan } from './plan.ts'
 import type { TableRestoreSessions } from './sessions.ts'
-import { queryColumn } from '../postgres/client.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 
 export interface TableDdl {
@@ -59,10 +57,10 @@ export async function buildTableDdl(sessions: TableRestoreSessions, plan: TableR
 
 async function buildNewTableDdl(
   { restored, live }: TableRestoreSessions,
-  { table, target, why }: Extract<TableRestorePlan, { way: 'new table' }>,
+  { table, target, reason }: Extract<TableRestorePlan, { way: 'new table' }>,
 ): Promise<Partial<TableDdl>> {
   const { name, columns, tree, isPartitioned, access, bareOwner } = table
-  const warnings = why ? [`the rows of ${name} are in ${target} only, because ${why}`] : []
+  const warnings = reason ? [`the rows of ${name} are in ${target} only, because ${reason}`] : []
   if (tree.length > 1 && !isPartitioned)
     warnings.push(
       `${target} lacks any columns that these tables add to ${name}; restore them by their own names: ${tree.slice(1).join(', ')}`,
@@ -81,11 +79,8 @@ async function buildRecreateDdl(
   entries: readonly TocEntry[],
 ): Promise<Partial<TableDdl>> {
   const { restored } = sessions
-  const indexes = await queryColumn(
-    restored,
-    'select indexrelid::regclass::text from pg_index where indrelid = any($1::regclass[])',
-    table.tree,
-  )
+  const queryTree = (sql: string) => queryColumn(restored, sql, table.tree)
+  const indexes = await queryTree('select indexrelid::regclass::text from pg_index where indrelid = any($1::regclass[])')
   const stages = Object.groupBy(entries, ({ kind, name, sql }) => {
     if (kind === 'TABLE ATTACH' && name === table.bareName) return 'attach'
     // ATTACH PARTITION itself attaches the partition's indexes to the parent's current indexes.
@@ -93,23 +88,16 @@ async function buildRecreateDdl(
     return KINDS_BEFORE_ROWS.has(kind) ? 'before' : 'after'
   })
   // `pg_dump --table` omits extended statistics.
-  const statistics = await queryColumn(
-    restored,
-    'select pg_get_statisticsobjdef(oid) from pg_statistic_ext where stxrelid = any($1::regclass[])',
-    table.tree,
-  )
+  const statistics = await queryTree('select pg_get_statisticsobjdef(oid) from pg_statistic_ext where stxrelid = any($1::regclass[])')
   const sqlOf = (stage: TocEntry[] = []) => stage.map(({ sql }) => sql)
-  const owners = entries
+  const grants = entries
     .filter(({ kind, owner }) => kind === 'TABLE' && owner !== table.bareOwner)
-    .map((one) => `alter table ${qualifiedEntryName(one)} owner to ${quoteIdentifier(one.owner)}`)
+    .map((entry) => `alter table ${qualifiedEntryName(entry)} owner to ${quoteIdentifier(entry.owner)}`)
   const relations = [...table.tree, ...table.sequences]
-  const grants = [...owners]
   for (const name of relations) grants.push(...(await buildGrantSql(restored, name)))
-  const positions: string[] = []
-  for (const name of table.sequences)
-    positions.push(
-      ...(await queryColumn(restored, `select format('select setval(%L, %L, %L)', $1::text, last_value, is_called) from ${name}`, name)),
-    )
+  const positions = await Array.fromAsync(table.sequences, (name) =>
+    queryValue(restored, `select format('select setval(%L, %L, %L)', $1::text, last_value, is_called) from ${name}`, name),
+  )
   return {
     relations,
     beforeRows: [...sqlOf(stages.before), ...positions],
@@ -120,17 +108,17 @@ async function buildRecreateDdl(
 }
 
 async function dumpSchemaEntries({ tree }: TableInfo, { restored, binDir, signal }: SchemaDumpOptions): Promise<TocEntry[]> {
-  const folder = binDir ?? (await findBinDir({ version: await readServerVersion(restored), newer: true }))
+  const { binDir: folder } = await resolveDumpPrograms({ binDir }, restored)
   const args = ['--format=custom', '--schema-only', '--no-privileges', '--no-publications', '--no-subscriptions', '--encoding=UTF8']
   const tables = tree.map((name) => `--table=${name}`)
   const env = programEnvironment(restored, { role: 'none' })
   const head = createTocParser(blankAttverOptions)
   head.take(await buffer(startChain([{ program: join(folder, 'pg_dump'), args: [...args, ...tables], env }], { signal }).stdout))
-  const leftOut = new Set(
+  const omitted = new Set(
     head.entries.filter(({ kind }) => UNRELATED_KINDS.test(kind) || ['FK CONSTRAINT', 'STATISTICS'].includes(kind)).map(({ id }) => id),
   )
   // Also omit entries that depend on an omitted entry, such as comments.
-  return head.entries.filter(({ id, needs }) => ![id, ...needs].some((one) => leftOut.has(one)))
+  return head.entries.filter(({ id, needs }) => ![id, ...needs].some((needed) => omitted.has(needed)))
 }
 
 const GRANTEE_SQL = `case a.grantee when 0 then 'public' else a.grantee::regrole::text end`
@@ -139,11 +127,8 @@ const ACL_ENTRIES_SQL = `aclexplode(coalesce(c.relacl, acldefault(case c.relkind
 
 /** Revokes all privileges on a new relation, because default privileges may grant access that was revoked from the original. */
 export async function revokeAllPrivileges(live: Client, name: string): Promise<void> {
-  const roles = await queryColumn(
-    live,
-    `select distinct ${GRANTEE_SQL} from pg_class c, ${ACL_ENTRIES_SQL} where c.oid = $1::regclass`,
-    name,
-  )
+  const sql = `select distinct ${GRANTEE_SQL} from pg_class c, ${ACL_ENTRIES_SQL} where c.oid = $1::regclass`
+  const roles = await queryColumn(live, sql, name)
   if (roles.length > 0) await live.query(`revoke all on ${name} from ${roles.join(', ')} cascade`)
 }
 

@@ -1,18 +1,17 @@
 /** Decides whether a restored table is recreated, merged or written to a new table. No strategy changes or deletes a live row. */
 import { errors } from '../core/errors.ts'
-import type { Client } from '../postgres/client.ts'
+import { type Client, queryColumn, queryRow } from '../postgres/client.ts'
 import { withTablesOnly } from '../postgres/session.ts'
 import { appendIdentifierSuffix } from '../postgres/sql.ts'
-import { buildRowTextSql, type TableRestoreSessions, transferRows, generateTempName } from './sessions.ts'
-import { queryColumn } from '../postgres/client.ts'
+import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows } from './sessions.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 
 /** `table` describes the restored table. `target` is the name of the live table that receives the rows. */
 export type TableRestorePlan = { table: TableInfo; target: string } & (
   | { way: 'recreate' }
   | { way: 'merge'; existing: TableInfo; key: string[] }
-  /** `why` explains why the rows cannot be merged. It is absent if the user asked for a new table. */
-  | { way: 'new table'; why?: string }
+  /** `reason` explains why the rows cannot be merged. It is absent if the user asked for a new table. */
+  | { way: 'new table'; reason?: string }
 )
 export type MergePlan = Extract<TableRestorePlan, { way: 'merge' }>
 
@@ -27,11 +26,11 @@ export async function planTableRestore(live: Client, table: TableInfo, { into, s
   if (into !== undefined) return { way: 'new table', table, target: await qualifyTableName(live, table, into) }
   const existing = await findTable(live, table.name)
   if (!existing) return { way: 'recreate', table, target: table.name }
-  const key = table.keys.find((one) => existing.keys.some((other) => other.join() === one.join()))
-  const why = key ? findMergeObstacle(table, existing) : 'it has no key that tells a deleted row from a changed one'
-  if (key && why === undefined) return { way: 'merge', table, target: table.name, existing, key }
+  const key = table.keys.find((columns) => existing.keys.some((other) => other.join() === columns.join()))
+  const reason = key ? findMergeObstacle(table, existing) : 'it has no key that tells a deleted row from a changed one'
+  if (key && reason === undefined) return { way: 'merge', table, target: table.name, existing, key }
   const [name] = await queryColumn(live, 'select quote_ident($1)', appendIdentifierSuffix(table.bareName, `_recovered_${suffix}`))
-  return { way: 'new table', table, target: `${table.schema}.${name}`, ...(why && { why }) }
+  return { way: 'new table', table, target: `${table.schema}.${name}`, reason }
 }
 
 function findMergeObstacle({ columns }: TableInfo, existing: TableInfo): string | undefined {
@@ -82,19 +81,15 @@ export const getTargetOwner = (plan: TableRestorePlan): string => (plan.way === 
 
 /** Throws SOURCE_UNFIT, naming the missing grant, if the source's role cannot act as the table's owner. */
 export async function requireOwnerPrivileges(live: Client, plan: TableRestorePlan): Promise<void> {
-  const { rows } = await live.query<{ role: string; owner: string; may: boolean | null }>(
+  const { role, owner, isMember } = await queryRow<{ role: string; owner: string; isMember: boolean | null }>(
+    live,
     `select quote_ident(current_user) as role, quote_ident($1::text) as owner,
-       (select pg_has_role(oid, 'usage') from pg_roles where rolname = $1::text) as may`,
-    [getTargetOwner(plan)],
+       (select pg_has_role(oid, 'usage') from pg_roles where rolname = $1::text) as "isMember"`,
+    getTargetOwner(plan),
   )
-  const [{ role, owner, may }] = rows as [(typeof rows)[number]]
-  if (may) return
-  const [why, sql] =
-    may === null
-      ? [`its owner ${owner} no longer exists`, `create role ${owner}`]
-      : [
-          `the role ${role} lacks the rights of its owner ${owner}`,
-          `grant ${owner} to ${role}; (afterwards: revoke ${owner} from ${role};)`,
-        ]
-  throw errors.sourceUnfit(`Cannot write ${plan.target}: ${why}`, { object: plan.target, next: `run as a superuser: ${sql}` })
+  const unfit = (reason: string, sql: string) =>
+    errors.sourceUnfit(`Cannot write ${plan.target}: ${reason}`, { object: plan.target, next: `run as a superuser: ${sql}` })
+  if (isMember === null) throw unfit(`its owner ${owner} no longer exists`, `create role ${owner}`)
+  const grant = `grant ${owner} to ${role}; (afterwards: revoke ${owner} from ${role};)`
+  if (!isMember) throw unfit(`the role ${role} lacks the rights of its owner ${owner}`, grant)
 }

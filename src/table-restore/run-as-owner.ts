@@ -4,11 +4,10 @@
  * Triggers, defaults, check constraints and generated columns execute code that the owner controls. They run inside a SECURITY DEFINER
  * function, because after SET ROLE that code could switch back to the session's role.
  */
-import type { Client } from '../postgres/client.ts'
+import { type Client, queryColumn } from '../postgres/client.ts'
 import { NO_EVENT_TRIGGERS, USER_SEARCH_PATH } from '../postgres/session.ts'
 import { quoteIdentifier } from '../postgres/sql.ts'
 import { generateTempName } from './sessions.ts'
-import { queryColumn } from '../postgres/client.ts'
 
 /** Both options require a superuser. */
 export interface RunAsOwnerOptions {

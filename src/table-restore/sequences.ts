@@ -1,10 +1,9 @@
 /** Handles live sequences that were restarted since the backup and would otherwise generate the keys of the restored rows again. */
 import { errors } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
-import type { Client } from '../postgres/client.ts'
+import { type Client, queryColumn } from '../postgres/client.ts'
 import type { TableRestorePlan } from './plan.ts'
 import { countRows, type TableRestoreSessions } from './sessions.ts'
-import { queryColumn } from '../postgres/client.ts'
 import type { TableInfo } from './table-info.ts'
 
 /** Selects the sequence of each column of the given tables and of their partitioned ancestors. */
@@ -25,25 +24,19 @@ async function pairSequences({ restored, live }: TableRestoreSessions, { tree }:
   const before = await sequencesOf(restored, tree)
   const now = await sequencesOf(live, [...new Set(before.map(({ table }) => table))])
   return before.flatMap(({ table, column, name: old }) => {
-    const ofColumn = now.filter((one) => one.table === table && one.column === column).map(({ name }) => name)
+    const ofColumn = now.filter((current) => current.table === table && current.column === column).map(({ name }) => name)
     return [...new Set([old, ...ofColumn])].map((name) => ({ old, name }))
   })
 }
 
 /** Returns the live sequences that are behind their restored counterparts, each with a statement that only moves it forward. */
-async function findRestartedSequences(
-  sessions: TableRestoreSessions,
-  { table }: TableRestorePlan,
-): Promise<{ name: string; advance: string }[]> {
+async function findRestartedSequences(sessions: TableRestoreSessions, { table }: TableRestorePlan) {
   const { restored, live } = sessions
-  const found = []
+  const found: { name: string; advance: string }[] = []
   const pairs = new Map((await pairSequences(sessions, table)).map((pair) => [JSON.stringify(pair), pair]))
   for (const { old, name } of pairs.values()) {
-    const [oid] = await queryColumn<number>(
-      live,
-      'select seqrelid from pg_sequence where seqrelid = to_regclass($1) and not seqcycle',
-      name,
-    )
+    const findSequence = 'select seqrelid from pg_sequence where seqrelid = to_regclass($1) and not seqcycle'
+    const [oid] = await queryColumn<number>(live, findSequence, name)
     if (oid === undefined) continue
     const [last] = await queryColumn<string | null>(restored, 'select pg_sequence_last_value($1)', old)
     const isBehind = `from ${name} join pg_sequence on seqrelid = ${oid}
@@ -58,8 +51,8 @@ export async function requireNoReusedKeys(sessions: TableRestoreSessions, plan: 
   const [sequence] = await findRestartedSequences(sessions, plan)
   const count = sequence ? await countRows(sessions.restored, changed) : 0
   if (count === 0) return
-  const why = `${sequence?.name} was restarted, and the live table has ${plural(count, 'other row')} under old keys`
-  throw errors.sourceUnfit(`Cannot merge the rows of ${plan.target}: ${why}`, {
+  const reason = `${sequence?.name} was restarted, and the live table has ${plural(count, 'other row')} under old keys`
+  throw errors.sourceUnfit(`Cannot merge the rows of ${plan.target}: ${reason}`, {
     object: plan.target,
     next: 'give the new rows other keys, or get the old rows in a new table: --into NAME',
   })

@@ -26,10 +26,8 @@ export const LIVE_LOCK_TIMEOUT = '1s'
  * private socket.
  */
 export async function toSuperuserConnection(connection: string): Promise<string> {
-  const { rows } = await withClient(connection, {}, (client) =>
-    client.query<{ user: string }>('select rolname::text as user from pg_roles where rolsuper and rolcanlogin order by oid limit 1'),
-  )
-  return formatConnection(parseConnection(connection), rows[0])
+  const [user] = await queryColumn(connection, 'select rolname::text from pg_roles where rolsuper and rolcanlogin order by oid limit 1')
+  return formatConnection(parseConnection(connection), user === undefined ? {} : { user })
 }
 
 export async function withRestoredSession<T>(connection: string, signal: AbortSignal, use: (restored: Client) => Promise<T>): Promise<T> {

@@ -1,13 +1,13 @@
 /** Selects the rows to copy and loads them into a temporary table in the live database, where they lock nothing until the final INSERT. */
-import { formatBytes } from '../core/format.ts'
 import { errors } from '../core/errors.ts'
+import { formatBytes } from '../core/format.ts'
+import { queryColumn } from '../postgres/client.ts'
 import { readTablespaceFreeSpace } from '../postgres/server-space.ts'
 import { quoteIdentifier } from '../postgres/sql.ts'
 import { compareRows, type TableRestorePlan } from './plan.ts'
 import { requireNoReusedKeys } from './sequences.ts'
 import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows } from './sessions.ts'
-import { queryColumn } from '../postgres/client.ts'
-import { type TableColumn, findTable, type TableInfo } from './table-info.ts'
+import { findTable, type TableColumn, type TableInfo } from './table-info.ts'
 
 export interface StagedRows {
   count: number
@@ -35,8 +35,9 @@ export async function selectRowsToCopy(sessions: TableRestoreSessions, plan: Tab
   const all: RowsToCopy[] = []
   // PostgreSQL routes inserted rows to partitions, but not to inheritance children.
   for (const name of table.isPartitioned ? [table.name] : table.tree) {
-    const one = await findTable(sessions.restored, name)
-    if (one) all.push({ from: `${one.isPartitioned ? '' : 'only '}${name} t`, to: { ...table, name, columns: getWritableColumns(one) } })
+    const member = await findTable(sessions.restored, name)
+    if (member)
+      all.push({ from: `${member.isPartitioned ? '' : 'only '}${name} t`, to: { ...table, name, columns: getWritableColumns(member) } })
   }
   return all
 }

@@ -1,15 +1,15 @@
 /** Writes the staged tables in one transaction, and keeps a receipt so that a retry can tell whether it committed. */
-import { readFile, rename, writeFile } from 'node:fs/promises'
+import { rename, writeFile } from 'node:fs/promises'
 import type { CopyBackResult } from '../contract/results.ts'
-import { plural } from '../core/format.ts'
 import { errors, messageOf } from '../core/errors.ts'
-import type { Client } from '../postgres/client.ts'
-import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from './run-as-owner.ts'
+import { plural } from '../core/format.ts'
+import { type Client, queryColumn } from '../postgres/client.ts'
+import { readJson } from '../repository/stores/durable-files.ts'
 import { revokeAllPrivileges, type TableDdl } from './ddl.ts'
 import { getTargetOwner, type TableRestorePlan } from './plan.ts'
-import type { StagedRows } from './stage-rows.ts'
+import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from './run-as-owner.ts'
 import { LIVE_LOCK_TIMEOUT } from './sessions.ts'
-import { queryColumn } from '../postgres/client.ts'
+import type { StagedRows } from './stage-rows.ts'
 
 export type CopiedTables = Pick<CopyBackResult, 'tables' | 'warnings'>
 
@@ -39,9 +39,9 @@ export async function writeTables(live: Client, all: readonly PreparedTable[], o
     await runAsOwner(live, getTargetOwner(plan), beforeRows)
   }
   const copied = await insertRows(live, all, options)
-  for (const one of all) {
-    await runAsOwner(live, getTargetOwner(one.plan), one.afterRows)
-    copied.warnings.push(...one.warnings, ...(await applyGrants(live, one)))
+  for (const table of all) {
+    await runAsOwner(live, getTargetOwner(table.plan), table.afterRows)
+    copied.warnings.push(...table.warnings, ...(await applyGrants(live, table)))
   }
   await options.beforeCommit(copied)
   for (const { plan, attach } of all) {
@@ -52,11 +52,7 @@ export async function writeTables(live: Client, all: readonly PreparedTable[], o
   return copied
 }
 
-async function insertRows(
-  live: Client,
-  all: readonly PreparedTable[],
-  { isSuperuser, triggers }: WriteTablesOptions,
-): Promise<CopiedTables> {
+async function insertRows(live: Client, all: readonly PreparedTable[], { isSuperuser, triggers }: WriteTablesOptions) {
   const copied: CopiedTables = { tables: [], warnings: [] }
   const owners = all.map(({ plan }) => getTargetOwner(plan))
   for (const [at, { plan, rows }] of all.entries()) {
@@ -71,8 +67,8 @@ async function insertRows(
     // Fire deferred triggers as late as possible, because deferred foreign keys may form a cycle.
     if (owners[at + 1] !== owner) await fireDeferredTriggers(live, owner, options)
     const skipped = rows.reduce((sum, { count }) => sum + count, 0) - inserted
-    const why = 'a live row has the same unique value, or a trigger left it out'
-    if (skipped > 0) copied.warnings.push(`${plural(skipped, 'row')} of ${target} did not come back: ${why}. ${INTO_HINT}`)
+    const reason = 'a live row has the same unique value, or a trigger left it out'
+    if (skipped > 0) copied.warnings.push(`${plural(skipped, 'row')} of ${target} did not come back: ${reason}. ${INTO_HINT}`)
     copied.tables.push({ name: table.name, target, way, rows: inserted })
   }
   return copied
@@ -104,11 +100,9 @@ export async function writeReceipt(live: Client, file: string, result: unknown):
 
 /** Returns the result of an earlier attempt if it committed. Throws SOURCE_LOCKED while its transaction is still open. */
 export async function findCommittedResult<T>(live: Client, file: string): Promise<T | undefined> {
-  const text = await readFile(file, 'utf8').catch((error: NodeJS.ErrnoException) => {
-    if (error.code !== 'ENOENT') throw error
-  })
-  if (text === undefined) return undefined
-  const { transaction, result } = JSON.parse(text) as { transaction: string; result: T }
+  const receipt = await readJson<{ transaction: string; result: T }>(file)
+  if (!receipt) return undefined
+  const { transaction, result } = receipt
   const [status] = await queryColumn(live, 'select txid_status($1)', transaction)
   if (status === 'in progress') throw errors.sourceLocked(`An earlier attempt to copy back is still open, as transaction ${transaction}`)
   return status === 'committed' ? result : undefined

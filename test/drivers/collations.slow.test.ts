@@ -1,8 +1,8 @@
 /** Tests a host whose collation versions have changed since the database's indexes were built. */
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { logicalSource } from '../../src/config/schema.ts'
-import { createPostgresLogical } from '../../src/drivers/postgres-logical/driver.ts'
-import { createPhysicalSource, dropTemplates, withRestoredInstance, type PhysicalSource, quiet } from '../support/physical.ts'
+import { openLogicalSource } from '../support/logical-cases.ts'
+import { createPhysicalSource, dropTemplates, type PhysicalSource, quiet, withRestoredInstance } from '../support/physical.ts'
 
 let source: PhysicalSource
 beforeAll(async () => {
@@ -28,7 +28,7 @@ it('reports a changed collation version in preflight, verification and restore, 
   const config = logicalSource.parse({ driver: 'postgres-logical', connection: 'unused', repository: 'hot' })
   const looked = async () =>
     Promise.all(
-      [source.driver, createPostgresLogical(config, source.cluster.connection())].map(
+      [source.driver, openLogicalSource(config, source.cluster.connection())].map(
         async (driver) => (await driver.preflight(quiet())).checks.find(({ name }) => name === 'collations') ?? { ok: undefined },
       ),
     )

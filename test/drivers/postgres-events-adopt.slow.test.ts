@@ -7,13 +7,13 @@ import { eventStoreContents, fillEventStore } from '../../scripts/sources/event-
 import { type Cluster, createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { pgEnvironment } from '../../src/postgres/client.ts'
-import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
-import { createPostgresEvents } from '../../src/drivers/postgres-logical/event-store/driver.ts'
-import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { run } from '../../src/process/run.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, openRepository, type Repository } from '../conformance/driver.ts'
-import { importWithDriver, findIn } from '../support/adopt.ts'
+import { findIn, importWithDriver } from '../support/adopt.ts'
 import { askSql, eventsConfig } from '../support/events.ts'
+import { inPlaceOf, openLogicalSource } from '../support/logical-cases.ts'
+import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
 
 let cluster: Cluster
 let repository: Repository
@@ -33,7 +33,7 @@ afterAll(async () => {
   for (const dir of [repository?.dir, root]) if (dir) await rm(dir, { recursive: true, force: true })
 })
 
-const driver = () => createPostgresEvents(eventsConfig({ binDir: CACHED_INITDB_BIN, scratchDir: root }), cluster.connection('nexus'))
+const driver = () => openLogicalSource(eventsConfig({ binDir: CACHED_INITDB_BIN, scratchDir: root }), cluster.connection('nexus'))
 const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 async function dump(folder: string, name: string, args: string[], database = 'nexus'): Promise<void> {
   await mkdir(join(root, folder), { recursive: true })
@@ -49,7 +49,7 @@ describe('importing an event store dump', () => {
     await dump(name, name, args)
     const [manifest, ...others] = (await importWithDriver(driver(), repository, [join(root, name)])) as [Manifest]
     expect(others).toEqual([])
-    expect(manifest).toMatchObject({ driver: 'postgres-events', createdAt: '2025-01-18T21:45:30.000Z', artifacts: [{ part }] })
+    expect(manifest).toMatchObject({ driver: 'postgres-logical', createdAt: '2025-01-18T21:45:30.000Z', artifacts: [{ part }] })
     expect(manifest.warnings).toContainEqual(expect.stringContaining('only as a whole'))
     const dir = join(root, `copy of ${part}`)
     const { target } = await driver().restore(contextFor(), manifest, source(), { dir })
@@ -73,18 +73,18 @@ describe('importing an event store dump', () => {
     const before = await eventStoreContents(cluster, 'nexus')
     const [manifest] = (await importWithDriver(driver(), repository, [join(root, 'live')])) as [Manifest]
     await cluster.query('truncate event_core.event_log cascade', 'nexus')
-    const { inPlace: live } = driver()
-    const confirm = (await live?.fingerprint()) ?? ''
+    const live = inPlaceOf(driver(), repository)
+    const confirm = await live.fingerprint()
     const outOfRange = { code: 'TARGET_OUT_OF_RANGE', message: expect.stringContaining('it was imported') }
-    await expect(live?.check(manifest, confirm, { toSequence: 5 })).rejects.toMatchObject(outOfRange)
+    await expect(live.check(manifest, confirm, { toSequence: 5 })).rejects.toMatchObject(outOfRange)
     await expect(
       driver().restore(contextFor(), manifest, source(), { dir: join(root, 'never'), to: { sequence: 5 } }),
     ).rejects.toMatchObject(outOfRange)
-    await expect(driver().plan?.({ sequence: 5 }, [manifest])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
-    await expect(live?.check(manifest, confirm, { parts: ['lens_rel'], mode: 'replace' })).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
-    await live?.check(manifest, confirm)
-    const made = await live?.stage(contextFor(), manifest, source())
-    await live?.commit(manifest, confirm, made?.stagedId)
+    await expect(driver().pointInTime?.plan({ sequence: 5 }, [manifest])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
+    await expect(live.check(manifest, confirm, { parts: ['lens_rel'], mode: 'replace' })).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
+    await live.check(manifest, confirm)
+    await live.stage(manifest)
+    await live.commit(manifest, confirm)
     expect(await eventStoreContents(cluster, 'nexus')).toEqual(before)
   })
 

@@ -6,19 +6,18 @@ import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { appendEvents, eventStoreContents, fillEventStore, runProjectors, WORLDS } from '../../scripts/sources/event-store.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { InPlaceRestore } from '../../src/drivers/legacy.ts'
-import { connect } from '../support/session.ts'
-import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
-import { createPostgresEvents } from '../../src/drivers/postgres-logical/event-store/driver.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { eventsConfig } from '../support/events.ts'
-import { setTraps, readTriggeredTraps } from '../support/traps.ts'
+import { inPlaceOf, type InPlaceSteps, openLogicalSource } from '../support/logical-cases.ts'
+import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
+import { connect } from '../support/session.ts'
+import { readTriggeredTraps, setTraps } from '../support/traps.ts'
 
 type Mode = 'empty' | 'replace' | 'upsert'
 let cluster: Cluster
 let repository: Repository
-let live: InPlaceRestore
+let live: InPlaceSteps
 /** Recovery point of the store that each test starts with. */
 let original: Manifest
 /** The recovery point that `load` reads. A test may change or replace it. */
@@ -37,17 +36,11 @@ async function load(parts: string[], mode: Mode) {
   return swap(parts, mode)
 }
 async function swap(parts: string[], mode: Mode) {
-  const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-  return live.commit(manifest, await live.fingerprint(), undefined, {
-    context: contextFor(),
-    source,
-    dir: tmpdir(),
-    choice: { parts, mode },
-  })
+  return live.commit(manifest, await live.fingerprint(), { parts, mode })
 }
 
-const driverOf = (more: object) =>
-  createPostgresEvents(eventsConfig({ binDir: CACHED_INITDB_BIN, ...more }), cluster.connection('nexus'), { settleMs: 50 })
+const driverOf = (more: Record<string, unknown>) =>
+  openLogicalSource(eventsConfig({ binDir: CACHED_INITDB_BIN, ...more }), cluster.connection('nexus'), { settleMs: 50 })
 
 async function resetStore(): Promise<void> {
   await cluster.query('drop database if exists nexus with (force)')
@@ -67,7 +60,7 @@ beforeAll(async () => {
   )
   await resetStore()
   const driver = driverOf({ parts: ['database', 'eventlog', 'watermarks', 'lenses'] })
-  live = driver.inPlace as InPlaceRestore
+  live = inPlaceOf(driver, repository)
   original = await takePoint(driver, repository, nextRequest())
 })
 beforeEach(async () => {

@@ -6,20 +6,20 @@ import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { appendEvents, fillEventStore, runProjectors, WORLDS } from '../../scripts/sources/event-store.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { InPlaceRestore, SourceDriver } from '../../src/drivers/legacy.ts'
-import { connect } from '../support/session.ts'
-import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
-import { createPostgresEvents } from '../../src/drivers/postgres-logical/event-store/driver.ts'
 import { planRecovery } from '../../src/drivers/postgres-physical/pitr-plan.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { askSql, eventsConfig } from '../support/events.ts'
+import { inPlaceOf, type InPlaceSteps, openLogicalSource } from '../support/logical-cases.ts'
+import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
+import { connect } from '../support/session.ts'
 
 let cluster: Cluster
 let repository: Repository
 let root: string
-let driver: SourceDriver
-let live: InPlaceRestore
+let driver: Source
+let live: InPlaceSteps
 /** Recovery point of the store that each test starts with. */
 let manifest: Manifest
 const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
@@ -51,8 +51,8 @@ beforeAll(async () => {
     lens_graph: { projector: 'graph' },
   }
   const config = eventsConfig({ lenses, binDir: CACHED_INITDB_BIN, parts: ['database', 'globals'] })
-  driver = createPostgresEvents(config, connection(), { settleMs: 50 })
-  live = driver.inPlace as InPlaceRestore
+  driver = openLogicalSource(config, connection(), { settleMs: 50 })
+  live = inPlaceOf(driver, repository)
   await resetStore()
   manifest = await point()
 })
@@ -122,11 +122,11 @@ describe('restoring to an event in a new instance', () => {
       }
       const dir = join(root, 'refused')
       await expect(driver.restore(contextFor(), early, source(), { dir, to: { sequence: 33 } })).rejects.toMatchObject(refused)
-      await expect(driver.plan?.({ sequence: 33 }, [early])).rejects.toMatchObject(refused)
-      expect(await driver.plan?.({ sequence: 30 }, [early])).toMatchObject({ pointId: early.id })
+      await expect(driver.pointInTime?.plan({ sequence: 33 }, [early])).rejects.toMatchObject(refused)
+      expect(await driver.pointInTime?.plan({ sequence: 30 }, [early])).toMatchObject({ pointId: early.id })
       const later = { ...(await point()), createdAt: new Date(Date.now() + 1000).toISOString() }
-      expect(await driver.plan?.({ sequence: 33 }, [later, early])).toMatchObject({ pointId: later.id })
-      await expect(driver.plan?.({ sequence: 36 }, [later, early])).rejects.toMatchObject({
+      expect(await driver.pointInTime?.plan({ sequence: 33 }, [later, early])).toMatchObject({ pointId: later.id })
+      await expect(driver.pointInTime?.plan({ sequence: 36 }, [later, early])).rejects.toMatchObject({
         message: expect.stringContaining('its log ends at 35'),
       })
     } finally {
@@ -135,13 +135,13 @@ describe('restoring to an event in a new instance', () => {
   })
 
   it('rejects a time target for an event store and a sequence target for other sources', async () => {
-    await expect(driver.plan?.({ time: '2026-01-01T00:00:00Z' }, [])).rejects.toMatchObject({
+    await expect(driver.pointInTime?.plan({ time: '2026-01-01T00:00:00Z' }, [])).rejects.toMatchObject({
       code: 'INPUT_INVALID',
       message: expect.stringContaining('Cannot recover an event store by time'),
     })
     await expect(planRecovery({} as never, { sequence: 5 })).rejects.toMatchObject({
       code: 'INPUT_INVALID',
-      next: expect.stringContaining('postgres-events'),
+      next: expect.stringContaining('section events'),
     })
   })
 
@@ -161,9 +161,8 @@ describe('restoring to an event in place', () => {
     const choice = { toSequence: 20 }
     const confirm = await live.fingerprint()
     await live.check(manifest, confirm, choice)
-    const place = { dir: join(root, 'aside'), choice }
-    const { stagedId } = await live.stage(contextFor(), manifest, source(), place)
-    const swapped = await live.commit(manifest, confirm, stagedId, { context: contextFor(), source: source(), ...place })
+    await live.stage(manifest, choice)
+    const swapped = await live.commit(manifest, confirm, choice)
     expect(await summarizeStore(connection())).toEqual(AT_20)
     expect(swapped.notes).toEqual([
       expect.stringContaining(String(swapped.keptAs)),
@@ -189,7 +188,7 @@ describe('restoring to an event in place', () => {
 
   it('provides a post-restore step that runs the baseline command against the live database', async () => {
     const baseline = { run: ['sh', '-c', 'test "$(psql -XAtc "select max(global_seq) from event_core.event_log")" = "$WANTED"'], in: root }
-    const asking = createPostgresEvents(eventsConfig({ baseline }), connection()).inPlace?.postChecks?.[0]
+    const asking = openLogicalSource(eventsConfig({ baseline }), connection()).inPlace?.postChecks?.[0]
     expect(asking?.name).toBe('baseline')
     process.env['WANTED'] = '30'
     await asking?.run(contextFor())

@@ -6,17 +6,18 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { parse } from 'yaml'
 import { eventStoreContents, fillEventStore } from '../../scripts/sources/event-store.ts'
 import { type Cluster, createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
-import { applicationSchema, projectionSchema } from '../../src/config/schema/applications.ts'
 import { sourceSchema } from '../../src/config/schema.ts'
-import { createPostgresEvents } from '../../src/drivers/postgres-logical/event-store/driver.ts'
+import { applicationSchema, projectionSchema } from '../../src/config/schema/applications.ts'
+import { logicalSource } from '../../src/drivers/postgres-logical/config.ts'
 import { run } from '../../src/process/run.ts'
 import { nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { eventsConfig } from '../support/events.ts'
+import { openLogicalSource } from '../support/logical-cases.ts'
 
 const readme = await readFile('src/drivers/postgres-logical/event-store/README.md', 'utf8')
 const block = (language: string) => new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``).exec(readme)?.[1] ?? ''
 
-describe('the README of postgres-events', () => {
+describe('the README of the event store', () => {
   let cluster: Cluster
   let repository: Repository
   let dir: string
@@ -34,15 +35,16 @@ describe('the README of postgres-events', () => {
   it('has a valid configuration example that matches the defaults', () => {
     const { sources, applications, projections } = parse(block('yaml')) as Record<string, Record<string, object>>
     const source = sourceSchema.parse(sources?.['nexus'])
-    expect(source).toMatchObject({ driver: 'postgres-events', events: eventsConfig().events, baseline: { run: ['make', 'baseline'] } })
-    expect(Object.keys('lenses' in source ? source.lenses : {})).toEqual(Object.keys(eventsConfig().lenses))
+    const { lenses = {}, ...names } = eventsConfig().events ?? {}
+    expect(source).toMatchObject({ driver: 'postgres-logical', events: { ...names, baseline: { run: ['make', 'baseline'] } } })
+    expect(Object.keys(logicalSource.parse(source).events?.lenses ?? {})).toEqual(Object.keys(lenses))
     expect(applicationSchema.parse(applications?.['services'])).toMatchObject({ type: 'command' })
     expect(projectionSchema.parse(projections?.['rel'])).toMatchObject({ body: { world_id: 'all', from_global_seq: 0 } })
   })
 
   it('has commands that restore the schema, event log, watermarks, a lens and the event sequence', async () => {
     await fillEventStore(cluster, 'store', 30)
-    const manifest = await takePoint(createPostgresEvents(eventsConfig(), cluster.connection('store')), repository, nextRequest())
+    const manifest = await takePoint(openLogicalSource(eventsConfig(), cluster.connection('store')), repository, nextRequest())
     for (const { part, key } of manifest.artifacts) {
       const chunks: Buffer[] = []
       for await (const chunk of await repository.store.get(key)) chunks.push(Buffer.from(chunk as Buffer))

@@ -8,20 +8,20 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { appendEvents, fillEventStore, WORLDS } from '../../scripts/sources/event-store.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
-import { type Client, connect } from '../support/session.ts'
-import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { until } from '../../src/process/wait.ts'
-import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
-import { createPostgresEvents } from '../../src/drivers/postgres-logical/event-store/driver.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { askSql, eventsConfig } from '../support/events.ts'
+import { openLogicalSource } from '../support/logical-cases.ts'
+import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
+import { type Client, connect } from '../support/session.ts'
 
 let cluster: Cluster
 let repository: Repository
 const open: Client[] = []
 /** The event log inventory is recorded for any selection of parts. Each part costs a dump, so the default is one part. */
-const take = (more: object = { parts: ['database'] }, settleMs = 50) =>
-  takePoint(createPostgresEvents(eventsConfig(more), cluster.connection('nexus'), { settleMs }), repository, nextRequest())
+const take = (more: Record<string, unknown> = { parts: ['database'] }, settleMs = 50) =>
+  takePoint(openLogicalSource(eventsConfig(more), cluster.connection('nexus'), { settleMs }), repository, nextRequest())
 const logIn = (manifest: Awaited<ReturnType<typeof take>>) => manifest.inventory?.['event log']
 /** Opens a session that appends events and leaves its transaction open. */
 async function appending(count = 1): Promise<Client> {
@@ -126,7 +126,7 @@ describe('verification of an event store', () => {
     await chmod(scratch, 0o755)
     const dir = join(scratch, 'copy')
     const baseline = { run: ['sh', '-c', 'test "$(basename "$PWD")" = nowhere'], in: scratch }
-    const driver = createPostgresEvents(
+    const driver = openLogicalSource(
       eventsConfig({ baseline, binDir: CACHED_INITDB_BIN, parts: ['database'] }),
       cluster.connection('nexus'),
     )

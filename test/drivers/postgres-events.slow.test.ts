@@ -5,11 +5,11 @@ import { eventStoreContents, fillEventStore } from '../../scripts/sources/event-
 import { createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { RestoredInstance } from '../../src/drivers/job.ts'
 import { processesIn } from '../../src/process/find-processes.ts'
-import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
-import { createPostgresEvents } from '../../src/drivers/postgres-logical/event-store/driver.ts'
 import { describeDriver, type DriverHarness } from '../conformance/driver.ts'
 import { askSql, eventsConfig } from '../support/events.ts'
 import { lingeringSessions } from '../support/lingering-sessions.ts'
+import { openLogicalSource } from '../support/logical-cases.ts'
+import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
 
 const on =
   (sql: string) =>
@@ -23,7 +23,7 @@ async function openHarness(): Promise<DriverHarness> {
   const scratchRoot = await mkdtemp(join(tmpdir(), 'hfe-'))
   await chmod(scratchRoot, 0o755)
   return {
-    driver: createPostgresEvents(eventsConfig({ binDir: CACHED_INITDB_BIN }), cluster.connection('nexus')),
+    driver: openLogicalSource(eventsConfig({ binDir: CACHED_INITDB_BIN }), cluster.connection('nexus')),
     scratchRoot,
     state: async () => JSON.stringify(await eventStoreContents(cluster, 'nexus')),
     leftovers: () => lingeringSessions(cluster),
@@ -75,4 +75,4 @@ async function openHarness(): Promise<DriverHarness> {
   }
 }
 
-describeDriver('postgres-events', openHarness)
+describeDriver('postgres-logical with events', openHarness)

@@ -1,23 +1,20 @@
 import { readdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
+import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { type Cluster, createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import { logicalSource } from '../../src/config/schema.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { InPlaceRestore } from '../../src/drivers/legacy.ts'
-import { connect } from '../support/session.ts'
-import { createPostgresLogical } from '../../src/drivers/postgres-logical/driver.ts'
-import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { inPlaceOf, type InPlaceSteps, openLogicalSource } from '../support/logical-cases.ts'
+import { connect } from '../support/session.ts'
 import { FEW_ORDERS, fillShop } from '../support/shop.ts'
 
 let cluster: Cluster
 let repository: Repository
 let manifest: Manifest
-let live: InPlaceRestore
+let live: InPlaceSteps
 const config = logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', binDir: POSTGRES_BIN })
-const source = (signal?: AbortSignal) =>
-  createArtifactSource({ store: repository.store, identityFile: repository.identity.file, ...(signal ? { signal } : {}) })
 const databases = async () => (await cluster.query('select datname from pg_database order by 1')).map(({ datname }) => String(datname))
 const count = async (database = 'shop') => Number((await cluster.query('select count(*)::int as n from sales.orders', database))[0]?.['n'])
 
@@ -37,8 +34,8 @@ beforeAll(async () => {
   cluster = await createCluster({ settings: { wal_level: 'logical', autovacuum: 'off' } })
   repository = await openRepository()
   await createShop()
-  const driver = createPostgresLogical(config, cluster.connection('shop'))
-  live = driver.inPlace as InPlaceRestore
+  const driver = openLogicalSource(config, cluster.connection('shop'))
+  live = inPlaceOf(driver, repository)
   manifest = await takePoint(driver, repository, nextRequest())
 })
 afterAll(async () => {
@@ -73,8 +70,8 @@ describe('the preflight check of a restore in place', () => {
 
   it('rejects a role with insufficient privileges instead of asking for confirmation', async () => {
     await cluster.query(`create role weak login password 'weak'`)
-    const weak = createPostgresLogical(config, `${cluster.connection('shop')} user=weak password=weak`).inPlace
-    await expect(weak?.check(manifest, '')).rejects.toMatchObject({
+    const weak = inPlaceOf(openLogicalSource(config, `${cluster.connection('shop')} user=weak password=weak`), repository)
+    await expect(weak.check(manifest, '')).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
       next: expect.stringContaining('restart the worker'),
     })
@@ -103,7 +100,7 @@ describe('restoring a database in place', () => {
       (select string_agg(setrole::regrole::text || setconfig::text, ',' order by 1) from pg_db_role_setting s where setdatabase = d.oid) as settings from pg_database d where datname = 'shop'`)
     await cluster.query(`alter role clerk password 'of today' createdb`)
     const role = await cluster.query(`select rolpassword, rolcreatedb from pg_authid where rolname = 'clerk'`)
-    const { database, bytes } = await live.stage(contextFor(), manifest, source())
+    const { database, bytes } = await live.stage(manifest)
     expect(bytes).toBeGreaterThan(0)
     expect([await count(), await count(database)]).toEqual([10, FEW_ORDERS])
 
@@ -128,7 +125,7 @@ describe('restoring a database in place', () => {
 
   it('commits even if clients reconnect immediately after being terminated', async () => {
     const confirm = await live.fingerprint()
-    await live.stage(contextFor(), manifest, source())
+    await live.stage(manifest)
     let stop = false
     const clients = Array.from({ length: 8 }, async () => {
       while (!stop) {
@@ -150,14 +147,14 @@ describe('restoring a database in place', () => {
     await cluster.query("select pg_create_logical_replication_slot('cdc', 'test_decoding')", 'shop')
     const follow = "create subscription follows connection 'host=/nowhere' publication p with (connect = false, slot_name = 's')"
     await cluster.query(follow, 'shop')
-    const driver = createPostgresLogical(config, cluster.connection('shop'))
+    const driver = openLogicalSource(config, cluster.connection('shop'))
     const point = await takePoint(driver, repository, nextRequest())
     await cluster.query('alter subscription follows enable', 'shop')
     await cluster.query(follow.replace('follows', 'newer'), 'shop')
     await expect(live.check(point, '')).rejects.toMatchObject({ next: expect.stringContaining('subscriptions follows, newer') })
     await expect(live.check(point, '')).rejects.toMatchObject({ next: expect.stringContaining('logical slots cdc') })
     const confirm = await live.fingerprint()
-    await live.stage(contextFor(), point, source())
+    await live.stage(point)
     const { keptAs = '', notes } = await live.commit(point, confirm)
     expect(notes).toEqual([
       KEPT,
@@ -195,8 +192,8 @@ describe('restoring a database in place', () => {
         `select setrole, setconfig from pg_db_role_setting join pg_database d on d.oid = setdatabase where datname = 'shop' order by 1`,
       )
     const before = await settings()
-    const point = await takePoint(createPostgresLogical(config, cluster.connection('shop')), repository, nextRequest())
-    await live.stage(contextFor(), point, source())
+    const point = await takePoint(openLogicalSource(config, cluster.connection('shop')), repository, nextRequest())
+    await live.stage(point)
     expect((await live.commit(point, await live.fingerprint())).warnings).toEqual([expect.stringContaining('public.shares is empty')])
     expect(await cluster.query('select * from public.k, public.v', 'shop')).toEqual([{ n: 1, by_path: 1 }])
     const sorted = (rows: Record<string, unknown>[]) => rows.map((row) => [row['setrole'], (row['setconfig'] as string[]).toSorted()])
@@ -205,21 +202,21 @@ describe('restoring a database in place', () => {
 
   it('does not commit a staging database that another attempt recreated under the same name', async () => {
     const confirm = await live.fingerprint()
-    const { database, stagedId } = await live.stage(contextFor(), manifest, source())
+    const { database } = await live.stage(manifest)
     const before = await count()
     await cluster.query(`drop database "${database}"`)
     await cluster.query(`create database "${database}"`)
-    await expect(live.commit(manifest, confirm, stagedId)).rejects.toMatchObject({ code: 'STORE_CONFLICT', object: database })
+    await expect(live.commit(manifest, confirm)).rejects.toMatchObject({ code: 'STORE_CONFLICT', object: database })
     expect(await count()).toBe(before)
     await live.rollback(manifest)
-    const again = await live.stage(contextFor(), manifest, source())
-    await live.commit(manifest, confirm, again.stagedId)
+    await live.stage(manifest)
+    await live.commit(manifest, confirm)
     expect(await count()).toBe(FEW_ORDERS)
   })
 
   it('refuses to commit if a prepared transaction exists, and leaves the live database unchanged', async () => {
     await cluster.query(`begin; update sales.orders set note = 1; prepare transaction 'pending'`, 'shop')
-    await live.stage(contextFor(), manifest, source())
+    await live.stage(manifest)
     await expect(live.commit(manifest, await live.fingerprint())).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
       message: expect.stringContaining('pending'),
@@ -233,18 +230,18 @@ describe('restoring a database in place', () => {
 
   it('removes the staging database and temporary files if cancelled, and can be retried', async () => {
     const context = contextFor(({ phase }) => phase === 'restore')
-    await expect(live.stage(context, manifest, source(context.signal))).rejects.toMatchObject({ code: 'CANCELLED' })
+    await expect(live.stage(manifest, {}, context)).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await databases()).toEqual(['postgres', 'shop', 'template0', 'template1'])
-    expect((await readdir(tmpdir())).filter((name) => name.includes(manifest.id))).toEqual([])
-    await live.stage(contextFor(), manifest, source())
-    await live.stage(contextFor(), manifest, source())
+    expect(await readdir(join(tmpdir(), `holdfast-in-place-${process.pid}`))).toEqual(['.holdfast-scratch'])
+    await live.stage(manifest)
+    await live.stage(manifest)
     expect(await count((await databases()).find((name) => name.includes('_restore_')))).toBe(FEW_ORDERS)
   })
 
   it('does not commit a staging database that differs from the manifest', async () => {
     const altered = structuredClone(manifest)
     Object.assign(altered.content?.tables['sales.orders'] ?? {}, { digest: '1' })
-    await expect(live.stage(contextFor(), altered, source())).rejects.toMatchObject({
+    await expect(live.stage(altered)).rejects.toMatchObject({
       code: 'VERIFY_FAILED',
       message: expect.stringContaining('sales.orders'),
     })

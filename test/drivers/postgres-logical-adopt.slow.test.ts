@@ -4,14 +4,14 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { type Cluster, createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import { logicalSource } from '../../src/config/schema.ts'
-import type { VerificationCheck, Manifest } from '../../src/core/records.ts'
-import { connect, pgEnvironment } from '../support/session.ts'
-import { createPostgresLogical } from '../../src/drivers/postgres-logical/driver.ts'
-import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
+import type { Manifest, VerificationCheck } from '../../src/core/records.ts'
 import { run } from '../../src/process/run.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, openRepository, type Repository } from '../conformance/driver.ts'
-import { importWithDriver, findIn } from '../support/adopt.ts'
+import { findIn, importWithDriver } from '../support/adopt.ts'
+import { inPlaceOf, openLogicalSource } from '../support/logical-cases.ts'
 import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
+import { connect, pgEnvironment } from '../support/session.ts'
 import { fillShop } from '../support/shop.ts'
 
 let cluster: Cluster
@@ -42,7 +42,7 @@ const config = logicalSource.parse({
   repository: 'hot',
   binDir: CACHED_INITDB_BIN,
 })
-const driver = () => createPostgresLogical(config, cluster.connection('shop'))
+const driver = () => openLogicalSource(config, cluster.connection('shop'))
 const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 
 /** Runs pg_dump directly, as an existing backup script would. */
@@ -136,11 +136,11 @@ describe('importing a PostgreSQL dump', () => {
     await dump('backup_20250120_000000.dump', '-Fc')
     const [manifest] = (await importWithDriver(driver(), repository, [folder])) as [Manifest]
     await cluster.query('delete from sales.lines', 'shop')
-    const live = driver().inPlace
-    const confirm = (await live?.fingerprint()) ?? ''
-    await live?.check(manifest, confirm)
-    const made = await live?.stage(contextFor(), manifest, source())
-    await live?.commit(manifest, confirm, made?.stagedId)
+    const live = inPlaceOf(driver(), repository)
+    const confirm = await live.fingerprint()
+    await live.check(manifest, confirm)
+    await live.stage(manifest)
+    await live.commit(manifest, confirm)
     expect(await cluster.query('select count(*)::int as lines from sales.lines', 'shop')).toEqual([{ lines: 1600 }])
   })
 

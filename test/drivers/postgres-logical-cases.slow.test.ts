@@ -1,31 +1,29 @@
 import { readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
-import { createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
-import { connect, withClient } from '../support/session.ts'
-import type { InPlaceRestore, SourceDriver } from '../../src/drivers/legacy.ts'
+import { createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import { findRunningInstance } from '../../src/postgres/instance.ts'
-import { measureLargeObjects } from '../../src/postgres/content.ts'
-import { withReaders } from '../../src/postgres/snapshot-readers.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import { buildRunName } from '../../src/postgres/backup-sessions.ts'
-import { createPostgresLogical } from '../../src/drivers/postgres-logical/driver.ts'
+import { measureLargeObjects } from '../../src/postgres/content.ts'
+import { findRunningInstance } from '../../src/postgres/instance.ts'
 import { longRunningEnvironment } from '../../src/postgres/session.ts'
+import { withReaders } from '../../src/postgres/snapshot-readers.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { contextFor, failures, nextRequest, openRepository, takePoint } from '../conformance/driver.ts'
-import { withCommandLines } from '../support/spawned.ts'
-import { setTraps, readTriggeredTraps } from '../support/traps.ts'
 import {
   closeLogicalCases,
   cluster,
   configOf,
   createDatabase,
   driverOf,
-  programsWith,
+  inPlaceOf,
+  openLogicalSource,
   openShopCases,
+  programsWith,
   repository,
   root,
   roundTrip,
@@ -33,6 +31,9 @@ import {
   source,
   stored,
 } from '../support/logical-cases.ts'
+import { connect, withClient } from '../support/session.ts'
+import { withCommandLines } from '../support/spawned.ts'
+import { readTriggeredTraps, setTraps } from '../support/traps.ts'
 
 beforeAll(openShopCases)
 afterAll(closeLogicalCases)
@@ -104,10 +105,10 @@ describe('backup of a busy server', () => {
   it('holds table locks in only one session and locks no index', async () => {
     await cluster.query(`create table wide as select repeat('x', 1000) as a from generate_series(1, 4000)`, 'shop')
     onTestFinished(async () => void (await cluster.query('drop table wide', 'shop')))
-    const driver = driverOf({ parts: ['database'] }, undefined, { cutSizes: { own: 100_000, object: 500_000 } })
+    const driver = driverOf({ parts: ['database'] }, undefined, { splitSizes: { own: 100_000, object: 500_000 } })
     let locks: Promise<unknown> | undefined
     // No piece is stored until the locks are read. At most four pieces wait on disk, so pg_dump is blocked within the table.
-    const capture: SourceDriver['backup'] = (context, request, sink) =>
+    const capture: Source['backup'] = (context, request, sink) =>
       driver.backup(context, request, {
         ...sink,
         async storeFile(file) {
@@ -166,7 +167,7 @@ it('backs up two sources with the same settings in the same second', async () =>
   const request = nextRequest()
   const elsewhere = await openRepository()
   try {
-    const driver = (name: string) => createPostgresLogical(configOf(), cluster.connection('shop'), { name })
+    const driver = (name: string) => openLogicalSource(configOf(), cluster.connection('shop'), {}, name)
     const taken = [takePoint(driver('hourly'), repository, request), takePoint(driver('nightly'), elsewhere, request)]
     const [hourly, nightly] = await Promise.all(taken)
     expect(hourly?.content).toEqual(nightly?.content)
@@ -200,11 +201,11 @@ describe('a failed dump', () => {
     await cluster.query(`create table bulk as select repeat('x', 1000) as a from generate_series(1, 3000)`, 'shop')
     const request = nextRequest()
     // The dump ends within the rows of this table, while an object for them is being written.
-    const cutSizes = { own: 100_000, object: 10_000_000 }
+    const splitSizes = { own: 100_000, object: 10_000_000 }
     const binDir = await programsWith(`case "$*" in *--snapshot*) ${POSTGRES_BIN}/pg_dump "$@" | head -c 2000000; kill -KILL $$;; esac`)
     try {
       await expect(
-        takePoint(driverOf({ binDir, parts: ['database'] }, undefined, { cutSizes }), repository, request),
+        takePoint(driverOf({ binDir, parts: ['database'] }, undefined, { splitSizes }), repository, request),
       ).rejects.toMatchObject({
         code: 'PROCESS_FAILED',
         message: expect.stringContaining('SIGKILL'),
@@ -220,7 +221,7 @@ describe('a failed dump', () => {
   it('is retried with new object keys, after the sessions of the previous attempt are terminated', async () => {
     const request = nextRequest()
     const left = await connect(cluster.connection('shop'), {
-      applicationName: `holdfast ${buildRunName({ name: '', connection: cluster.connection('shop'), config: configOf({ parts: ['database'] }) }, request.id)} 1`,
+      applicationName: `holdfast ${buildRunName({ name: 'orders', connection: cluster.connection('shop'), config: configOf({ parts: ['database'] }) }, request.id)} 1`,
     })
     const manifest = await takePoint(driverOf({ parts: ['database'] }), repository, { ...request, attempt: 2 })
     await expect(left.query('select 1')).rejects.toThrow()
@@ -379,10 +380,10 @@ it('backup, verification and restore do not run functions, operators or views pl
   expect(await readTriggeredTraps(join(dir, 'data.log'))).toEqual([])
   await whole.destroy({ dir })
 
-  const live = whole.inPlace as InPlaceRestore
+  const live = inPlaceOf(whole)
   const confirm = await live.fingerprint()
   await live.check(manifest, confirm)
-  await live.stage(contextFor(), manifest, source())
+  await live.stage(manifest)
   await live.commit(manifest, confirm)
   expect(await readTriggeredTraps(cluster.logFile)).toEqual([])
 })

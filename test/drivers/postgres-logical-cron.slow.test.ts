@@ -3,9 +3,18 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { copyTablesBack } from '../../src/table-restore/copy-tables.ts'
-import type { InPlaceRestore } from '../../src/drivers/legacy.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
-import { closeLogicalCases, cluster, driverOf, openLogicalCases, repository, root, roundTrip, source } from '../support/logical-cases.ts'
+import {
+  closeLogicalCases,
+  cluster,
+  driverOf,
+  inPlaceOf,
+  openLogicalCases,
+  repository,
+  root,
+  roundTrip,
+  source,
+} from '../support/logical-cases.ts'
 
 describe.skipIf(!lookUpProgram('pg_cron.so'))('a database with pg_cron (needs its Debian package)', () => {
   const driver = () => driverOf({}, cluster.connection('jobs'))
@@ -27,15 +36,15 @@ describe.skipIf(!lookUpProgram('pg_cron.so'))('a database with pg_cron (needs it
   it('is restored in place without the extension, with a warning whose steps restore the jobs', async () => {
     const manifest = await takePoint(driver(), repository, nextRequest())
     await ask('delete from kept')
-    const live = driver().inPlace as InPlaceRestore
+    const live = inPlaceOf(driver())
     await expect(live.check(manifest, '')).rejects.toMatchObject({ next: expect.stringContaining('pg_cron is left out') })
-    const { warnings, stagedId } = await live.stage(contextFor(), manifest, source())
-    await live.commit(manifest, await live.fingerprint(), stagedId)
+    const { warnings } = await live.stage(manifest)
+    await live.commit(manifest, await live.fingerprint())
     expect([warnings, await ask('select n from kept')]).toEqual([[expect.stringContaining('--table cron.job')], [{ n: 7 }]])
 
     await ask('create extension pg_cron')
     const [dir, tables] = [join(root, 'jobs'), ['cron.job']]
-    const { target } = await driver().restore(contextFor(), manifest, source(), { dir, choice: { tables } })
+    const { target } = await driver().restore(contextFor(), manifest, source(), { dir, options: { tables } })
     await copyTablesBack({
       ...{ restored: target.connection, live: async () => cluster.connection('jobs'), tables, suffix: '', triggers: true },
       ...{ signal: contextFor().signal, receipt: join(dir, 'receipt'), beforeCommit: async () => {} },
@@ -46,7 +55,7 @@ describe.skipIf(!lookUpProgram('pg_cron.so'))('a database with pg_cron (needs it
 
   it('is not restored in place if a user table in the cron schema would be lost', async () => {
     await ask('create table cron.mine as select 1 as n')
-    const restoring = driver().inPlace?.stage(contextFor(), await takePoint(driver(), repository, nextRequest()), source())
+    const restoring = inPlaceOf(driver()).stage(await takePoint(driver(), repository, nextRequest()))
     await expect(restoring).rejects.toMatchObject({ code: 'VERIFY_FAILED', message: expect.stringContaining('cron.mine') })
   })
 })

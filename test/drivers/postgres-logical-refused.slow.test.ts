@@ -1,23 +1,22 @@
 /** Tests valid dumps that the server partly rejects. The restore must report the rejected objects and restore everything else. */
-import { hash } from 'node:crypto'
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { Readable } from 'node:stream'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
-import type { InPlaceRestore } from '../../src/drivers/legacy.ts'
-import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import type { Artifact, DatabaseContent } from '../../src/core/records.ts'
-import { formatConnection, parseConnection, withClient } from '../../src/postgres/client.ts'
-import { restoreGlobals } from '../../src/drivers/postgres-logical/load/load.ts'
+import type { LoadJob } from '../../src/drivers/postgres-logical/load/load-job.ts'
 import { loadScript } from '../../src/drivers/postgres-logical/load/load-script.ts'
-import type { ArchiveLoadOptions } from '../../src/drivers/postgres-logical/load/load-archive.ts'
+import { loadRoles } from '../../src/drivers/postgres-logical/load/load.ts'
 import { runPgRestore } from '../../src/drivers/postgres-logical/load/restore-errors.ts'
+import { formatConnection, parseConnection, withClient } from '../../src/postgres/client.ts'
+import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import {
   closeLogicalCases,
   cluster,
   createDatabase,
   driverOf,
+  inPlaceOf,
   openLogicalCases,
   repository,
   root,
@@ -49,11 +48,9 @@ describe('restoring a dump that the server partly rejects', () => {
     expect(warnings).toEqual([expect.stringContaining('few is NOT VALID, because rows of the source violate it')])
     expect(failures(checks)).toEqual([])
 
-    const live = driver.inPlace as InPlaceRestore
-    const { stagedId } = await live.stage(contextFor(), manifest, source())
-    expect((await live.commit(manifest, await live.fingerprint(), stagedId)).warnings).toEqual([
-      'few of public.small is NOT VALID: rows break it',
-    ])
+    const live = inPlaceOf(driver)
+    await live.stage(manifest)
+    expect((await live.commit(manifest, await live.fingerprint())).warnings).toEqual(['few of public.small is NOT VALID: rows break it'])
   })
 
   const BY_PATH = `create function one() returns int language sql immutable as 'select 1';
@@ -196,8 +193,8 @@ describe('restoring a dump that the server partly rejects', () => {
     ])
     expect(failures(checks)).not.toEqual([])
 
-    const live = driver.inPlace as InPlaceRestore
-    const restoring = live.stage(contextFor(), manifest, source())
+    const live = inPlaceOf(driver)
+    const restoring = live.stage(manifest)
     await expect(restoring).rejects.toMatchObject({ code: 'VERIFY_FAILED', message: expect.stringContaining('no_such_library') })
     expect(await cluster.query('select n from kept', 'older')).toEqual([{ n: 7 }])
   })
@@ -210,18 +207,15 @@ describe('restoring a dump that the server partly rejects', () => {
       "ALTER ROLE nobody WITH LOGIN PASSWORD 'secret';",
       '',
     ].join('\n')
-    const read: ArtifactSource['read'] = async () => [Buffer.from(script)] as never
-    const options = {
-      artifact: {} as Artifact,
-      source: { read } as ArtifactSource,
+    const read: ArtifactSource['read'] = async () => Readable.from([Buffer.from(script)])
+    const load = {
+      ...contextFor(),
+      manifest: { artifacts: [{ part: 'globals', role: 'globals' }] },
+      artifacts: { read },
       binDir: POSTGRES_BIN,
-      keep: new Set<string>(),
-      tablespaces: false,
-    }
-    const connection = cluster.connection('postgres')
-    expect(await restoreGlobals({ ...options, connection, signal: new AbortController().signal })).toEqual([
-      'ALTER ROLE nobody failed: role "nobody" does not exist',
-    ])
+      connection: cluster.connection('postgres'),
+    } as unknown as LoadJob
+    expect(await loadRoles(load)).toEqual(['ALTER ROLE nobody failed: role "nobody" does not exist'])
     expect(await cluster.query(`select pg_has_role('An a', 'team', 'member') as member`)).toEqual([{ member: true }])
   })
 })
@@ -247,46 +241,36 @@ it('preflight reports unavailable extensions, unreadable large objects and refer
   expect(wrong).toContainEqual(['left out', false, expect.stringContaining('public.kept refers to public.left_out'), expect.any(String)])
 })
 
-it('verification compares check constraints, also if an older manifest includes them in the table digest', async () => {
+it('verification compares check constraints', async () => {
   await createDatabase('checked')
   await cluster.query('create table t (n int constraint few check (n < 5))', 'checked')
   const driver = driverOf({}, cluster.connection('checked'))
   const manifest = await takePoint(driver, repository, nextRequest())
-  const digest = (...parts: string[]) => hash('sha256', JSON.stringify(parts))
-  const table = digest(
-    'TABLE',
-    'public',
-    't',
-    cluster.user,
-    'CREATE TABLE public.t (\n    n integer,\n    CONSTRAINT few CHECK ((n < 5))\n);',
-  )
-  const older = { ...manifest, content: { ...(manifest.content as DatabaseContent), schema: digest(table) } }
   const dir = join(root, 'checked')
   onTestFinished(() => driver.destroy({ dir }))
-  const { target } = await driver.restore(contextFor(), older, source(), { dir })
-  for (const point of [manifest, older]) {
-    const failedWith = async (check: string) => {
-      const sql = `drop extension if exists amcheck; alter table public.t drop constraint few, add constraint few check (${check})`
-      await withClient(target.connection, {}, (client) => client.query(sql))
-      return failures(await driver.verify(contextFor(), point, target, { depth: 'full', checks: [] })).map(({ name }) => name)
-    }
-    expect(await failedWith('n < 6')).toEqual(['definitions'])
-    expect(await failedWith('n < 5')).toEqual([])
+  const { target } = await driver.restore(contextFor(), manifest, source(), { dir })
+  const failedWith = async (check: string) => {
+    const sql = `drop extension if exists amcheck; alter table public.t drop constraint few, add constraint few check (${check})`
+    await withClient(target.connection, {}, (client) => client.query(sql))
+    return failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })).map(({ name }) => name)
   }
+  expect(await failedWith('n < 6')).toEqual(['definitions'])
+  expect(await failedWith('n < 5')).toEqual([])
 })
 
 it('loads a script from another version without the settings and column options that the server does not know', async () => {
   await createDatabase('newer')
   const load = {
-    config: { binDir: POSTGRES_BIN },
+    binDir: POSTGRES_BIN,
+    signal: contextFor().signal,
     manifest: { versions: {} },
     connection: cluster.connection('newer'),
     database: 'newer',
     dir: root,
-  } as ArchiveLoadOptions
+  } as LoadJob
   const loading = async (...lines: string[]) => {
     await writeFile(join(root, 'script'), lines.join('\n'))
-    return loadScript(load, join(root, 'script'), contextFor().signal)
+    return loadScript(load, join(root, 'script'))
   }
   const warnings = await loading(
     `SET timezone = 'Asia/Tokyo';`,

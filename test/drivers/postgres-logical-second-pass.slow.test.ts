@@ -4,7 +4,7 @@ import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { createCluster, POSTGRES_BIN, postgresBin } from '../../scripts/toolbox/postgres.ts'
 import type { LogicalSourceConfig } from '../../src/config/schema.ts'
-import type { ArchiveLoadOptions } from '../../src/drivers/postgres-logical/load/load-archive.ts'
+import type { LoadJob } from '../../src/drivers/postgres-logical/load/load-job.ts'
 import { loadScript } from '../../src/drivers/postgres-logical/load/load-script.ts'
 import { retryDefinitions } from '../../src/drivers/postgres-logical/load/retry-failed.ts'
 import { run } from '../../src/process/run.ts'
@@ -95,13 +95,14 @@ it('row data in a script with INSERT statements is never run as SQL', async () =
   const file = join(root, 'inserts.sql')
   await run({ program: join(POSTGRES_BIN, 'pg_dump'), args: ['--inserts', `--file=${file}`, cluster.connection('letters')] })
   const load = {
-    config: { binDir: POSTGRES_BIN },
+    binDir: POSTGRES_BIN,
+    signal: contextFor().signal,
     manifest: { versions: {} },
     connection: cluster.connection('loaded'),
     database: 'loaded',
     dir: root,
-  } as ArchiveLoadOptions
-  expect(await loadScript(load, file, contextFor().signal)).toEqual([expect.stringMatching(/^letters_n_fkey is NOT VALID/)])
+  } as LoadJob
+  expect(await loadScript(load, file)).toEqual([expect.stringMatching(/^letters_n_fkey is NOT VALID/)])
   const ask = `select to_regclass('was_run') as run, relrowsecurity from pg_class where relname = 'up'`
   expect(await cluster.query(ask, 'loaded')).toEqual([{ run: null, relrowsecurity: true }])
 })

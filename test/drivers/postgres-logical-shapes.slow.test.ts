@@ -3,12 +3,10 @@ import { type AddressInfo, createServer } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { listPhysicalOmissions } from '../../src/postgres/relations.ts'
-import { openCluster, POSTGRES_BIN, createPostgresDir, formatPostgresSettings } from '../../scripts/toolbox/postgres.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
+import { createPostgresDir, formatPostgresSettings, openCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import type { LogicalSourceConfig } from '../../src/config/schema.ts'
-import { connect } from '../support/session.ts'
-import type { InPlaceRestore } from '../../src/drivers/legacy.ts'
+import { listPhysicalOmissions } from '../../src/postgres/relations.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import {
@@ -16,6 +14,7 @@ import {
   cluster,
   createDatabase,
   driverOf,
+  inPlaceOf,
   openShopCases,
   repository,
   restoreAndAsk,
@@ -23,6 +22,7 @@ import {
   roundTrip,
   source,
 } from '../support/logical-cases.ts'
+import { connect } from '../support/session.ts'
 
 beforeAll(openShopCases)
 afterAll(closeLogicalCases)
@@ -126,10 +126,10 @@ describe('logical backup, restore and verification', () => {
     expect([failures(checks), rows]).toEqual([[], [{ n: 1, missing: true, a: 7 }]])
     expect(warnings).toEqual([expect.stringContaining('b_a_fkey is NOT VALID'), expect.stringContaining('no statistics')])
 
-    const live = driver.inPlace as InPlaceRestore
+    const live = inPlaceOf(driver)
     const confirm = await live.fingerprint()
     await live.check(manifest, confirm)
-    await live.stage(contextFor(), manifest, source())
+    await live.stage(manifest)
     expect(await live.commit(manifest, confirm)).toMatchObject({ warnings: [expect.stringContaining('b_a_fkey of public.b is NOT VALID')] })
     expect(await cluster.query('select n from n', 'stubborn')).toEqual([{ n: 1 }])
   })

@@ -2,11 +2,14 @@
 import { copyFile, mkdir, rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import type { Artifact, Manifest } from '../../src/core/records.ts'
 import { formatPointId } from '../../src/core/ids.ts'
-import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
+import type { Artifact, Manifest } from '../../src/core/records.ts'
 import { findReusablePieces } from '../../src/drivers/postgres-logical/dump/split-archive.ts'
+import { run } from '../../src/process/run.ts'
+import { readObject } from '../../src/repository/stores/store.ts'
+import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
+import { commandOf } from '../support/format.ts'
 import {
   closeLogicalCases,
   cluster,
@@ -19,12 +22,9 @@ import {
   roundTrip,
   source,
 } from '../support/logical-cases.ts'
-import { run } from '../../src/process/run.ts'
-import { readObject } from '../../src/repository/stores/store.ts'
-import { commandOf } from '../support/format.ts'
 import { connect } from '../support/session.ts'
 
-const driver = () => driverOf({}, undefined, { cutSizes: { own: 50_000, object: 250_000 } })
+const driver = () => driverOf({}, undefined, { splitSizes: { own: 50_000, object: 250_000 } })
 /** Recovery point of `shop` after `beforeAll`. Its id has today's date, so that later recovery points can reuse its objects. */
 let base: Manifest
 
@@ -62,7 +62,7 @@ async function restoreTables(manifest: Manifest, parts: string[], ask: string) {
   const dir = join(root, `tables-${parts.join('-').replaceAll(/\W/g, '')}`)
   const { read, from } = createRecordingSource()
   try {
-    const { target, warnings } = await driver().restore(contextFor(), manifest, from, { dir, choice: { tables: parts } })
+    const { target, warnings } = await driver().restore(contextFor(), manifest, from, { dir, options: { tables: parts } })
     const client = await connect(target.connection)
     const { rows } = await client.query(ask)
     await client.end()
@@ -156,7 +156,7 @@ describe('a dump stored in pieces', () => {
        insert into large select i, repeat(md5(i::text), 4) || chr(233) || '\\.' from generate_series(1, 20000) i`,
       database,
     )
-    const large = driverOf({}, cluster.connection(database), { cutSizes: { own: 50_000, object: 1_000_000 } })
+    const large = driverOf({}, cluster.connection(database), { splitSizes: { own: 50_000, object: 1_000_000 } })
     const { checks, warnings, rows } = await roundTrip(large, 'select count(distinct xmin::text)::int as sessions from large')
     expect([failures(checks), warnings, rows]).toEqual([[], [], [{ sessions }]])
   })
@@ -180,7 +180,7 @@ describe('a dump stored in pieces', () => {
       'frozen',
     )
     const { checks, warnings, rows } = await roundTrip(
-      driverOf({}, cluster.connection('frozen'), { cutSizes: { own: 50_000, object: 1_000_000 } }),
+      driverOf({}, cluster.connection('frozen'), { splitSizes: { own: 50_000, object: 1_000_000 } }),
       `select relname from pg_class where case when oid >= 16384 and relkind = 'r' then (pg_visibility_map_summary(oid)).all_frozen > 0 end order by 1`,
     )
     expect([failures(checks), warnings]).toEqual([[], []])

@@ -5,20 +5,19 @@ import { afterAll, beforeAll, expect, it, onTestFinished, vi } from 'vitest'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import {
   type Cluster,
-  createCluster,
-  POSTGRES_BIN,
-  type PostgresVersion,
-  postgresBin,
-  createPostgresDir,
   createAccessibleTempDir,
+  createCluster,
+  createPostgresDir,
+  POSTGRES_BIN,
+  postgresBin,
+  type PostgresVersion,
 } from '../../scripts/toolbox/postgres.ts'
 import { logicalSource } from '../../src/config/schema.ts'
-import type { VerificationCheck, Manifest } from '../../src/core/records.ts'
-import type { InPlaceRestore } from '../../src/drivers/legacy.ts'
+import type { Manifest, VerificationCheck } from '../../src/core/records.ts'
 import { parseMinorVersion } from '../../src/postgres/programs.ts'
-import { createPostgresLogical } from '../../src/drivers/postgres-logical/driver.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { inPlaceOf, openLogicalSource } from '../support/logical-cases.ts'
 import { FEW_ORDERS, fillShop } from '../support/shop.ts'
 
 let repository: Repository
@@ -42,7 +41,7 @@ async function createShop(version?: PostgresVersion): Promise<Cluster> {
 }
 
 const driverOf = (binDir: string | undefined, cluster: Cluster) =>
-  createPostgresLogical(
+  openLogicalSource(
     logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', binDir }),
     cluster.connection('shop'),
   )
@@ -97,11 +96,11 @@ it.skipIf(!lookUpProgram('postgres-17'))('uses the client programs that match ea
 
 /** Backs up the database and restores the backup in place. */
 async function takeAndReplace(driver: ReturnType<typeof driverOf>): Promise<void> {
-  const live = driver.inPlace as InPlaceRestore
+  const live = inPlaceOf(driver, repository)
   const manifest = await takePoint(driver, repository, nextRequest())
   const confirm = await live.fingerprint()
   await live.check(manifest, confirm)
-  await live.stage(contextFor(), manifest, createArtifactSource({ store: repository.store, identityFile: repository.identity.file }))
+  await live.stage(manifest)
   await live.commit(manifest, confirm)
 }
 

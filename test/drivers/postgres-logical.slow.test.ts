@@ -1,15 +1,15 @@
-import { mkdtemp, chmod, rm } from 'node:fs/promises'
+import { chmod, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { logicalSource, type LogicalSourceConfig } from '../../src/config/schema.ts'
 import type { RestoredInstance } from '../../src/drivers/job.ts'
-import { connect } from '../support/session.ts'
 import { processesIn } from '../../src/process/find-processes.ts'
-import { createPostgresLogical } from '../../src/drivers/postgres-logical/driver.ts'
 import { describeDriver, type DriverHarness } from '../conformance/driver.ts'
 import { lingeringSessions } from '../support/lingering-sessions.ts'
+import { openLogicalSource } from '../support/logical-cases.ts'
 import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
+import { connect } from '../support/session.ts'
 import { FEW_ORDERS, fillShop } from '../support/shop.ts'
 
 const configOf = (more: Partial<LogicalSourceConfig> = {}): LogicalSourceConfig =>
@@ -36,7 +36,7 @@ async function openHarness(): Promise<DriverHarness> {
   const scratchRoot = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
   await chmod(scratchRoot, 0o755)
   return {
-    driver: createPostgresLogical(configOf(), cluster.connection('shop')),
+    driver: openLogicalSource(configOf(), cluster.connection('shop')),
     scratchRoot,
     state: async () =>
       JSON.stringify(

@@ -45,7 +45,7 @@ beforeAll(async () => {
         in: dir,
       }
       await writeFile(join(dir, 'expected'), '400\n')
-      return { ...opened, config: { ...opened.config, baseline } }
+      return { ...opened, config: { ...opened.config, events: { baseline } } }
     },
   })
 }, 300_000)

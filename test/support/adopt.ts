@@ -1,6 +1,6 @@
 /** Imports backups taken without Holdfast by calling a driver directly, and builds a manifest for each. */
 import type { Manifest } from '../../src/core/records.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import type { ImportScanResult } from '../../src/drivers/capabilities.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { contextFor, type Repository } from '../conformance/driver.ts'
@@ -8,7 +8,7 @@ import { manifestOf } from './manifest.ts'
 
 const NOTHING: ReadonlySet<string> = new Set()
 
-export async function findIn(driver: SourceDriver, from: string[], known = NOTHING): Promise<ImportScanResult> {
+export async function findIn(driver: Pick<Source, 'kind'> & Partial<Pick<Source, 'importer'>>, from: string[], known = NOTHING): Promise<ImportScanResult> {
   if (!driver.importer) throw new Error(`${driver.kind} imports nothing`)
   return driver.importer.scan(contextFor(), from, known)
 }
@@ -16,7 +16,7 @@ export async function findIn(driver: SourceDriver, from: string[], known = NOTHI
 let points = 0
 
 export async function importWithDriver(
-  driver: SourceDriver,
+  driver: Pick<Source, 'kind'> & Partial<Pick<Source, 'importer'>>,
   { store, identity }: Pick<Repository, 'store'> & { identity: { recipient: string } },
   from: string[],
 ): Promise<Manifest[]> {

@@ -1,10 +1,13 @@
 /** Shared helpers for event store tests. */
 import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
+import { logicalSource, type LogicalSourceConfig } from '../../src/drivers/postgres-logical/config.ts'
 import { withClient } from './session.ts'
-import { eventsSource, type EventsSourceConfig } from '../../src/drivers/postgres-logical/event-store/config.ts'
 
-export const eventsConfig = (more: object = {}): EventsSourceConfig =>
-  eventsSource.parse({ driver: 'postgres-events', connection: '${env:UNUSED}', repository: 'hot', binDir: POSTGRES_BIN, ...more })
+/** Returns the configuration of an event store. `lenses` and `baseline` go into its section `events`. */
+export function eventsConfig({ lenses, baseline, ...more }: Record<string, unknown> = {}): LogicalSourceConfig {
+  const source = { driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', binDir: POSTGRES_BIN }
+  return logicalSource.parse({ ...source, events: { lenses, baseline }, ...more })
+}
 
 export async function askSql(connection: string, sql: string): Promise<Record<string, unknown>[]> {
   return withClient(connection, {}, async (client) => {

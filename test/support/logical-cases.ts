@@ -2,15 +2,18 @@
 import { chmod, mkdir, mkdtemp, readdir, rm, symlink, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { onTestFinished } from 'vitest'
 import { type Cluster, type ClusterOptions, createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import { logicalSource, type LogicalSourceConfig } from '../../src/config/schema.ts'
+import type { DriverContext } from '../../src/core/progress.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
-import { withClient } from './session.ts'
-import { createPostgresLogical, type LogicalDriverOptions } from '../../src/drivers/postgres-logical/driver.ts'
+import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
+import { driver as logicalDriver } from '../../src/drivers/postgres-logical/driver.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { contextFor, nextRequest, openRepository, openTestSource, type Repository, takePoint } from '../conformance/driver.ts'
 import { CACHED_INITDB_BIN } from './postgres-programs.ts'
+import { withClient } from './session.ts'
 import { FEW_ORDERS, fillShop } from './shop.ts'
 
 export let cluster: Cluster
@@ -46,11 +49,39 @@ export async function closeLogicalCases(): Promise<void> {
 
 export const configOf = (more: Partial<LogicalSourceConfig> = {}): LogicalSourceConfig =>
   logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', binDir: CACHED_INITDB_BIN, ...more })
-export const driverOf = (
-  more: Partial<LogicalSourceConfig> = {},
-  connection = cluster.connection('shop'),
-  tuning: LogicalDriverOptions = {},
-) => createPostgresLogical(configOf(more), connection, tuning)
+
+type Tuning = Pick<LogicalSourceConfig, 'lockWaitMs' | 'settleMs' | 'splitSizes'>
+
+/** Binds the logical driver to a database. */
+export const openLogicalSource = (config: LogicalSourceConfig, connection: string, tuning: Tuning = {}, source = 'orders'): Source =>
+  openTestSource(logicalDriver, { ...config, ...tuning }, { connection, source })
+export const driverOf = (more: Partial<LogicalSourceConfig> = {}, connection = cluster.connection('shop'), tuning: Tuning = {}) =>
+  openLogicalSource(configOf(more), connection, tuning)
+
+/** Returns the steps of a restore in place, with scratch directories in the temporary folder. `commit` uses the last staged database. */
+export function inPlaceOf(driver: Source, from: Repository = repository) {
+  const steps = driver.inPlace as NonNullable<Source['inPlace']>
+  const request = (manifest: Manifest, options?: DriverRestoreOptions, context: DriverContext = contextFor()) => {
+    const dir = join(tmpdir(), `holdfast-in-place-${process.pid}`)
+    onTestFinished(() => rm(dir, { recursive: true, force: true }))
+    const artifacts = createArtifactSource({ store: from.store, identityFile: from.identity.file, signal: context.signal })
+    return { context, manifest, artifacts, dir, options }
+  }
+  let staged: unknown
+  return {
+    fingerprint: () => steps.fingerprint(contextFor()),
+    check: (manifest: Manifest, confirm: string, options?: DriverRestoreOptions) => steps.check(request(manifest, options), confirm),
+    async stage(manifest: Manifest, options?: DriverRestoreOptions, context?: DriverContext) {
+      const result = await steps.stage(request(manifest, options, context))
+      staged = result.staged
+      return result
+    },
+    commit: (manifest: Manifest, confirm: string, options?: DriverRestoreOptions) =>
+      steps.commit(request(manifest, options), confirm, staged),
+    rollback: (manifest: Manifest) => steps.rollback(request(manifest)),
+  }
+}
+export type InPlaceSteps = ReturnType<typeof inPlaceOf>
 export const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 export const sessions = async () =>
   (await cluster.query("select query from pg_stat_activity where application_name like 'holdfast%'")).map(({ query }) => query)
@@ -76,7 +107,7 @@ export async function programsWith(first: string): Promise<string> {
 }
 
 /** Restores a recovery point, verifies it in full unless `verify` is false, and runs the query `ask` in the restored database. */
-export async function restoreAndAsk(driver: SourceDriver, manifest: Manifest, ask = 'select 1 as one', { verify = true } = {}) {
+export async function restoreAndAsk(driver: Source, manifest: Manifest, ask = 'select 1 as one', { verify = true } = {}) {
   const dir = join(root, manifest.id)
   try {
     const { target, warnings = [] } = await driver.restore(contextFor(), manifest, source(), { dir })
@@ -89,6 +120,6 @@ export async function restoreAndAsk(driver: SourceDriver, manifest: Manifest, as
 }
 
 /** Takes a recovery point and passes it to `restoreAndAsk`. */
-export async function roundTrip(driver: SourceDriver, ask?: string, options?: { verify: boolean }) {
+export async function roundTrip(driver: Source, ask?: string, options?: { verify: boolean }) {
   return restoreAndAsk(driver, await takePoint(driver, repository, nextRequest()), ask, options)
 }

@@ -17,14 +17,14 @@ const SCHEDULES: Record<string, [string, string, string][]> = {
     ['configuration/verify-restore', 'weekly', 'verifyRestore restore'],
     ['nexus-wal/full', 'daily 01:00', 'backup full'],
     ['nexus-wal/verify-restore', 'weekly', 'verifyRestore restore'],
-    ['nexus/scheduled', 'daily 02:00', 'backup scheduled'],
+    ['nexus/logical', 'daily 02:00', 'backup scheduled'],
     ['nexus/verify-read', 'daily', 'verifyRestore read'],
     ['nexus/verify-restore', 'weekly', 'verifyRestore restore'],
     ['system/set', 'Sun 04:00', 'backupSet scheduled'],
   ],
   'mnx-event-store/holdfast.development.yaml': [
     ['nexus-eventlog/logical', 'daily 02:00', 'backup scheduled'],
-    ['nexus/scheduled', 'Sun 02:30', 'backup scheduled'],
+    ['nexus/logical', 'Sun 02:30', 'backup scheduled'],
   ],
   'mind-v5/holdfast.yaml': [
     ['everything/set', 'daily 05:00', 'backupSet scheduled'],

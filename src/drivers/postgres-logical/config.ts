@@ -1,28 +1,81 @@
 /** Configuration of a postgres-logical source. */
 import { z } from 'zod'
-import { buildSchedulesSchema } from '../../config/schema/source-common.ts'
+import { buildSchedulesSchema, buildVerifySchema, checkNameSchema } from '../../config/schema/source-common.ts'
+import { command } from '../../config/schema/values.ts'
 import { postgresSourceFields } from '../../postgres/config.ts'
+import { type EventsConfig, eventsSchema } from './event-store/config.ts'
+
+const DUMP_PARTS = ['database', 'globals', 'schema', 'data', 'plain'] as const
+const EVENT_PARTS = ['eventlog', 'watermarks', 'lenses'] as const
+
+const userCheck = z.union([
+  z.strictObject({ name: checkNameSchema, sql: z.string().describe('query on the restored database that returns true if all is well') }),
+  z.strictObject({
+    name: checkNameSchema,
+    run: command.describe(
+      'with events only: command that exits with 0 if all is well; PG* and DATABASE_URL point to the restored database',
+    ),
+  }),
+])
 
 /** Schema of a source with `driver: postgres-logical`. */
-export const logicalSource = z.strictObject({
-  driver: z.literal('postgres-logical'),
-  ...postgresSourceFields,
-  schedules: buildSchedulesSchema('logical'),
-  schemas: z.array(z.string()).optional().describe('back up only these, as patterns of pg_dump'),
-  tables: z.array(z.string()).optional().describe('back up only these, as patterns of pg_dump'),
-  excludeTables: z.array(z.string()).optional().describe('leave these out, as patterns of pg_dump'),
-  ignoreDatabases: z.array(z.string()).optional().describe('other databases of this server that need no backup; doctor names the rest'),
-  parts: z
-    .array(z.enum(['database', 'globals', 'schema', 'data', 'plain']))
-    .default(['database', 'globals'])
-    .describe('what to back up, all from the same moment'),
-  rolePasswords: z
-    .boolean()
-    .default(true)
-    .describe('back up the passwords of roles; only a superuser may read them. Without them, set passwords anew after a total loss'),
-  format: z.enum(['custom', 'directory']).default('custom').describe('directory: dump in parallel, for large databases'),
-  jobs: z.number().int().min(1).max(32).default(2).describe('how many jobs a directory dump and a restore use'),
-  compressionLevel: z.number().int().min(1).max(19).default(3).describe('compression level of zstd'),
-})
-/** A parsed postgres-logical source, with defaults applied. */
-export type LogicalSourceConfig = z.infer<typeof logicalSource>
+export const logicalSource = z
+  .strictObject({
+    driver: z.literal('postgres-logical'),
+    ...postgresSourceFields,
+    verify: buildVerifySchema(userCheck),
+    schedules: buildSchedulesSchema('logical'),
+    schemas: z.array(z.string()).optional().describe('back up only these schemas, as pg_dump patterns'),
+    tables: z.array(z.string()).optional().describe('back up only these tables, as pg_dump patterns'),
+    excludeTables: z.array(z.string()).optional().describe('exclude these tables, as pg_dump patterns'),
+    ignoreDatabases: z.array(z.string()).optional().describe('other databases of this server that need no backup; doctor names the rest'),
+    parts: z
+      .array(z.enum([...DUMP_PARTS, ...EVENT_PARTS]))
+      .optional()
+      .describe('parts to back up from one snapshot; by default database and globals, or with events all parts except data'),
+    rolePasswords: z
+      .boolean()
+      .default(true)
+      .describe('back up the passwords of roles; only a superuser may read them. Without them, set passwords again after a total loss'),
+    format: z.enum(['custom', 'directory']).default('custom').describe('directory: dump in parallel, for large databases'),
+    jobs: z.number().int().min(1).max(32).default(2).describe('number of jobs for a directory dump and for a restore'),
+    compressionLevel: z.number().int().min(1).max(19).default(3).describe('compression level of zstd'),
+    events: eventsSchema.optional().describe('makes the source an event store, which can be restored up to an event or lens by lens'),
+  })
+  .superRefine((source, context) => {
+    const refuse = (key: string, message: string) => context.addIssue({ code: 'custom', path: [key], message })
+    if (source.events) {
+      for (const key of ['schemas', 'tables', 'excludeTables'] as const)
+        if (source[key]) refuse(key, 'remove it: an event store is always backed up as a whole')
+      return
+    }
+    for (const part of EVENT_PARTS) if (source.parts?.includes(part)) refuse('parts', `${part} needs the section events`)
+    if (source.verify.checks.some((check) => 'run' in check)) refuse('verify', 'a check with run needs the section events')
+  })
+
+/** A parsed postgres-logical source, with defaults applied. Only tests set the additional fields. */
+export type LogicalSourceConfig = z.infer<typeof logicalSource> & {
+  /** How long to wait for a locked table. Defaults to 60 seconds. */
+  lockWaitMs?: number
+  /** How long a backup waits for transactions that may hold an uncommitted event number. Defaults to 5 seconds. */
+  settleMs?: number
+  splitSizes?: SplitSizes
+}
+
+/** A source with the section `events`. */
+export type EventStoreConfig = LogicalSourceConfig & { events: EventsConfig }
+
+/** Thresholds in bytes for splitting an archive into objects. */
+export interface SplitSizes {
+  /** Minimum size of a table that gets its own objects. */
+  own: number
+  /** Maximum size of one object of such a table. */
+  object: number
+}
+
+type PartName = (typeof DUMP_PARTS | typeof EVENT_PARTS)[number]
+
+/** Returns the configured parts, or the defaults. */
+export function listParts({ parts, events }: LogicalSourceConfig): PartName[] {
+  return parts ?? (events ? ['database', 'globals', 'plain', 'schema', ...EVENT_PARTS] : ['database', 'globals'])
+}

@@ -1,11 +1,14 @@
-/** Reads the database properties that a dump and a restore need, and converts them to and from the manifest. */
+/** Reads the database properties that a dump and a restore need, records them in the manifest, and selects programs that fit them. */
 import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { Client } from '../../postgres/client.ts'
+import { type Client, queryRow } from '../../postgres/client.ts'
+import { findBinDir, parseMajorVersion, readServerVersion } from '../../postgres/programs.ts'
 import type { TableSelection } from '../../postgres/relations.ts'
 import { quoteIdentifier, quoteLiteral } from '../../postgres/sql.ts'
+import type { RestoreJob } from '../job.ts'
 
-export interface DatabaseInfo {
+/** The database properties that the manifest records for a restore. */
+export interface RecordedDatabase {
   name: string
   owner: string
   encoding: string
@@ -18,24 +21,29 @@ export interface DatabaseInfo {
   icuRules?: string | null
   /** The search path that is set on the database, if any. */
   searchPath?: string | null
-  /** Version of the collation library. A different version may sort text differently and so invalidate indexes. */
-  collationVersion: string | null
   bytes: number
   /** The superuser that initdb created, which owns the system objects. */
   bootstrapRole: string
+  roles: string[]
+}
+
+/** The properties of a live database, its server and the session's role. */
+export interface DatabaseInfo extends RecordedDatabase {
+  /** Version of the collation library. A different version may sort text differently and so invalidate indexes. */
+  collationVersion: string | null
   superuser: boolean
   replica: boolean
   version: string
   versionNumber: number
   systemId: string | null
   timeline: number | null
-  roles: string[]
   extensions: Record<string, string>
 }
 
 /** Reads the properties of the current database in one query. Needs only the CONNECT privilege. */
-export async function readDatabaseInfo(client: Client): Promise<DatabaseInfo> {
-  const { rows } = await client.query<DatabaseInfo>(
+export function readDatabaseInfo(on: Client | string): Promise<DatabaseInfo> {
+  return queryRow(
+    on,
     `select d.datname as name, pg_get_userbyid(d.datdba) as owner, pg_encoding_to_char(d.encoding) as encoding, d.datcollate as collate, d.datctype as ctype,
        coalesce(to_jsonb(d) ->> 'datlocprovider', 'c') as provider, coalesce(to_jsonb(d) ->> 'daticulocale', to_jsonb(d) ->> 'datlocale') as "icuLocale", to_jsonb(d) ->> 'daticurules' as "icuRules",
        to_jsonb(d) ->> 'datcollversion' as "collationVersion", pg_database_size(d.oid)::float8 as bytes,
@@ -49,25 +57,7 @@ export async function readDatabaseInfo(client: Client): Promise<DatabaseInfo> {
        (select coalesce(jsonb_object_agg(extname, extversion), '{}') from pg_extension) as extensions
      from pg_database d where d.datname = current_database()`,
   )
-  return rows[0] as DatabaseInfo
 }
-
-/** The database properties that the manifest records for a restore. */
-export type RecordedDatabase = Pick<
-  DatabaseInfo,
-  | 'name'
-  | 'owner'
-  | 'encoding'
-  | 'collate'
-  | 'ctype'
-  | 'provider'
-  | 'icuLocale'
-  | 'icuRules'
-  | 'searchPath'
-  | 'bytes'
-  | 'bootstrapRole'
-  | 'roles'
->
 
 /** The fields that this driver adds to the manifest's `consistency`. */
 export interface RecordedSource {
@@ -75,22 +65,9 @@ export interface RecordedSource {
   selection: TableSelection
 }
 
-export function toRecordedDatabase(facts: DatabaseInfo): RecordedDatabase {
-  const { name, owner, encoding, collate, ctype, provider, icuLocale, icuRules, searchPath, bytes, bootstrapRole, roles } = facts
-  return {
-    name,
-    owner,
-    encoding,
-    collate,
-    ctype,
-    provider,
-    icuLocale,
-    ...(icuRules && { icuRules }),
-    ...(searchPath && { searchPath }),
-    bytes,
-    bootstrapRole,
-    roles,
-  }
+export function toRecordedDatabase(info: DatabaseInfo): RecordedDatabase {
+  const { name, owner, encoding, collate, ctype, provider, icuLocale, icuRules, searchPath, bytes, bootstrapRole, roles } = info
+  return { name, owner, encoding, collate, ctype, provider, icuLocale, icuRules, searchPath, bytes, bootstrapRole, roles }
 }
 
 /**
@@ -114,4 +91,19 @@ export function createDatabaseSql(name: string, database: RecordedDatabase, vers
   if (provider === 'c') return `${libc} locale_provider libc`
   if (provider === 'b') return `${libc} locale_provider builtin builtin_locale ${quoteLiteral(icuLocale ?? 'C')}`
   return `${libc} locale_provider icu icu_locale ${quoteLiteral(icuLocale ?? '')}${icuRules ? ` icu_rules ${quoteLiteral(icuRules)}` : ''}`
+}
+
+/** Returns the bin directory that can read the dump and start a server. Uses the versions in the manifest, because the source may be down. */
+export const findRestoreBinDir = async ({ config, manifest: { versions } }: ProgramQuery): Promise<string> =>
+  config.binDir ?? findBinDir({ version: newestVersion(versions['postgresql'], versions['pg_dump']), newer: true, server: true })
+
+/** Returns the bin directory that can load the dump into the live server. */
+export const findLoadBinDir = async ({ config, connection, manifest }: ProgramQuery): Promise<string> =>
+  config.binDir ?? findBinDir({ version: newestVersion(await readServerVersion(connection), manifest.versions['pg_dump']), newer: true })
+
+type ProgramQuery = Pick<RestoreJob<{ binDir?: string }>, 'config' | 'connection' | 'manifest'>
+
+/** An archive can be read only by the version that wrote it or a newer version. */
+function newestVersion(...versions: (string | undefined)[]): string | undefined {
+  return versions.filter((version) => version !== undefined).toSorted((a, b) => parseMajorVersion(b) - parseMajorVersion(a))[0]
 }

@@ -3,18 +3,17 @@
  * and subscriptions.
  */
 import { errors, messageOf } from '../../core/errors.ts'
-import { becomesTrue, until } from '../../process/wait.ts'
-import { type Client, withClient } from '../../postgres/client.ts'
+import { type Client, queryColumn, queryRows, withClient } from '../../postgres/client.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
+import { becomesTrue, until } from '../../process/wait.ts'
 
-export interface DatabaseSwapOptions {
-  /** Connection to the server. It is used with the `maintenance` database, which must differ from `live` and `aside`. */
-  connection: string
-  maintenance: string
+interface DatabaseSwapOptions {
+  /** Connection string to a database of the server other than `live` and `staging`. */
+  server: string
   live: string
-  aside: string
+  staging: string
   /** The OID that the staging database must have. */
-  oid?: string
+  oid: string
   /** New name for the replaced database. */
   kept: string
 }
@@ -29,66 +28,55 @@ const MAX_RENAME_ATTEMPTS = 10
  * disabled beforehand, because a crash could leave them disabled.
  */
 export async function swapDatabaseNames(swap: DatabaseSwapOptions): Promise<void> {
-  await withClient(swap.connection, { database: swap.maintenance }, async (killer) => {
-    await requireNoPreparedTransactions(killer, swap.live)
+  const { server, live, staging } = swap
+  await withClient(server, {}, async (terminator) => {
+    await requireNoPreparedTransactions(terminator, live)
     for (let attempt = 1; ; attempt += 1) {
-      const failure = await trySwap(swap, killer)
+      const failure = await trySwap(swap, terminator)
       if (!failure) return
-      if ((failure as { code?: string }).code !== '55006' || attempt === MAX_RENAME_ATTEMPTS) {
-        throw errors.processFailed(
-          `Cannot put the restored database in place: swapping the names of ${swap.live} and ${swap.aside} failed: ${messageOf(failure)}`,
-          {
-            object: swap.live,
-            cause: failure,
-            next: 'nothing was changed; stop the programs that connect to the database, then start the restore again',
-          },
-        )
-      }
+      // 55006 is object_in_use.
+      if ((failure as { code?: string }).code === '55006' && attempt < MAX_RENAME_ATTEMPTS) continue
+      const reason = `swapping the names of ${live} and ${staging} failed: ${messageOf(failure)}`
+      throw errors.processFailed(`Cannot put the restored database in place: ${reason}`, {
+        object: live,
+        cause: failure,
+        next: 'nothing was changed; stop the programs that connect to the database, then start the restore again',
+      })
     }
   })
 }
 
 /** Makes one attempt. Returns the error, or undefined if the swap was committed. */
-async function trySwap({ connection, maintenance, live, aside, oid, kept }: DatabaseSwapOptions, killer: Client): Promise<unknown> {
-  let ended: { error?: unknown } | undefined
-  const renaming = withClient(connection, { database: maintenance }, async (client) => {
+async function trySwap({ server, live, staging, oid, kept }: DatabaseSwapOptions, terminator: Client): Promise<unknown> {
+  let hasEnded = false
+  const failure = withClient(server, {}, async (client) => {
     await client.query('set lock_timeout = 10000')
     await client.query('begin')
     await client.query(`alter database ${quoteIdentifier(live)} rename to ${quoteIdentifier(kept)}`)
-    await client.query(`alter database ${quoteIdentifier(aside)} rename to ${quoteIdentifier(live)}`)
+    await client.query(`alter database ${quoteIdentifier(staging)} rename to ${quoteIdentifier(live)}`)
     // Check the OID after the rename, whose lock prevents another attempt from recreating the database.
-    const { rowCount } = await client.query('select from pg_database where datname = $1 and oid::text = coalesce($2, oid::text)', [
-      live,
-      oid,
-    ])
-    if (rowCount === 0) throw new Error(`${aside} is not the database that was restored`)
+    const { rowCount } = await client.query('select from pg_database where datname = $1 and oid::text = $2', [live, oid])
+    if (rowCount === 0) throw new Error(`${staging} is not the database that was restored`)
     await client.query(`alter database ${quoteIdentifier(kept)} allow_connections false`)
     await client.query('commit')
-  }).then(
-    () => {
-      ended = {}
-    },
-    (error: unknown) => {
-      ended = { error }
-    },
-  )
-  await until(
-    async () => {
-      await killer.query('select pg_terminate_backend(pid) from pg_stat_activity where datname = any($1) and pid <> pg_backend_pid()', [
-        [live, aside],
-      ])
-      return ended !== undefined
-    },
-    { timeoutMs: 120_000, everyMs: 50, what: `the names of ${live} and ${aside} to be swapped` },
-  )
-  await renaming
-  return ended?.error
+  })
+    .catch((error: unknown) => error)
+    .finally(() => {
+      hasEnded = true
+    })
+  const terminateSessions = async () => {
+    const sql = 'select pg_terminate_backend(pid) from pg_stat_activity where datname in ($1, $2) and pid <> pg_backend_pid()'
+    await terminator.query(sql, [live, staging])
+    return hasEnded
+  }
+  await until(terminateSessions, { timeoutMs: 120_000, everyMs: 50, what: `the names of ${live} and ${staging} to be swapped` })
+  return failure
 }
 
 async function requireNoPreparedTransactions(client: Client, live: string): Promise<void> {
-  const { rows } = await client.query<{ gid: string }>('select gid from pg_prepared_xacts where database = $1', [live])
-  if (rows.length === 0) return
-  throw errors.sourceUnfit(`Cannot replace ${live}: it has prepared transactions: ${rows.map(({ gid }) => gid).join(', ')}`, {
+  const prepared = await queryColumn(client, 'select gid from pg_prepared_xacts where database = $1', live)
+  if (prepared.length === 0) return
+  throw errors.sourceUnfit(`Cannot replace ${live}: it has prepared transactions: ${prepared.join(', ')}`, {
     object: live,
     next: `connect to ${live}, and run COMMIT PREPARED or ROLLBACK PREPARED for each`,
   })
@@ -110,9 +98,16 @@ const LIST_SETTINGS = [
 const LIST_ELEMENTS_SQL = `(select coalesce(string_agg(quote_literal(coalesce(replace(element[1], '""', '"'), element[2])), ', '), quote_literal(''))
   from regexp_matches(value, '"((?:[^"]|"")*)"|([^[:space:],]+)', 'g') as element)`
 
+/** Runs the statements that the query `generator` returns. */
+const runGeneratedSql = (server: string, generator: string, values: unknown[]): Promise<void> =>
+  withClient(server, {}, async (client) => {
+    for (const statement of await queryColumn(client, generator, ...values)) await client.query(statement)
+  })
+
 /** Copies the owner, connection limit, template flag, privileges, comment and settings to another database of the same server. */
-export async function copyDatabaseProperties(client: Client, from: string, to: string): Promise<void> {
-  const { rows } = await client.query<{ statement: string }>(
+export async function copyDatabaseProperties(server: string, from: string, to: string): Promise<void> {
+  await runGeneratedSql(
+    server,
     `with source as (select * from pg_database where datname = $1), rights as (select (aclexplode(datacl)).* from source)
      select format('alter database %I owner to %I', $2::text, pg_get_userbyid(datdba)) as statement from source
      union all select format('alter database %I connection limit %s', $2::text, datconnlimit) from source
@@ -123,13 +118,13 @@ export async function copyDatabaseProperties(client: Client, from: string, to: s
      union all select format('comment on database %I is %L', $2::text, shobj_description(oid, 'pg_database')) from source where shobj_description(oid, 'pg_database') is not null`,
     [from, to],
   )
-  for (const { statement } of rows) await client.query(statement)
-  await copyDatabaseSettings(client, from, to)
+  await copyDatabaseSettings(server, from, to)
 }
 
 /** Copies the settings of the database and of each role in it. If `only` is given, copies just that setting. */
-export async function copyDatabaseSettings(client: Client, from: string, to: string, only?: string): Promise<void> {
-  const { rows } = await client.query<{ statement: string }>(
+export async function copyDatabaseSettings(server: string, from: string, to: string, only?: string): Promise<void> {
+  await runGeneratedSql(
+    server,
     `with settings as (
        select r.rolname, split_part(setting, '=', 1) as name, substr(setting, strpos(setting, '=') + 1) as value
        from pg_database d join pg_db_role_setting s on s.setdatabase = d.oid left join pg_roles r on r.oid = s.setrole, unnest(s.setconfig) as setting
@@ -138,34 +133,31 @@ export async function copyDatabaseSettings(client: Client, from: string, to: str
        name, case when name = any($3) then ${LIST_ELEMENTS_SQL} else quote_literal(value) end) as statement from settings where name = coalesce($4, name)`,
     [from, to, LIST_SETTINGS, only],
   )
-  for (const { statement } of rows) await client.query(statement)
 }
 
 /** Moves `to` into the tablespace of `from`. Call it while `to` is empty, because the move copies all its files. */
-export async function copyTablespace(client: Client, from: string, to: string): Promise<void> {
-  const { rows } = await client.query<{ statement: string }>(
+export async function copyTablespace(server: string, from: string, to: string): Promise<void> {
+  await runGeneratedSql(
+    server,
     `select format('alter database %I set tablespace %I', made.datname, spcname) as statement
      from pg_database source join pg_tablespace s on s.oid = source.dattablespace join pg_database made on made.dattablespace <> s.oid
      where source.datname = $1 and made.datname = $2`,
     [from, to],
   )
-  for (const { statement } of rows) await client.query(statement)
 }
 
 /** Drops the database if it exists, and terminates its sessions. */
-export async function dropDatabase(client: Client, name: string): Promise<void> {
-  const { rowCount } = await client.query('select from pg_database where datname = $1 and datistemplate', [name])
-  if (rowCount) await client.query(`alter database ${quoteIdentifier(name)} is_template false`)
-  await client.query(`drop database if exists ${quoteIdentifier(name)} with (force)`)
+export async function dropDatabase(server: string, name: string): Promise<void> {
+  const unmark = `select format('alter database %I is_template false', datname) from pg_database where datname = $1 and datistemplate`
+  await runGeneratedSql(server, unmark, [name])
+  await queryRows(server, `drop database if exists ${quoteIdentifier(name)} with (force)`)
 }
 
 /** Lists the logical replication slots of `database`, which defaults to the current database. */
-async function listLogicalSlots(client: Client, database?: string): Promise<string[]> {
-  const { rows } = await client.query<{ name: string }>(
-    'select slot_name::text as name from pg_catalog.pg_replication_slots where database = coalesce($1, current_database()) and not temporary order by 1',
-    [database ?? null],
-  )
-  return rows.map(({ name }) => name)
+function listLogicalSlots(on: Client | string, database?: string): Promise<string[]> {
+  const sql =
+    'select slot_name::text from pg_replication_slots where database = coalesce($1, current_database()) and not temporary order by 1'
+  return queryColumn(on, sql, database)
 }
 
 /**
@@ -174,11 +166,8 @@ async function listLogicalSlots(client: Client, database?: string): Promise<stri
  */
 export async function describeReplicationEffects(client: Client): Promise<string[]> {
   const slots = (await listLogicalSlots(client)).join(', ')
-  const { rows } = await client.query<{ name: string }>(
-    `select subname::text as name from pg_catalog.pg_subscription join pg_catalog.pg_database d on d.oid = subdbid
-     where datname = current_database() order by 1`,
-  )
-  const subscriptions = rows.map(({ name }) => name).join(', ')
+  const sql = `select subname::text from pg_subscription join pg_database d on d.oid = subdbid where datname = current_database() order by 1`
+  const subscriptions = (await queryColumn(client, sql)).join(', ')
   return [
     slots && `its logical slots ${slots} are dropped, and you must create them again`,
     subscriptions && `its subscriptions ${subscriptions} stop, and must copy their tables again`,
@@ -189,24 +178,19 @@ export async function describeReplicationEffects(client: Client): Promise<string
  * Drops the logical slots of the replaced database, which would otherwise retain WAL until the disk is full. Returns notes for the
  * operator.
  */
-export async function dropSlots(client: Client, kept: string, live: string): Promise<string[]> {
-  const names = await listLogicalSlots(client, kept)
+export async function dropSlots(server: string, kept: string, live: string): Promise<string[]> {
+  const names = (await listLogicalSlots(server, kept)).join(', ')
+  if (names === '') return []
   // A terminated consumer session holds its slot for a short time.
-  const dropped = async () => {
-    await client.query(
-      'select pg_catalog.pg_drop_replication_slot(slot_name) from pg_catalog.pg_replication_slots where database = $1 and not active',
-      [kept],
-    )
-    return (await listLogicalSlots(client, kept)).length === 0
+  const drop = async () => {
+    await queryRows(server, 'select pg_drop_replication_slot(slot_name) from pg_replication_slots where database = $1 and not active', kept)
+    return (await listLogicalSlots(server, kept)).length === 0
   }
-  const free = await becomesTrue(dropped, { timeoutMs: 30_000, everyMs: 100, what: `the slots ${names.join(', ')} of ${kept} to be free` })
-  if (names.length === 0) return []
-  if (!free)
-    return [
-      `the logical slots ${names.join(', ')} of ${kept} are no longer needed, and let WAL pile up: end their sessions, then drop them with select pg_drop_replication_slot(…)`,
-    ]
+  const isDropped = await becomesTrue(drop, { timeoutMs: 30_000, everyMs: 100, what: `the slots ${names} of ${kept} to be free` })
   return [
-    `these logical slots were dropped with the old database: ${names.join(', ')}. Create them again in ${live}, and let each consumer (subscription, Debezium) read its tables again`,
+    isDropped
+      ? `these logical slots were dropped with the old database: ${names}. Create them again in ${live}, and let each consumer (subscription, Debezium) read its tables again`
+      : `the logical slots ${names} of ${kept} are no longer needed, and let WAL pile up: end their sessions, then drop them with select pg_drop_replication_slot(…)`,
   ]
 }
 
@@ -214,14 +198,16 @@ export async function dropSlots(client: Client, kept: string, live: string): Pro
  * Returns a note for each subscription that is missing or disabled after the swap. A dump restores subscriptions disabled and without their
  * tables, because two subscribers on one slot would each get only part of the changes.
  */
-export async function describeStoppedSubscriptions(client: Client, kept: string, live: string): Promise<string[]> {
-  const { rows } = await client.query<{ name: string; isLost: boolean }>(
+export async function describeStoppedSubscriptions(server: string, kept: string, live: string): Promise<string[]> {
+  const rows = await queryRows<{ name: string; isLost: boolean }>(
+    server,
     `select old.subname::text as name, new.subname is null as "isLost" from pg_catalog.pg_subscription old
      left join pg_catalog.pg_subscription new
        on new.subname = old.subname and new.subdbid = (select oid from pg_catalog.pg_database where datname = $2)
      where old.subdbid = (select oid from pg_catalog.pg_database where datname = $1)
        and (new.subname is null or old.subenabled and not new.subenabled) order by 1`,
-    [kept, live],
+    kept,
+    live,
   )
   return rows.map(({ name, isLost }) =>
     isLost

@@ -1,54 +1,58 @@
 /** Driver that backs up a PostgreSQL database with pg_dump from one snapshot, and verifies a restore table by table. */
-import { rejectPointInTimeTarget } from '../kit/manifest.ts'
-import type { LogicalSourceConfig } from './config.ts'
-import type { DriverDependencies, SourceDriver } from '../legacy.ts'
+import { join } from 'node:path'
 import { destroyInstance } from '../../postgres/instance.ts'
 import { markWalPosition } from '../../postgres/restore-point.ts'
-import { createDumpImporter } from './import.ts'
+import type { Driver } from '../driver.ts'
 import { backUpDatabase } from './backup.ts'
-import type { SplitSizes } from './dump/split-archive.ts'
-import { createLogicalInPlaceRestore } from './in-place.ts'
+import type { EventStoreConfig, LogicalSourceConfig } from './config.ts'
+import { backUpEventStore } from './event-store/backup.ts'
+import type { EventsConfig } from './event-store/config.ts'
+import { eventStoreInPlace } from './event-store/in-place.ts'
+import { preflightEventStore } from './event-store/preflight.ts'
+import { planEventRecovery, restoreEventStore } from './event-store/restore.ts'
+import { verifyEventStore } from './event-store/verify.ts'
+import { createDumpImporter } from './import.ts'
+import { databaseInPlace } from './in-place.ts'
 import { preflightDatabase } from './preflight.ts'
-import { resolveRestorePrograms } from './programs.ts'
-import { resolveDumpPrograms } from '../../postgres/programs.ts'
-import { restoreScratch } from './restore.ts'
+import { restoreDatabase } from './restore.ts'
 import { verifyDatabase } from './verify.ts'
 
-export interface LogicalDriverOptions {
-  /** Name of the source. It distinguishes sources with identical settings that are backed up in the same second. */
-  name?: string
-  /** How long to wait for a locked table. Defaults to 60 seconds. */
-  lockWaitMs?: number
-  /** Overrides the default sizes for splitting a dump into objects. */
-  cutSizes?: SplitSizes
+const PROGRAMS = ['postgres', 'pg_ctl', 'pg_amcheck', 'pg_dump', 'pg_dumpall', 'pg_restore', 'psql', 'initdb', 'vacuumdb']
+
+const common = {
+  // Without `binDir`, the programs depend on the version of the server.
+  programs: ({ binDir }) => (binDir ? PROGRAMS.map((name) => ({ program: join(binDir, name), purpose: 'backs up and verifies' })) : []),
+  mark: ({ connection }, label) => markWalPosition(connection, label),
+  cleanup: ({ dir }) => destroyInstance(dir),
+} satisfies Partial<Driver<LogicalSourceConfig>>
+
+const databaseDriver: Driver<LogicalSourceConfig> = {
+  ...common,
+  sharesObjects: true,
+  restoreOptions: ['tables'],
+  preflight: preflightDatabase,
+  backup: backUpDatabase,
+  restore: restoreDatabase,
+  verify: verifyDatabase,
+  inPlace: databaseInPlace,
+  importer: createDumpImporter(),
 }
 
-export const createDriver = async (config: LogicalSourceConfig, wiring: DriverDependencies): Promise<SourceDriver> =>
-  createPostgresLogical(config, await wiring.connection(), { name: wiring.source })
+const createEventStoreDriver = ({ table, outbox, watermarks }: EventsConfig): Driver<EventStoreConfig> => ({
+  ...common,
+  restoreOptions: ['toSequence'],
+  preflight: preflightEventStore,
+  backup: backUpEventStore,
+  restore: restoreEventStore,
+  verify: verifyEventStore,
+  inPlace: eventStoreInPlace,
+  pointInTime: { plan: async (_, target, manifests) => planEventRecovery(target, manifests) },
+  importer: createDumpImporter({
+    tables: [table, outbox.table, watermarks.table],
+    warnings: ['it does not say up to which event its log is complete, so it can be restored only as a whole'],
+  }),
+})
 
-export function createPostgresLogical(config: LogicalSourceConfig, connection: string, tuning: LogicalDriverOptions = {}): SourceDriver {
-  const { name = '', lockWaitMs = 60_000, cutSizes } = tuning
-  return {
-    kind: 'postgres-logical',
-    capabilities: { pointInTime: false, incremental: false, hostBound: false, parts: true, sharesObjects: true },
-    mark: (_, label) => markWalPosition(connection, label),
-    preflight: async (context) => preflightDatabase(await resolveDumpPrograms(config, connection), connection, context),
-    async backup(context, request, sink) {
-      return backUpDatabase(
-        { name, config: await resolveDumpPrograms(config, connection), connection, lockWaitMs, cutSizes },
-        context,
-        request,
-        sink,
-      )
-    },
-    async restore(context, manifest, source, { dir, to, choice }) {
-      rejectPointInTimeTarget('a dump', manifest, to, 'choose the recovery point by its id, or use a physical source')
-      return restoreScratch(await resolveRestorePrograms(config, manifest), context, manifest, source, { dir, tables: choice?.tables })
-    },
-    verify: async (context, manifest, target, options) =>
-      verifyDatabase(await resolveRestorePrograms(config, manifest), context, manifest, target, options),
-    destroy: ({ dir }) => destroyInstance(dir),
-    importer: createDumpImporter(config, connection),
-    inPlace: createLogicalInPlaceRestore(config, connection),
-  }
-}
+/** With the section `events`, the source is an event store: it can also be restored up to an event number, or lens by lens. */
+export const driver = ({ events }: LogicalSourceConfig): Driver<LogicalSourceConfig> =>
+  events ? createEventStoreDriver(events) : databaseDriver

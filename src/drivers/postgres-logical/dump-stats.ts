@@ -1,14 +1,17 @@
 /** Runs measure-program.ts on pg_dump's output, so that a backup gets its content statistics without reading the source twice. */
-import { access, link, readFile, writeFile } from 'node:fs/promises'
+import { link, readFile, writeFile } from 'node:fs/promises'
 import { extname } from 'node:path'
+import { text } from 'node:stream/consumers'
 import { fileURLToPath } from 'node:url'
 import type { DatabaseContent } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
 import { nodeCommand } from '../../process/compile-cache.ts'
 import { until } from '../../process/wait.ts'
+import { pathExists } from '../../repository/stores/missing-files.ts'
+import type { SplitSizes } from './config.ts'
 import type { DumpStats } from './dump/archive-reader.ts'
-import { DEFAULT_SPLIT_SIZES, type SplitSizes } from './dump/split-archive.ts'
+import { DEFAULT_SPLIT_SIZES } from './dump/split-archive.ts'
 
 /** Identifies the digest method in the manifest. Digests from different methods cannot be compared. */
 const DIGEST_METHOD = 'copy-1'
@@ -29,35 +32,26 @@ export const measureDirectoryCommand = (folder: string, file: string): Command =
 /** Waits until pg_dump has written its TOC, by which time it holds all table locks. Returns the OIDs of the dumped tables. */
 export async function waitForToc(file: string, signal: AbortSignal): Promise<number[]> {
   const begun = `${file}.begun`
-  const exists = () =>
-    access(begun).then(
-      () => true,
-      () => false,
-    )
-  await until(exists, { timeoutMs: TOC_TIMEOUT_MS, everyMs: 20, what: 'pg_dump to list what it dumps', signal })
+  await until(() => pathExists(begun), { timeoutMs: TOC_TIMEOUT_MS, everyMs: 20, what: 'pg_dump to list what it dumps', signal })
   return JSON.parse(await readFile(begun, 'utf8')) as number[]
 }
 
 /** Tells the measuring process to continue or abort. Only the first answer takes effect. */
-export async function sendAnswer(file: string, wanted: boolean): Promise<void> {
-  await writeFile(`${file}.partial-answer`, wanted ? 'wanted' : 'not wanted')
+export async function sendAnswer(file: string, shouldStore: boolean): Promise<void> {
+  await writeFile(`${file}.partial-answer`, shouldStore ? 'store' : 'stop')
   await link(`${file}.partial-answer`, `${file}.answer`).catch((error: NodeJS.ErrnoException) => {
     if (error.code !== 'EEXIST') throw error
   })
 }
 
 /** Generous, because reading the definitions can take very long, and pg_dump has its own lock timeout. */
-const TOC_TIMEOUT_MS = 24 * 3_600_000
+export const TOC_TIMEOUT_MS = 24 * 3_600_000
 
 export const readDumpStats = async (file: string): Promise<DumpStats> => JSON.parse(await readFile(file, 'utf8')) as DumpStats
 
-/**
- * Runs a dump, discards its output and returns its content statistics. Uses the older form of the schema hash if that matches `expected`.
- */
-export async function measureDump(dump: Command, expected: DatabaseContent, signal: AbortSignal): Promise<DatabaseContent> {
-  const found = await runForJson<DumpStats>([dump, measureCommand('only')], signal)
-  return mergeDumpStats([found.formerSchema === expected.schema ? { ...found, schema: found.formerSchema } : found])
-}
+/** Runs a dump, discards its output and returns its content statistics. */
+export const measureDump = async (dump: Command, signal: AbortSignal): Promise<DatabaseContent> =>
+  mergeDumpStats([await runForJson<DumpStats>([dump, measureCommand('only')], signal)])
 
 /** Returns the row count and digest of a command's COPY output. */
 export const measureRows = (copy: Command, signal: AbortSignal) =>
@@ -66,10 +60,9 @@ export const measureRows = (copy: Command, signal: AbortSignal) =>
 async function runForJson<T>(programs: Command[], signal: AbortSignal): Promise<T> {
   const chain = startChain(programs, { signal })
   try {
-    const printed: Buffer[] = []
-    for await (const chunk of chain.stdout as AsyncIterable<Buffer>) printed.push(chunk)
+    const printed = await text(chain.stdout)
     await chain.done
-    return JSON.parse(Buffer.concat(printed).toString('utf8')) as T
+    return JSON.parse(printed) as T
   } finally {
     await chain.stop()
   }
@@ -77,10 +70,9 @@ async function runForJson<T>(programs: Command[], signal: AbortSignal): Promise<
 
 /** Merges the statistics of all archives from one snapshot, since definitions and rows may be in different archives. */
 export function mergeDumpStats(archives: readonly DumpStats[]): DatabaseContent {
-  const increments = Object.assign({}, ...archives.map((archive) => archive.increments)) as DumpStats['increments']
-  const sequences = Object.assign({}, ...archives.map((archive) => archive.sequences)) as DumpStats['sequences']
+  const merge = <K extends keyof DumpStats>(key: K) => Object.assign({}, ...archives.map((archive) => archive[key])) as DumpStats[K]
+  const [tables, sequences, increments] = [merge('tables'), merge('sequences'), merge('increments')]
   const heirs = new Set(archives.flatMap((archive) => archive.heirs))
-  const tables = Object.assign({}, ...archives.map((archive) => archive.tables)) as DumpStats['tables']
   return {
     measure: DIGEST_METHOD,
     tables: Object.fromEntries(

@@ -1,93 +1,71 @@
 /** Imports existing pg_dump archives and SQL scripts as recovery points, after reading each file in full to validate it. */
 import { createReadStream } from 'node:fs'
-import { open, stat } from 'node:fs/promises'
+import { stat } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import type { Readable } from 'node:stream'
+import { buffer } from 'node:stream/consumers'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, hasErrorCode, type HoldfastError, messageOf } from '../../core/errors.ts'
+import { parseConnection } from '../../postgres/client.ts'
+import { findBinDir } from '../../postgres/programs.ts'
 import { startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
+import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
+import type { ImportableBackup, Importer, ImportScanResult } from '../capabilities.ts'
+import type { Job } from '../job.ts'
 import { digestOfFile } from '../kit/digest.ts'
 import { inferBackupTime, isSystemCallError, listImportFiles } from '../kit/import-files.ts'
-import type { BackupImporter } from '../legacy.ts'
-import type { ImportableBackup, ImportScanResult } from '../capabilities.ts'
-import type { BackupOutput } from '../job.ts'
-import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import { parseConnection, withClient } from '../../postgres/client.ts'
 import type { LogicalSourceConfig } from './config.ts'
-import { readDatabaseInfo, toRecordedDatabase, type RecordedDatabase, type RecordedSource } from './database-info.ts'
-import { type ResolvedLogicalConfig, resolveNewestPrograms } from './programs.ts'
-import { summarizeScript, type ScriptSummary } from './dump/sql-script.ts'
+import { readDatabaseInfo, type RecordedDatabase, type RecordedSource, toRecordedDatabase } from './database-info.ts'
+import { type ScriptSummary, summarizeScript } from './dump/sql-script.ts'
 
-/** Additional rules from a driver that builds on this driver. */
+/** Additional rules for the dumps of an event store. */
 interface DumpImportRules {
   /** Tables that a dump must contain to belong to this source. */
   tables: readonly string[]
   warnings: readonly string[]
 }
-interface ImportContext extends DumpImportRules {
-  config: LogicalSourceConfig
-  connection: string
-}
 
 /** Creates the importer for dump files. Archives are stored unchanged, and gzipped scripts are decompressed. */
-export function createDumpImporter(
-  config: LogicalSourceConfig,
-  connection: string,
-  rules: DumpImportRules = { tables: [], warnings: [] },
-): BackupImporter {
-  const importer = { config, connection, ...rules }
-  return {
-    scan: (context, from, known) => scanDumps(importer, context, from, known),
-    import: (context, backup, _, sink) => importDump(importer, context, backup, sink),
-  }
-}
+export const createDumpImporter = (rules: DumpImportRules = { tables: [], warnings: [] }): Importer<LogicalSourceConfig> => ({
+  scan: (job, from, known) => scanDumps(job, rules, from, known),
+  import: importDump,
+})
 
-async function scanDumps(
-  importer: ImportContext,
-  context: DriverContext,
-  from: readonly string[],
-  known: ReadonlySet<string>,
-): Promise<ImportScanResult> {
+type ImportJob = Job<LogicalSourceConfig>
+
+async function scanDumps(job: ImportJob, rules: DumpImportRules, from: readonly string[], known: ReadonlySet<string>) {
   const found: ImportScanResult = { backups: [], already: 0, left: [] }
   const seen = new Set(known)
-  const reading = await resolveNewestPrograms(importer.config)
   for (const file of await listImportFiles(from)) {
-    context.onProgress({ phase: `check ${basename(file)}` })
+    job.onProgress({ phase: `check ${basename(file)}` })
     try {
-      const dump = await inspectDumpFile(reading, file, context, seen)
+      const dump = await inspectDumpFile(job, file, seen)
       if (dump === 'known') {
         found.already += 1
         continue
       }
       seen.add(dump.origin)
-      found.backups.push(await describeDump(importer, file, dump))
+      found.backups.push(await describeDump(job, rules, file, dump))
     } catch (error) {
-      found.left.push(toSkippedFile(error, file, context))
+      // A problem with one file skips that file. Any other error ends the scan.
+      const isDamaged = isSystemCallError(error) || hasErrorCode(error, 'PROCESS_FAILED')
+      if (job.signal.aborted || !(isDamaged || error instanceof NotImportableError)) throw error
+      found.left.push({ from: file, why: messageOf(error), broken: error instanceof NotImportableError ? error.broken : true })
     }
   }
   found.backups.sort((a, b) => Date.parse(a.createdAt) - Date.parse(b.createdAt))
   return found
 }
 
-/** Reports a problem with one file as a skipped file. Rethrows any other error, which ends the scan. */
-function toSkippedFile(error: unknown, file: string, { signal }: DriverContext): ImportScanResult['left'][number] {
-  if (signal.aborted) throw error
-  if (error instanceof NotImportableError) return { from: file, why: error.message, broken: error.broken }
-  if (isSystemCallError(error) || (error instanceof HoldfastError && error.code === 'PROCESS_FAILED'))
-    return { from: file, why: messageOf(error), broken: true }
-  throw error
-}
-
-async function describeDump(importer: ImportContext, file: string, { origin, dump, script }: InspectedDump): Promise<ImportableBackup> {
-  const { connection, tables, warnings } = importer
-  const { dbname, user } = parseConnection(connection)
+async function describeDump(job: ImportJob, rules: DumpImportRules, file: string, dump: InspectedDump): Promise<ImportableBackup> {
+  const { origin, script } = dump
+  const { dbname, user } = parseConnection(job.connection)
   const own = dbname ?? user ?? 'postgres'
   if (dump.database !== undefined && dump.database !== own)
     throw new NotImportableError(`it is a dump of the database ${dump.database}, but this source is ${own}`)
-  const missing = tables.filter((table) => !script.made.has(table))
+  const missing = rules.tables.filter((table) => !script.tableNames.has(table))
   if (missing.length > 0) throw new NotImportableError(`it is not a dump of this source: it lacks ${missing.join(', ')}`)
   const { mtime } = await stat(file)
   const taken = inferBackupTime({ name: basename(file), recorded: dump.recorded, modified: mtime })
@@ -105,30 +83,21 @@ async function describeDump(importer: ImportContext, file: string, { origin, dum
     warnings: [
       'nobody measured the contents of the source at that time, so a verification reads everything, but cannot compare it',
       'it may lack tables, and has no roles: missing ones are created without permissions',
-      ...warnings,
+      ...rules.warnings,
       ...(taken.warning ? [taken.warning] : []),
       ...(dump.database === undefined ? [`it does not name its database, and was imported as one of ${own}`] : []),
     ],
   }
 }
 
-async function importDump(
-  importer: ImportContext,
-  context: DriverContext,
-  backup: ImportableBackup,
-  sink: ArtifactSink,
-): Promise<BackupOutput & { versions: Record<string, string> }> {
+async function importDump(job: ImportJob, backup: ImportableBackup, _id: string, sink: ArtifactSink) {
   const { from } = backup
-  const found = await inspectDumpFile(await resolveNewestPrograms(importer.config), from, context, new Set())
-  if (found === 'known' || found.origin !== backup.origin) throw fileChangedError(from)
-  const { dump, script } = found
-  const opened = openDumpStream(from, dump, context.signal)
-  const artifact = await sink
-    .storeStream({ part: dump.role, role: dump.role, required: true, stream: opened.stream })
-    .finally(() => opened.stop())
+  const dump = await inspectDumpFile(job, from, new Set())
+  if (dump === 'known' || dump.origin !== backup.origin) throw fileChangedError(from)
+  const { role, script } = dump
+  const artifact = await withDumpStream(job, from, dump.isGzip, (stream) => sink.storeStream({ part: role, role, required: true, stream }))
   if (artifact.contentBlake3 !== backup.origin) throw fileChangedError(from)
-  const database = await resolveDatabaseProperties(importer, found)
-  const source: RecordedSource = { database, selection: {} }
+  const source: RecordedSource = { database: await resolveDatabaseProperties(job, dump), selection: {} }
   return {
     artifacts: [artifact],
     consistency: { time: backup.createdAt, ...source },
@@ -138,7 +107,7 @@ async function importDump(
     versions: {
       ...(script.server && { postgresql: script.server }),
       ...(script.dumper && { pg_dump: script.dumper }),
-      encoding: database.encoding,
+      encoding: source.database.encoding,
     },
   }
 }
@@ -151,15 +120,15 @@ function fileChangedError(file: string): HoldfastError {
 }
 
 /** An archive records how its database was created. A script does not, so the current properties of the source database are used. */
-async function resolveDatabaseProperties({ connection }: ImportContext, { dump, script }: InspectedDump): Promise<RecordedDatabase> {
+async function resolveDatabaseProperties({ connection }: ImportJob, { database, script }: InspectedDump): Promise<RecordedDatabase> {
   const { bytes, roles, owner } = script
-  const named = dump.database === undefined ? undefined : parseCreateDatabase(dump, script.createDatabase ?? '')
-  const known = named ?? toRecordedDatabase(await withClient(connection, {}, readDatabaseInfo))
+  const named = database === undefined ? undefined : parseCreateDatabase(database, script.createDatabase ?? '')
+  const known = named ?? toRecordedDatabase(await readDatabaseInfo(connection))
   const everyRole = new Set([...roles, owner ?? known.owner])
   return { ...known, owner: owner ?? known.owner, bytes, roles: [...everyRole].filter((role) => role !== '').sort() }
 }
 
-function parseCreateDatabase({ database = '' }: DumpFile, statement: string): RecordedDatabase {
+function parseCreateDatabase(database: string, statement: string): RecordedDatabase {
   const option = (name: string) =>
     new RegExp(` ${name} = (?:'((?:[^']|'')*)'|(\\w+))`).exec(statement)?.slice(1).find(Boolean)?.replaceAll("''", "'")
   const locale = option('LOCALE') ?? 'C'
@@ -188,17 +157,13 @@ class NotImportableError extends Error {
   }
 }
 
-export interface DumpFile {
+interface InspectedDump {
   /** The artifact role that the file is stored under. */
   role: 'database' | 'plain'
-  gzip: boolean
+  isGzip: boolean
   /** Database name and creation time from the archive header. Not set for a script. */
   database?: string
   recorded?: string
-}
-
-export interface InspectedDump {
-  dump: DumpFile
   script: ScriptSummary
   /** BLAKE3 of the file's content after gunzip, so that it is the same with and without compression. */
   origin: string
@@ -208,93 +173,56 @@ export interface InspectedDump {
  * Identifies and validates a dump file. Returns `known` without validating if its digest is in `known`. Throws `NotImportableError`, or the
  * error of gzip or pg_restore.
  */
-async function inspectDumpFile(
-  { binDir }: Pick<ResolvedLogicalConfig, 'binDir'>,
-  file: string,
-  context: DriverContext,
-  known: ReadonlySet<string>,
-): Promise<InspectedDump | 'known'> {
-  const { signal } = context
-  const beginning = await readFirstBytes(file)
+async function inspectDumpFile(job: ImportJob, file: string, known: ReadonlySet<string>): Promise<InspectedDump | 'known'> {
+  const beginning = await buffer(createReadStream(file, { end: 511 }))
   if (beginning.subarray(0, 5).toString('latin1') === 'PGDMP') {
-    const origin = await digestOfFile(file, signal)
-    return known.has(origin) ? 'known' : { origin, ...(await inspectArchiveFile(binDir, file, signal)) }
+    const origin = await digestOfFile(file, job.signal)
+    return known.has(origin) ? 'known' : { origin, role: 'database', isGzip: false, ...(await inspectArchiveFile(job, file)) }
   }
-  const dump: DumpFile = { role: 'plain', gzip: beginning[0] === 0x1f && beginning[1] === 0x8b }
-  if (!dump.gzip && !/^(--|\\restrict |SET )/m.test(beginning.toString('utf8')))
+  const isGzip = beginning[0] === 0x1f && beginning[1] === 0x8b
+  if (!isGzip && !/^(--|\\restrict |SET )/m.test(beginning.toString('utf8')))
     throw new NotImportableError('it is neither an archive of pg_dump nor a script')
-  const { origin, script } = await inspectScriptFile(file, dump, context)
+  const hasher = new Blake3Hasher()
+  const script = await withDumpStream(job, file, isGzip, (stream) => summarizeScript(hashWhileReading(job, stream, hasher)))
+  const origin = hasher.digest('hex')
   if (known.has(origin)) return 'known'
   requireImportable(script)
-  return { origin, dump, script }
+  return { origin, role: 'plain', isGzip, script }
 }
 
-async function readFirstBytes(file: string): Promise<Buffer> {
-  const handle = await open(file, 'r')
-  try {
-    const { buffer, bytesRead } = await handle.read(Buffer.alloc(512), 0, 512, 0)
-    return buffer.subarray(0, bytesRead)
-  } finally {
-    await handle.close()
-  }
-}
-
-/** Opens the file's content as a stream, decompressing gzip. The caller must call `stop`. */
-function openDumpStream(file: string, { gzip }: DumpFile, signal: AbortSignal): { stream: Readable; stop(): Promise<void> } {
-  if (!gzip) {
+/** Runs `use` with the file's content, decompressing gzip. */
+async function withDumpStream<T>({ signal }: ImportJob, file: string, isGzip: boolean, use: (stream: Readable) => Promise<T>): Promise<T> {
+  if (!isGzip) {
     const stream = createReadStream(file, { highWaterMark: 1024 * 1024 })
-    return { stream, stop: async () => void stream.destroy() }
+    return use(stream).finally(() => stream.destroy())
   }
   const chain = startChain([{ program: 'gzip', args: ['-dc', '--', file] }], { signal })
-  return { stream: chain.stdout, stop: () => chain.stop() }
+  return use(chain.stdout).finally(() => chain.stop())
 }
 
-async function inspectScriptFile(file: string, dump: DumpFile, context: DriverContext): Promise<{ origin: string; script: ScriptSummary }> {
-  const opened = openDumpStream(file, dump, context.signal)
-  const { stream, origin } = hashWhileReading(opened.stream, context)
-  try {
-    const script = await summarizeScript(stream)
-    return { script, origin: origin() }
-  } finally {
-    await opened.stop()
+async function* hashWhileReading(job: ImportJob, stream: AsyncIterable<Buffer>, hasher: Blake3Hasher): AsyncGenerator<Buffer> {
+  let bytes = 0
+  for await (const chunk of stream) {
+    job.signal.throwIfAborted()
+    hasher.update(chunk)
+    bytes += chunk.length
+    job.onProgress({ phase: 'inspect', bytes })
+    yield chunk
   }
-}
-
-type Chunks = AsyncIterable<Buffer>
-
-function hashWhileReading(stream: Readable, { onProgress, signal }: DriverContext): { stream: Chunks; origin(): string } {
-  const hasher = new Blake3Hasher()
-  async function* through(): AsyncGenerator<Buffer> {
-    let bytes = 0
-    for await (const chunk of stream as Chunks) {
-      signal.throwIfAborted()
-      hasher.update(chunk)
-      bytes += chunk.length
-      onProgress({ phase: 'look', bytes })
-      yield chunk
-    }
-  }
-  return { stream: through(), origin: () => hasher.digest('hex') }
 }
 
 /** Converts the entire archive to SQL with pg_restore, which fails on a truncated or malformed block. */
-async function inspectArchiveFile(binDir: string, file: string, signal: AbortSignal): Promise<{ dump: DumpFile; script: ScriptSummary }> {
-  const pgRestore = (...args: string[]): Command => ({
-    program: join(binDir, 'pg_restore'),
-    args: [...args, file],
-    env: { TZ: 'UTC', LC_ALL: 'C' },
-  })
+async function inspectArchiveFile({ config, signal }: ImportJob, file: string) {
+  // The version of the dump is unknown, so use the newest programs.
+  const program = join(config.binDir ?? (await findBinDir({})), 'pg_restore')
+  const pgRestore = (...args: string[]): Command => ({ program, args: [...args, file], env: { TZ: 'UTC', LC_ALL: 'C' } })
   const { stdout } = await run(pgRestore('--list'), { signal })
-  const headerField = (pattern: RegExp) => pattern.exec(stdout)?.[1]
   const chain = startChain([pgRestore('--create', '--file=-')], { signal })
   try {
-    const script = await summarizeScript(chain.stdout as Chunks)
+    const script = await summarizeScript(chain.stdout)
     await chain.done
-    const { createDatabase: _, command: __, ...parts } = script
-    requireImportable({ ...parts, begins: true, complete: true })
-    const dump: DumpFile = { role: 'database', gzip: false, database: headerField(/^; {5}dbname: (.*)$/m) ?? '' }
-    const recorded = headerField(/^; Archive created at (.*)$/m)
-    return { dump: recorded === undefined ? dump : { ...dump, recorded }, script }
+    requireImportable({ ...script, createDatabase: undefined, command: undefined, begins: true, complete: true })
+    return { script, database: /^; {5}dbname: (.*)$/m.exec(stdout)?.[1] ?? '', recorded: /^; Archive created at (.*)$/m.exec(stdout)?.[1] }
   } finally {
     await chain.stop()
   }

@@ -10,60 +10,52 @@
  * - `folder FILE FOLDER`: measures a directory-format dump.
  * - `rows`: reads the COPY text of one table and prints its row count and digest.
  */
-import { existsSync, readFileSync, readSync, renameSync, writeFileSync, writeSync } from 'node:fs'
+import { existsSync, readFileSync, renameSync, writeFileSync } from 'node:fs'
 import { messageOf } from '../../core/errors.ts'
-import { RowDigest } from '../../postgres/row-digest.ts'
-import { createArchiveReader, measureDirectoryDump, TruncatedArchiveError } from './dump/archive-reader.ts'
-import { createSplitter } from './dump/split-archive.ts'
 import type { TocEntry } from '../../postgres/dump-toc.ts'
+import { RowDigest } from '../../postgres/row-digest.ts'
+import { createArchiveReader, measureDirectoryDump, readChunksSync, TruncatedArchiveError } from './dump/archive-reader.ts'
+import { createSplitter } from './dump/split-archive.ts'
 
-const CHUNK = 256 * 1024
+const readStdin = () => readChunksSync(0, Buffer.alloc(256 * 1024))
+
 /** The answer that dump-stats.ts writes to let the dump continue. */
-const WANTED = 'wanted'
+const STORE_ANSWER = 'store'
 
 function main([mode, file = '', folder = '', own = '', object = '']: string[]): void {
-  const sizes = { own: Number(own), object: Number(object) }
-  const begun = (entries: readonly TocEntry[]) =>
-    writeJsonAtomically(
-      `${file}.begun`,
-      entries.filter(({ kind }) => kind === 'TABLE DATA').map(({ oid }) => oid),
-    )
-  if (mode === 'folder') {
-    writeJsonAtomically(file, measureDirectoryDump(folder, begun))
-    return
+  const reportTables = (entries: readonly TocEntry[]) => {
+    const oids = entries.filter(({ kind }) => kind === 'TABLE DATA').map(({ oid }) => oid)
+    writeJsonAtomically(`${file}.begun`, oids)
   }
-  const buffer = Buffer.from(new ArrayBuffer(CHUNK))
-  if (mode === 'rows') {
-    const digest = new RowDigest()
-    const view = new DataView(buffer.buffer)
-    for (let length = readSync(0, buffer); length > 0; length = readSync(0, buffer)) digest.update(view, 0, length)
-    writeAll(Buffer.from(JSON.stringify({ rows: digest.rows, digest: digest.digest() })))
-    return
-  }
-  const splitter =
-    mode === 'cut' ? createSplitter(folder, sizes, (piece) => writeAll(Buffer.from(`${JSON.stringify(piece)}\n`))) : undefined
-  const passes = mode === 'pass'
-  const onContents = (entries: readonly TocEntry[]) => {
-    if (!passes && !splitter) return
-    begun(entries)
+  const pauseAfterToc = (entries: readonly TocEntry[]) => {
+    reportTables(entries)
     awaitAnswer(`${file}.answer`)
   }
-  const reader = createArchiveReader(onContents, splitter)
-  for (let length = readSync(0, buffer); length > 0; length = readSync(0, buffer)) {
-    const passed = reader.push(buffer.subarray(0, length))
-    if (passes) writeAll(passed)
+
+  if (mode === 'folder') writeJsonAtomically(file, measureDirectoryDump(folder, reportTables))
+  else if (mode === 'rows') {
+    const digest = new RowDigest()
+    for (const chunk of readStdin()) digest.updateFrom(chunk)
+    printJson({ rows: digest.rows, digest: digest.digest() })
+  } else {
+    const splitter = mode === 'cut' ? createSplitter(folder, { own: Number(own), object: Number(object) }, printJson) : undefined
+    const reader = createArchiveReader(mode === 'only' ? undefined : pauseAfterToc, splitter)
+    for (const chunk of readStdin()) {
+      const patched = reader.push(chunk)
+      if (mode === 'pass') writeFileSync(1, patched)
+    }
+    const stats = reader.end()
+    splitter?.finish()
+    if (mode === 'only') printJson(stats)
+    else writeJsonAtomically(file, stats)
   }
-  const found = reader.end()
-  splitter?.finish()
-  if (passes || splitter) writeJsonAtomically(file, found)
-  else writeAll(Buffer.from(JSON.stringify(found)))
 }
 
 /** Blocks until the answer file exists. Meanwhile pg_dump blocks on the pipe and keeps its locks. */
 function awaitAnswer(file: string): void {
   const clock = new Int32Array(new SharedArrayBuffer(4))
   while (!existsSync(file)) Atomics.wait(clock, 0, 0, 5)
-  if (readFileSync(file, 'utf8') !== WANTED) throw new Error('the archive is not wanted')
+  if (readFileSync(file, 'utf8') !== STORE_ANSWER) throw new Error('the dump was stopped')
 }
 
 /** Writes through a rename, so that the polling worker never reads a partial file. */
@@ -72,9 +64,7 @@ function writeJsonAtomically(file: string, value: unknown): void {
   renameSync(`${file}.partial`, file)
 }
 
-function writeAll(bytes: Buffer): void {
-  for (let at = 0; at < bytes.length; ) at += writeSync(1, bytes, at)
-}
+const printJson = (value: unknown): void => writeFileSync(1, `${JSON.stringify(value)}\n`)
 
 try {
   main(process.argv.slice(2))

@@ -1,17 +1,15 @@
 /** Read-only checks that a source can be dumped, and that the dump can be restored in full. */
 import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
-import type { PreflightResult } from '../job.ts'
-import type { DriverContext } from '../../core/progress.ts'
+import { type Client, queryRow, queryValue, withClient } from '../../postgres/client.ts'
 import { checkCollations, checkExtensions } from '../../postgres/preflight.ts'
-import { type Client, withClient } from '../../postgres/client.ts'
-import { parseMajorVersion, parseMinorVersion, readProgramVersion } from '../../postgres/programs.ts'
+import { parseMajorVersion, parseMinorVersion, readProgramVersion, resolveDumpPrograms } from '../../postgres/programs.ts'
 import { listRelations, type Relation, selectionCondition, type TableSelection } from '../../postgres/relations.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
+import type { Job, PreflightResult, SourcePreflightCheck } from '../job.ts'
+import { adviceCheck, requiredCheck, warningCheck } from '../kit/checks.ts'
+import { listParts, type LogicalSourceConfig } from './config.ts'
 import { type DatabaseInfo, readDatabaseInfo } from './database-info.ts'
-import type { ResolvedLogicalConfig } from './programs.ts'
-
-type PreflightCheck = PreflightResult['checks'][number]
 
 /**
  * Checks the parts, table selection, privileges, extensions and collations of a source. Also returns the versions and a size estimate in
@@ -19,44 +17,37 @@ type PreflightCheck = PreflightResult['checks'][number]
  *
  * @throws VERSION_UNFIT if pg_dump has an older major version than the server.
  */
-export async function preflightDatabase(
-  config: ResolvedLogicalConfig,
-  connection: string,
-  context: DriverContext,
-): Promise<PreflightResult> {
-  context.onProgress({ phase: 'preflight' })
-  const dump = await readProgramVersion(join(config.binDir, 'pg_dump'), context.signal)
+export async function preflightDatabase({ config, connection, signal, onProgress }: Job<LogicalSourceConfig>): Promise<PreflightResult> {
+  const { binDir } = await resolveDumpPrograms(config, connection)
+  onProgress({ phase: 'preflight' })
+  const dump = await readProgramVersion(join(binDir, 'pg_dump'), signal)
   return withClient(connection, {}, async (client) => {
     await client.query('set lock_timeout = 10000')
-    const facts = await readDatabaseInfo(client)
-    requirePgDumpVersion(config, dump, facts)
+    const info = await readDatabaseInfo(client)
+    const major = parseMajorVersion(info.version)
+    if (parseMajorVersion(dump) < major)
+      throw errors.versionUnfit(`Cannot back up a server of version ${info.version} with pg_dump ${dump} in ${binDir}: it is too old`, {
+        object: binDir,
+        next: `remove binDir from the source: Holdfast then finds the programs of PostgreSQL ${major} itself`,
+      })
     const relations = (await listRelations(client, config)).filter(({ ofExtension }) => !ofExtension)
     const checks = [
       checkParts(config),
-      await checkMinorRelease(client, dump, facts),
+      await checkMinorRelease(client, dump, info),
       await checkSelection(client, config),
       await checkGrants(client, relations),
-      await checkLargeObjects(client, facts),
+      await checkLargeObjects(client, info),
       await checkExcludedDependencies(client, config),
-      await checkExtensions(config.binDir, Object.keys(facts.extensions), facts.version, context.signal),
+      await checkExtensions(binDir, Object.keys(info.extensions), info.version, signal),
       await checkCollations(client),
-      checkRolePasswords(config, facts),
-      checkStandby(facts, relations),
+      checkRolePasswords(config, info),
+      checkStandby(info, relations),
     ]
     return {
-      versions: collectVersions(facts, dump),
+      versions: collectVersions(info, dump),
       estimateBytes: relations.reduce((sum, { bytes }) => sum + bytes, 0),
-      checks: checks.filter((check): check is PreflightCheck => check !== undefined),
+      checks: checks.filter((check) => check !== undefined),
     }
-  })
-}
-
-function requirePgDumpVersion(config: ResolvedLogicalConfig, dump: string, facts: DatabaseInfo): void {
-  const server = Math.floor(facts.versionNumber / 10_000)
-  if (parseMajorVersion(dump) >= server) return
-  throw errors.versionUnfit(`Cannot back up a server of version ${facts.version} with pg_dump ${dump} in ${config.binDir}: it is too old`, {
-    object: config.binDir,
-    next: `remove binDir from the source: Holdfast then finds the programs of PostgreSQL ${server} itself`,
   })
 }
 
@@ -64,61 +55,44 @@ function requirePgDumpVersion(config: ResolvedLogicalConfig, dump: string, facts
  * Warns if an outdated pg_dump would dump the `pg_attver` column option (recorded since November 2026), which servers without that update
  * reject. Holdfast removes the option during a restore, but a manual restore does not.
  */
-async function checkMinorRelease(client: Client, dump: string, { version }: DatabaseInfo): Promise<PreflightCheck | undefined> {
+async function checkMinorRelease(client: Client, dump: string, { version }: DatabaseInfo): Promise<SourcePreflightCheck | undefined> {
   if (parseMajorVersion(dump) !== parseMajorVersion(version) || parseMinorVersion(dump) >= parseMinorVersion(version)) return undefined
   const { rowCount } = await client.query(`select from pg_attribute where attoptions::text like '%pg_attver=%' limit 1`)
   if (rowCount === 0) return undefined
-  return {
-    name: 'minor release',
-    ok: false,
-    required: false,
-    report: 'note',
-    detail: `pg_dump ${dump} is older than the server, ${version}: its dumps may have settings that updated servers refuse`,
-    next: `apt-get update && apt-get install --only-upgrade postgresql-client-${parseMajorVersion(version)}`,
-  }
+  const detail = `pg_dump ${dump} is older than the server, ${version}: its dumps may have settings that updated servers refuse`
+  const next = `apt-get update && apt-get install --only-upgrade postgresql-client-${parseMajorVersion(version)}`
+  return adviceCheck('minor release', false, detail, next)
 }
 
-function collectVersions(facts: DatabaseInfo, dump: string): Record<string, string> {
-  const extensions = Object.entries(facts.extensions).map(([name, version]) => [`extension ${name}`, version])
-  const collation = facts.collationVersion ? [['collation', facts.collationVersion]] : []
-  return Object.fromEntries([
-    ['postgresql', facts.version],
-    ['pg_dump', dump],
-    ['encoding', facts.encoding],
-    ['locale', facts.icuLocale ?? facts.collate],
-    ...collation,
-    ...extensions,
-  ])
-}
+const collectVersions = (info: DatabaseInfo, dump: string): Record<string, string> => ({
+  postgresql: info.version,
+  pg_dump: dump,
+  encoding: info.encoding,
+  locale: info.icuLocale ?? info.collate,
+  ...(info.collationVersion && { collation: info.collationVersion }),
+  ...Object.fromEntries(Object.entries(info.extensions).map(([name, version]) => [`extension ${name}`, version])),
+})
 
-function checkParts({ parts }: ResolvedLogicalConfig): PreflightCheck {
-  const ok = parts.some((part) => part === 'database' || part === 'plain' || part === 'schema')
-  return {
-    name: 'parts',
-    ok,
-    required: true,
-    detail: ok ? parts.join(', ') : `${parts.join(', ')} cannot be restored alone`,
-    next: 'add database, or schema, to the parts of the source',
-  }
+function checkParts(config: LogicalSourceConfig): SourcePreflightCheck {
+  const parts = listParts(config)
+  // The definitions alone are a valid backup of a database, but not of an event store.
+  const ok = parts.includes('database') || parts.includes('plain') || (parts.includes('schema') && !config.events)
+  const next = `add database, or ${config.events ? 'plain' : 'schema'}, to the parts of the source`
+  return requiredCheck('parts', ok, ok ? parts.join(', ') : `${parts.join(', ')} cannot be restored alone`, next)
 }
 
 /** A pattern that matches nothing is probably misspelled, and would silently omit a table from every backup. */
-async function checkSelection(client: Client, config: ResolvedLogicalConfig): Promise<PreflightCheck | undefined> {
+async function checkSelection(client: Client, config: LogicalSourceConfig): Promise<SourcePreflightCheck | undefined> {
   const { schemas = [], tables = [], excludeTables = [] } = config
   const empty: string[] = []
   for (const table of [...tables, ...excludeTables]) if ((await listRelations(client, { tables: [table] })).length === 0) empty.push(table)
   for (const schema of schemas) if ((await listRelations(client, { schemas: [schema] })).length === 0) empty.push(schema)
   if (schemas.length + tables.length + excludeTables.length === 0) return undefined
-  return {
-    name: 'selection',
-    ok: empty.length === 0,
-    required: true,
-    detail: empty.length === 0 ? 'every pattern matches' : `nothing matches ${empty.join(', ')}`,
-    next: 'correct schemas, tables or excludeTables of the source',
-  }
+  const detail = empty.length === 0 ? 'every pattern matches' : `nothing matches ${empty.join(', ')}`
+  return requiredCheck('selection', empty.length === 0, detail, 'correct schemas, tables or excludeTables of the source')
 }
 
-async function checkGrants(client: Client, relations: Relation[]): Promise<PreflightCheck> {
+async function checkGrants(client: Client, relations: Relation[]): Promise<SourcePreflightCheck> {
   const { rows } = await client.query<{ name: string; schema: string; usage: boolean; read: boolean; hidden: boolean }>(
     `select format('%I.%I', n.nspname, c.relname) as name, n.nspname as schema, has_schema_privilege(n.oid, 'usage') as usage,
        has_table_privilege(c.oid, 'select') as read, row_security_active(c.oid) as hidden
@@ -126,79 +100,51 @@ async function checkGrants(client: Client, relations: Relation[]): Promise<Prefl
        and not (has_schema_privilege(n.oid, 'usage') and has_table_privilege(c.oid, 'select') and not row_security_active(c.oid)) order by 1 limit 20`,
     [relations.map(({ oid }) => oid)],
   )
-  const {
-    rows: [who],
-  } = await client.query<{ role: string }>('select current_user as role')
-  const role = quoteIdentifier(who?.role ?? '')
-  const statements = rows.map(({ name, schema, usage, read }) =>
-    !usage
-      ? `grant usage on schema ${quoteIdentifier(schema)} to ${role}`
-      : !read
-        ? `grant select on ${name} to ${role}`
-        : `alter role ${role} bypassrls`,
-  )
+  const role = quoteIdentifier(await queryValue(client, 'select current_user'))
+  const statements = rows.map(({ name, schema, usage, read }) => {
+    if (!usage) return `grant usage on schema ${quoteIdentifier(schema)} to ${role}`
+    return read ? `alter role ${role} bypassrls` : `grant select on ${name} to ${role}`
+  })
   if (rows.some(({ usage, read }) => !usage || !read)) statements.push(`for all tables at once: grant pg_read_all_data to ${role}`)
   const unread = rows.map(({ name, hidden }) => (hidden ? `${name} (row security)` : name)).join(', ')
-  return {
-    name: 'grants',
-    ok: rows.length === 0,
-    required: true,
-    detail: rows.length === 0 ? `${role} may read all tables` : `${role} may not read everything in ${unread}`,
-    next: [...new Set(statements)].join('; '),
-  }
+  const detail = rows.length === 0 ? `${role} may read all tables` : `${role} may not read everything in ${unread}`
+  return requiredCheck('grants', rows.length === 0, detail, [...new Set(statements)].join('; '))
 }
 
-function checkRolePasswords({ parts }: ResolvedLogicalConfig, facts: DatabaseInfo): PreflightCheck | undefined {
-  if (!parts.includes('globals')) return undefined
-  return {
-    name: 'role passwords',
-    ok: facts.superuser,
-    required: false,
-    report: 'byBackup',
-    detail: facts.superuser ? 'carried' : 'they are not backed up, because only a superuser may read them',
-    next: 'keep the passwords of roles elsewhere, or back up as a superuser',
-  }
+function checkRolePasswords(config: LogicalSourceConfig, { superuser }: DatabaseInfo): SourcePreflightCheck | undefined {
+  if (!listParts(config).includes('globals')) return undefined
+  const detail = superuser ? 'they are backed up' : 'they are not backed up, because only a superuser may read them'
+  const next = 'keep the passwords of roles elsewhere, or back up as a superuser'
+  return { ...warningCheck('role passwords', superuser, detail, next), report: 'byBackup' }
 }
 
-/** Describes the unlogged tables that are empty in a backup of a standby. pg_dump does not warn about them. */
-function describeStandbyOmissions(relations: readonly Relation[]): string | undefined {
+/** Names the unlogged tables, which are empty in a backup of a standby. pg_dump does not warn about them. */
+function checkStandby({ replica }: DatabaseInfo, relations: Relation[]): SourcePreflightCheck | undefined {
+  if (!replica) return undefined
   const unlogged = relations.filter((relation) => relation.unlogged).map(({ name }) => name)
-  return unlogged.length === 0 ? undefined : `a replica has no rows of unlogged tables: ${unlogged.join(', ')} are empty in the backup`
-}
-
-function checkStandby(facts: DatabaseInfo, relations: Relation[]): PreflightCheck | undefined {
-  if (!facts.replica) return undefined
-  const lacking = describeStandbyOmissions(relations)
-  return {
-    name: 'replica',
-    ok: lacking === undefined,
-    required: false,
-    report: 'byBackup',
-    detail: lacking ?? 'the source is a replica, which may cancel long queries',
-    next: 'set hot_standby_feedback or max_standby_streaming_delay on the replica',
-  }
+  const detail =
+    unlogged.length === 0
+      ? 'the source is a replica, which may cancel long queries'
+      : `a replica has no rows of unlogged tables: ${unlogged.join(', ')} are empty in the backup`
+  const next = 'set hot_standby_feedback or max_standby_streaming_delay on the replica'
+  return { ...warningCheck('replica', unlogged.length === 0, detail, next), report: 'byBackup' }
 }
 
 /** Large objects have their own privileges, so a role that can read all tables may still be unable to read them. */
-async function checkLargeObjects(client: Client, { superuser }: DatabaseInfo): Promise<PreflightCheck | undefined> {
+async function checkLargeObjects(client: Client, { superuser }: DatabaseInfo): Promise<SourcePreflightCheck | undefined> {
   if (superuser) return undefined
-  const { rows } = await client.query<{ role: string; ok: boolean }>(
+  const { role, ok } = await queryRow<{ role: string; ok: boolean }>(
+    client,
     `select current_user as role, current_setting('lo_compat_privileges') = 'on' or not exists (
        select from pg_largeobject_metadata m where not pg_has_role(m.lomowner, 'usage') and not exists (
          select from aclexplode(m.lomacl) a where a.privilege_type = 'SELECT' and (a.grantee = 0 or pg_has_role(a.grantee, 'usage')))) as ok`,
   )
-  const { role = '', ok = true } = rows[0] ?? {}
-  return {
-    name: 'large objects',
-    ok,
-    required: true,
-    detail: ok ? `${role} may read all of them` : `${role} may not read all of them, and a dump ends at the first of these`,
-    next: `run as a superuser: alter role ${quoteIdentifier(role)} set lo_compat_privileges = on`,
-  }
+  const detail = ok ? `${role} may read all of them` : `${role} may not read all of them, and a dump ends at the first of these`
+  return requiredCheck('large objects', ok, detail, `run as a superuser: alter role ${quoteIdentifier(role)} set lo_compat_privileges = on`)
 }
 
 /** Warns about selected relations that depend on excluded tables. Their foreign keys, views and partitions cannot be restored. */
-async function checkExcludedDependencies(client: Client, selection: TableSelection): Promise<PreflightCheck | undefined> {
+async function checkExcludedDependencies(client: Client, selection: TableSelection): Promise<SourcePreflightCheck | undefined> {
   const values: string[] = []
   const isSelected = selectionCondition(selection, values)
   if (values.length === 0) return undefined
@@ -218,12 +164,7 @@ async function checkExcludedDependencies(client: Client, selection: TableSelecti
     values,
   )
   if (rows.length === 0) return undefined
-  return {
-    name: 'left out',
-    ok: false,
-    required: false,
-    report: 'note',
-    detail: `${rows.map(({ name, needed }) => `${name} refers to ${needed}`).join(', ')}, which is not backed up: a restore cannot create the foreign keys, views or partitions that need it`,
-    next: 'back up these tables too, or accept that',
-  }
+  const references = rows.map(({ name, needed }) => `${name} refers to ${needed}`).join(', ')
+  const detail = `${references}, which is not backed up: a restore cannot create the foreign keys, views or partitions that need it`
+  return adviceCheck('left out', false, detail, 'back up these tables too, or accept that')
 }

@@ -155,6 +155,6 @@ function rejectSequenceTarget(target: ReplayStopTarget): void {
   if (target.sequence !== undefined)
     throw errors.inputInvalid('a physical source knows no sequence of events: it stops at a time, lsn, xid or name', {
       object: 'sequence',
-      next: 'give the time, or a source of driver postgres-events',
+      next: 'give the time, or a postgres-logical source with the section events',
     })
 }

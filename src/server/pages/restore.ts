@@ -33,7 +33,7 @@ const PART_HINTS: Record<string, string> = {
   qdrant: 'collections',
   nats: 'streams',
   temporal: 'namespaces',
-  'postgres-events': 'lenses',
+  'postgres-logical': 'lenses',
 }
 
 /** Renders the complete restore page. The forms appear only for users who may start a restore. */

@@ -1,12 +1,12 @@
 /** Measures a pg_dump archive in one pass: row counts and digests per table, large objects, sequences and a hash of the definitions. */
-import { createHash } from 'node:crypto'
+import { hash } from 'node:crypto'
 import { closeSync, openSync, readFileSync, readSync } from 'node:fs'
 import { join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { RowDigest } from '../../../postgres/row-digest.ts'
-import { normaliseArrayCasts } from '../../../postgres/schema-hash.ts'
 import { blankAttverOptions } from '../../../postgres/attribute-options.ts'
 import { createTocParser, NUMBER_BYTES, parseCopyTarget, type TocEntry } from '../../../postgres/dump-toc.ts'
+import { RowDigest } from '../../../postgres/row-digest.ts'
+import { normaliseArrayCasts } from '../../../postgres/schema-hash.ts'
 
 export interface DumpStats extends SchemaStats {
   /** Keyed by SQL name. `columns` is the SQL column list in the order of the dumped rows. */
@@ -24,13 +24,6 @@ type ParserState = 'block' | 'entry' | 'rows' | 'object' | 'content'
 const BLOCK_TABLE_DATA = 1
 const BLOCK_LARGE_OBJECTS = 3
 
-export interface ArchiveReader {
-  /** Parses a chunk and returns the patched bytes to pass on. TOC bytes may be held back until their entry is complete. */
-  push(chunk: Buffer): Buffer
-  /** Returns the statistics. Throws `TruncatedArchiveError` if the archive is incomplete. */
-  end(): DumpStats
-}
-
 /** Receives the raw bytes of the archive, section by section. Buffers are reused, so a visitor must copy the bytes that it keeps. */
 export interface ArchiveVisitor {
   contents(bytes: Buffer): void
@@ -43,10 +36,7 @@ export interface ArchiveVisitor {
 /**
  * Creates a streaming reader for the custom format. `onContents` is called with the TOC before any data, when pg_dump holds all its locks.
  */
-export function createArchiveReader(
-  onContents: (entries: readonly TocEntry[]) => void = () => {},
-  visitor?: ArchiveVisitor,
-): ArchiveReader {
+export function createArchiveReader(onContents: (entries: readonly TocEntry[]) => void = () => {}, visitor?: ArchiveVisitor) {
   const head = createTocParser(blankAttverOptions)
   const objects = createLargeObjectDigest()
   const tables = new Map<number, RowDigest>()
@@ -56,29 +46,25 @@ export function createArchiveReader(
   let kind = 0
   let table = new RowDigest()
   /** Bytes remaining in the current data chunk. */
-  let left = 0
+  let remaining = 0
   /** Buffers an integer that is split across two pushes. */
   const number = new Uint8Array(NUMBER_BYTES)
   const numberView = new DataView(number.buffer)
   let digits = 0
 
-  const begin = (id: number): void => {
-    state = kind === BLOCK_TABLE_DATA ? 'rows' : 'object'
-    if (kind === BLOCK_TABLE_DATA) {
-      table = tables.get(id) ?? new RowDigest()
-      tables.set(id, table)
-    }
-  }
-
   const readNumber = (value: number): void => {
-    if (state === 'entry') begin(value)
+    if (state === 'entry' && kind === BLOCK_TABLE_DATA) {
+      state = 'rows'
+      table = tables.get(value) ?? new RowDigest()
+      tables.set(value, table)
+    } else if (state === 'entry') state = 'object'
     else if (state === 'object') {
       if (value === 0) state = 'block'
       else {
         objects.begin(value)
         state = 'content'
       }
-    } else if (value > 0) left = value
+    } else if (value > 0) remaining = value
     else if (state === 'content') {
       objects.end()
       state = 'object'
@@ -102,11 +88,11 @@ export function createArchiveReader(
       }
     }
     for (let at = 0; at < chunk.length; ) {
-      if (left > 0) {
-        const to = Math.min(at + left, chunk.length)
+      if (remaining > 0) {
+        const to = Math.min(at + remaining, chunk.length)
         if (state === 'rows') table.update(view, at, to)
         else objects.update(chunk.subarray(at, to))
-        left -= to - at
+        remaining -= to - at
         at = to
       } else if (state === 'block') {
         kind = view.getUint8(at)
@@ -130,7 +116,8 @@ export function createArchiveReader(
   }
 
   return {
-    push(chunk) {
+    /** Parses a chunk and returns the patched bytes to pass on. TOC bytes may be held back until their entry is complete. */
+    push(chunk: Buffer): Buffer {
       bytes += chunk.length
       if (!inHead) {
         readData(chunk)
@@ -145,7 +132,8 @@ export function createArchiveReader(
       readData(taken.rest)
       return Buffer.concat([taken.head, taken.rest])
     },
-    end() {
+    /** Returns the statistics. Throws `TruncatedArchiveError` if the archive is incomplete. */
+    end(): DumpStats {
       if (inHead || state !== 'block' || digits > 0) throw new TruncatedArchiveError('the archive is cut off')
       return { ...measureSchema(head.entries), tables: groupDigestsByTable(head.entries, tables), largeObjects: objects.all(), bytes }
     },
@@ -197,7 +185,10 @@ function createLargeObjectDigest() {
   }
 }
 
-const READ_CHUNK_BYTES = 1024 * 1024
+/** Yields the content of a file descriptor. All chunks share one buffer, so the caller must copy the bytes that it keeps. */
+export function* readChunksSync(descriptor: number, buffer: Buffer): Generator<Buffer> {
+  for (let length = readSync(descriptor, buffer); length > 0; length = readSync(descriptor, buffer)) yield buffer.subarray(0, length)
+}
 
 /** Measures a dump in the directory format, which has a table of contents and one file per table. */
 export function measureDirectoryDump(folder: string, onContents: (entries: readonly TocEntry[]) => void): DumpStats {
@@ -205,16 +196,16 @@ export function measureDirectoryDump(folder: string, onContents: (entries: reado
   if (!head.take(readFileSync(join(folder, 'toc.dat'))).rest) throw new Error(`the table of contents in ${folder} is cut off`)
   const contents = head.entries
   onContents(contents)
-  const buffer = Buffer.from(new ArrayBuffer(READ_CHUNK_BYTES))
+  const buffer = Buffer.alloc(1024 * 1024)
   const tables = new Map<number, RowDigest>()
   const objects = createLargeObjectDigest()
   let bytes = 0
   const readFile = (name: string, use: (chunk: Buffer) => void): void => {
     const file = openSync(join(folder, name), 'r')
     try {
-      for (let length = readSync(file, buffer); length > 0; length = readSync(file, buffer)) {
-        bytes += length
-        use(buffer.subarray(0, length))
+      for (const chunk of readChunksSync(file, buffer)) {
+        bytes += chunk.length
+        use(chunk)
       }
     } finally {
       closeSync(file)
@@ -224,7 +215,7 @@ export function measureDirectoryDump(folder: string, onContents: (entries: reado
     if (kind === 'TABLE DATA') {
       const digest = new RowDigest()
       tables.set(id, digest)
-      readFile(file, (chunk) => digest.update(new DataView(chunk.buffer, chunk.byteOffset, chunk.length), 0, chunk.length))
+      readFile(file, (chunk) => digest.updateFrom(chunk))
     }
     if (kind !== 'BLOBS') continue
     for (const line of readFileSync(join(folder, file), 'utf8').split('\n')) {
@@ -241,8 +232,6 @@ export function measureDirectoryDump(folder: string, onContents: (entries: reado
 export interface SchemaStats {
   /** SHA-256 of the definitions, stable across a dump and restore. Empty for a data-only archive. */
   schema: string
-  /** The hash as older recovery points recorded it, with CHECK constraints left where pg_dump prints them. */
-  formerSchema: string
   /** Sequence state by SQL name. */
   sequences: Record<string, { last: string; called: boolean }>
   /** Sequence increments by SQL name. They come from the definitions, not from the data. */
@@ -252,10 +241,8 @@ export interface SchemaStats {
 }
 
 function measureSchema(entries: readonly TocEntry[]): SchemaStats {
-  const defined = entries.filter(isDefinition)
   return {
-    schema: hashDefinitions(defined.flatMap(splitCheckConstraints)),
-    formerSchema: hashDefinitions(defined),
+    schema: hashDefinitions(entries.filter(isDefinition).flatMap(splitCheckConstraints)),
     sequences: parseSequenceValues(entries),
     increments: parseSequenceIncrements(entries),
     heirs: entries.flatMap(({ kind, sql }) => (kind === 'TABLE' && INHERITING_TABLE.exec(sql)?.[1]) || []),
@@ -289,7 +276,7 @@ function splitCheckConstraints(definition: Definition): Definition[] {
   return [{ ...definition, sql: sql.replace(CHECK_INSIDE, '') }, ...inside]
 }
 
-const hashStrings = (parts: readonly string[]): string => createHash('sha256').update(JSON.stringify(parts)).digest('hex')
+const hashStrings = (parts: readonly string[]): string => hash('sha256', JSON.stringify(parts))
 
 const NON_DEFINITION_KINDS = new Set([
   'ENCODING',
@@ -319,12 +306,8 @@ const INHERITING_TABLE = /^CREATE (?:UNLOGGED )?TABLE (.+) \($[\s\S]*^INHERITS \
 function normaliseDefinition(sql: string, anyOrder: boolean): string {
   // A foreign key that existing rows violate is restored as NOT VALID.
   const lines = sql.split('\n').map((line) => normaliseArrayCasts(line.trimEnd()).replace(/( FOREIGN KEY .*) NOT VALID;$/, '$1;'))
-  if (anyOrder)
-    return lines
-      .map((line) => line.replace(/,$/, ''))
-      .sort()
-      .join('\n')
-  return lines.filter((line) => line !== '').join('\n')
+  const kept = anyOrder ? lines.map((line) => line.replace(/,$/, '')).sort() : lines.filter((line) => line !== '')
+  return kept.join('\n')
 }
 
 function parseSequenceValues(entries: readonly TocEntry[]): SchemaStats['sequences'] {

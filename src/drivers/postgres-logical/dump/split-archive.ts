@@ -4,29 +4,23 @@
  * Large tables get their own objects, and small tables share objects. A single table can then be read alone, and unchanged objects are
  * reused from an earlier recovery point.
  */
-import { closeSync, openSync, readdirSync, writeSync } from 'node:fs'
+import { closeSync, openSync, readdirSync, writeFileSync } from 'node:fs'
 import { mkdir, open, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { parsePointKey } from '../../../repository/catalog/layout.ts'
 import { parsePointId } from '../../../core/ids.ts'
 import type { Artifact, DumpBlock, Manifest } from '../../../core/records.ts'
+import { createTocParser, type DataOffsetLookup, type TocEntry, type TocParser } from '../../../postgres/dump-toc.ts'
 import { startChain } from '../../../process/chain.ts'
 import type { Command } from '../../../process/command.ts'
 import { mapConcurrently, mapOrdered } from '../../../process/concurrency.ts'
-import type { ArtifactSource } from '../../../repository/stream/artifact-source.ts'
+import { parsePointKey } from '../../../repository/catalog/layout.ts'
 import type { ArtifactSink } from '../../../repository/stream/artifact-sink.ts'
-import { type TocEntry, type TocParser, type DataOffsetLookup, createTocParser } from '../../../postgres/dump-toc.ts'
+import type { ArtifactSource } from '../../../repository/stream/artifact-source.ts'
+import type { SplitSizes } from '../config.ts'
 import type { ArchiveVisitor } from './archive-reader.ts'
 
-/** Size thresholds in bytes. */
-export interface SplitSizes {
-  /** Minimum size of a table that gets its own objects. */
-  own: number
-  /** Maximum size of one object of such a table. */
-  object: number
-}
 export const DEFAULT_SPLIT_SIZES: SplitSizes = { own: 4 * 1024 ** 2, object: 64 * 1024 ** 2 }
 
 /** A piece of the archive in a temporary file, which is deleted after it is stored. */
@@ -42,12 +36,12 @@ export interface ArchivePiece {
 /** Maximum number of files that wait for upload. At this limit the splitter blocks, and so does pg_dump. */
 const MAX_PENDING_FILES = 4
 
-export interface ArchiveSplitter extends ArchiveVisitor {
-  /** Writes the remaining pieces. Call it at the end of the archive. */
-  finish(): void
-}
-
-export function createSplitter(folder: string, sizes: SplitSizes, onPiece: (piece: ArchivePiece) => void): ArchiveSplitter {
+/** Creates a visitor that writes the pieces of an archive to `folder`. Call `finish` at the end of the archive. */
+export function createSplitter(
+  folder: string,
+  sizes: SplitSizes,
+  onPiece: (piece: ArchivePiece) => void,
+): ArchiveVisitor & { finish(): void } {
   let count = 0
   let contents: Buffer[] = []
   /** Small tables, buffered until they fill an object. */
@@ -66,13 +60,9 @@ export function createSplitter(folder: string, sizes: SplitSizes, onPiece: (piec
     onPiece(piece.close(holds, blocks))
   }
   const flushSmall = (): void => {
-    const chunks = small.flatMap((one) => one.chunks)
-    if (small.length > 0)
-      write(
-        'data',
-        chunks,
-        small.map((one) => one.block),
-      )
+    const chunks = small.flatMap((table) => table.chunks)
+    const blocks = small.map((table) => table.block)
+    if (small.length > 0) write('data', chunks, blocks)
     small = []
     smallBytes = 0
   }
@@ -124,7 +114,7 @@ export function createSplitter(folder: string, sizes: SplitSizes, onPiece: (piec
     finish() {
       if (count === 0) {
         // No piece was written, so the archive is small. Store it as one object in pg_dump's layout.
-        write('archive', [...contents, ...small.flatMap(({ block: one, chunks }) => [encodeBlockHeader(one), ...chunks])])
+        write('archive', [...contents, ...small.flatMap((table) => [encodeBlockHeader(table.block), ...table.chunks])])
         return
       }
       flushSmall()
@@ -155,7 +145,7 @@ function openPiece(folder: string, number: number) {
     bytes: 0,
     write(chunk: Buffer): void {
       hasher.update(chunk)
-      for (let at = 0; at < chunk.length; ) at += writeSync(opened, chunk, at)
+      writeFileSync(opened, chunk)
       piece.bytes += chunk.length
     },
     close(holds: ArchivePiece['holds'], blocks: DumpBlock[]): ArchivePiece {
@@ -193,12 +183,12 @@ export interface StorePiecesOptions {
   /** The folder that the last stage writes its pieces to. */
   folder: string
   sink: ArtifactSink
-  stored: ReusablePieces
+  reusable: ReusablePieces
   signal: AbortSignal
   onStderr(text: string): void
 }
 
-export async function storePieces({ stages, folder, sink, stored, signal, onStderr }: StorePiecesOptions): Promise<Artifact[]> {
+export async function storePieces({ stages, folder, sink, reusable, signal, onStderr }: StorePiecesOptions): Promise<Artifact[]> {
   await mkdir(folder)
   const chain = startChain(stages, { signal })
   const store = async ({ file, holds, bytes, blake3, blocks }: ArchivePiece): Promise<Artifact> => {
@@ -207,14 +197,13 @@ export async function storePieces({ stages, folder, sink, stored, signal, onStde
       contents: ['database/contents', TOC_ROLE] as const,
       data: [`database/${file.slice(folder.length + 1)}`, DATA_ROLE] as const,
     }[holds]
-    const artifact = stored.get(blake3) ?? (await sink.storeFile({ part, role, required: true, file }))
+    const artifact = reusable.get(blake3) ?? (await sink.storeFile({ part, role, required: true, file }))
     await rm(file)
     return { ...artifact, part, plainBytes: bytes, contentBlake3: blake3, ...(blocks.length > 0 && { blocks }) }
   }
   try {
-    const artifacts: Artifact[] = []
     const order = { width: TRANSFER_CONCURRENCY, weight: () => 1, most: TRANSFER_CONCURRENCY }
-    for await (const artifact of mapOrdered(parsePieceLines(chain.stdout), order, store)) artifacts.push(artifact)
+    const artifacts = await Array.fromAsync(mapOrdered(parsePieceLines(chain.stdout), order, store))
     await chain.done
     onStderr(chain.ended()[0]?.stderr ?? '')
     return artifacts
@@ -228,7 +217,7 @@ async function* parsePieceLines(stdout: AsyncIterable<Buffer>): AsyncGenerator<A
   for await (const chunk of stdout) {
     const lines = (line + chunk.toString('utf8')).split('\n')
     line = lines.pop() ?? ''
-    for (const one of lines) yield JSON.parse(one) as ArchivePiece
+    for (const complete of lines) yield JSON.parse(complete) as ArchivePiece
   }
 }
 
@@ -270,13 +259,13 @@ export async function assembleArchive(
   const offsets = new Map<number, number>()
   const reading: { artifact: Artifact; slices: Slice[] }[] = []
   let end = head.length + gap
-  let isWanted = false
+  let isChosen = false
   for (const artifact of data) {
     const slices: Slice[] = []
     let from = 0
     for (const { id, kind = 0, bytes } of artifact.blocks ?? []) {
-      if (id !== undefined) isWanted = chosen?.has(id) ?? true
-      if (isWanted) {
+      if (id !== undefined) isChosen = chosen?.has(id) ?? true
+      if (isChosen) {
         if (id !== undefined) offsets.set(id, end)
         const before = id === undefined ? undefined : encodeBlockHeader({ kind, id })
         slices.push({ from, bytes, at: end, before })
@@ -341,5 +330,3 @@ const writeAtCommand = (file: string, at: number): Command => ({
 })
 
 const readArtifact = async (source: ArtifactSource, artifact: Artifact): Promise<Buffer> => buffer(await source.read(artifact))
-
-export const pieceFolder = (folder: string): string => join(folder, 'pieces')

@@ -1,6 +1,7 @@
 /** Parses SQL scripts from pg_dump or pg_restore, to summarize their contents and to find statement boundaries. */
 import { createReadStream } from 'node:fs'
 import type { TocEntry } from '../../../postgres/dump-toc.ts'
+import { unquoteIdentifier } from '../../../postgres/sql.ts'
 
 export interface ScriptSummary {
   bytes: number
@@ -19,7 +20,7 @@ export interface ScriptSummary {
   roles: string[]
   tables: number
   /** Names of the created tables, as `schema.table`. */
-  made: ReadonlySet<string>
+  tableNames: ReadonlySet<string>
   /** Number of COPY and INSERT statements. */
   filled: number
   /** Schemas that contain tables of the script, but that the script does not create. */
@@ -61,24 +62,12 @@ async function* readLinePrefixes(
   if (bytes > 0) yield { line: Buffer.concat(kept), bytes }
 }
 
+type ScriptFacts = Omit<ScriptSummary, 'roles' | 'tableNames' | 'missingSchemas'>
+type ScriptNames = Record<'roles' | 'tables' | 'createdSchemas' | 'usedSchemas', Set<string>>
+
 export async function summarizeScript(stream: AsyncIterable<Buffer>): Promise<ScriptSummary> {
-  const script: ScriptSummary = {
-    bytes: 0,
-    begins: false,
-    complete: false,
-    cluster: false,
-    roles: [],
-    tables: 0,
-    made: new Set(),
-    filled: 0,
-    missingSchemas: [],
-  }
-  const seen = {
-    roles: new Set<string>(),
-    tables: new Set<string>(),
-    made: new Set<string>(['public', '']),
-    used: new Set<string>(),
-  }
+  const script: ScriptFacts = { bytes: 0, begins: false, complete: false, cluster: false, tables: 0, filled: 0 }
+  const seen: ScriptNames = { roles: new Set(), tables: new Set(), createdSchemas: new Set(['public', '']), usedSchemas: new Set() }
   let rows = false
   for await (const { line, bytes } of readLinePrefixes(stream)) {
     script.bytes += bytes
@@ -91,13 +80,11 @@ export async function summarizeScript(stream: AsyncIterable<Buffer>): Promise<Sc
     recordLine(script, text)
     recordNames(seen, text)
   }
-  script.roles = [...seen.roles].sort()
-  script.made = seen.tables
-  script.missingSchemas = [...seen.used].filter((name) => !seen.made.has(name)).sort()
-  return script
+  const missingSchemas = [...seen.usedSchemas].filter((name) => !seen.createdSchemas.has(name)).sort()
+  return { ...script, roles: [...seen.roles].sort(), tableNames: seen.tables, missingSchemas }
 }
 
-function recordLine(script: ScriptSummary, line: string): void {
+function recordLine(script: ScriptFacts, line: string): void {
   const found = (pattern: RegExp) => pattern.exec(line)?.[1]
   if (line === '-- PostgreSQL database dump') script.begins = true
   if (line === '-- PostgreSQL database dump complete') script.complete = true
@@ -128,21 +115,19 @@ const ROLES = [
 ]
 const NO_ROLES = ['PUBLIC', 'public', 'CURRENT_USER', 'SESSION_USER']
 
-function recordNames(seen: Record<'roles' | 'tables' | 'made' | 'used', Set<string>>, line: string): void {
+function recordNames(seen: ScriptNames, line: string): void {
   const schema = SCHEMA.exec(line)?.[1]
-  if (schema) seen.made.add(unquoteIdentifier(schema))
+  if (schema) seen.createdSchemas.add(unquoteIdentifier(schema))
   const table = TABLE.exec(line)
   if (table) {
     const [schema = '', name = ''] = table.slice(1).map((word = '') => unquoteIdentifier(word))
-    seen.used.add(schema)
+    seen.usedSchemas.add(schema)
     seen.tables.add(`${schema}.${name}`)
   }
   for (const pattern of ROLES)
     for (const [name] of (pattern.exec(line)?.[1] ?? '').matchAll(new RegExp(NAME, 'g')))
       if (!NO_ROLES.includes(name) && !name.startsWith('pg_')) seen.roles.add(unquoteIdentifier(name))
 }
-
-const unquoteIdentifier = (name: string): string => (name.startsWith('"') ? name.slice(1, -1).replaceAll('""', '"') : name)
 
 /** Matches the comment that pg_dump writes before each object. */
 const HEADING =

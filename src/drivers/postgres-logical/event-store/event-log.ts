@@ -2,7 +2,10 @@
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors } from '../../../core/errors.ts'
 import type { Inventory, Manifest } from '../../../core/records.ts'
-import { type Client, withClient } from '../../../postgres/client.ts'
+import { type Client, queryRow, queryValue, withClient } from '../../../postgres/client.ts'
+import { quoteIdentifier } from '../../../postgres/sql.ts'
+import type { Job } from '../../job.ts'
+import type { EventStoreConfig } from '../config.ts'
 import type { EventsConfig } from './config.ts'
 import { columnAsText, quoteQualifiedName } from './sql.ts'
 
@@ -32,18 +35,14 @@ export async function readEventLog(client: Client, events: EventsConfig, boundar
 }
 
 export async function readLogSize(client: Client, { table, sequence }: EventsConfig): Promise<{ count: number; max: bigint }> {
-  const { rows } = await client.query<{ count: string; max: string }>(
-    `select count(*)::text as count, coalesce(max(${quoteQualifiedName(sequence)}), 0)::text as max from ${quoteQualifiedName(table)}`,
-  )
-  return { count: Number(rows[0]?.count), max: BigInt(rows[0]?.max ?? 0) }
+  const sql = `select count(*), coalesce(max(${quoteIdentifier(sequence)}), 0)::text as max from ${quoteQualifiedName(table)}`
+  const { count, max } = await queryRow<{ count: string; max: string }>(client, sql)
+  return { count: Number(count), max: BigInt(max) }
 }
 
 export async function countEventsUpTo(client: Client, { table, sequence }: EventsConfig, to: bigint): Promise<number> {
-  const { rows } = await client.query<{ count: string }>(
-    `select count(*)::text as count from ${quoteQualifiedName(table)} where ${quoteQualifiedName(sequence)} <= $1`,
-    [String(to)],
-  )
-  return Number(rows[0]?.count)
+  const sql = `select count(*) from ${quoteQualifiedName(table)} where ${quoteIdentifier(sequence)} <= $1`
+  return Number(await queryValue(client, sql, String(to)))
 }
 
 /** Lists the gaps between `from` and the highest event number. */
@@ -77,20 +76,12 @@ export function describeLog({ events, max, settled, settledEvents, inFlight }: E
   }
 }
 
-export interface RecordedLog {
-  events: number
-  max: bigint
-  settled: bigint
-  settledEvents: number
-  inFlightNumbers: string
-}
-
 /**
  * Reads the event log entry of a manifest.
  *
  * @throws INTEGRITY if the entry is missing.
  */
-export function readRecordedLog(manifest: Manifest): RecordedLog {
+export function readRecordedLog(manifest: Manifest) {
   const log = manifest.inventory?.[LOG_INVENTORY_KEY]
   const object = `${manifest.source}/${manifest.id}`
   if (!log) throw errors.integrity(`the manifest of ${object} does not describe its event log`, { object })
@@ -146,11 +137,8 @@ export async function findEventSequence(client: Client, { table, sequence }: Eve
  * A transaction that calls `nextval` holds a lock on the sequence until it ends. This reads the last value, then waits for the transactions
  * that hold the lock. After that, each number up to that value is committed or permanently unused.
  */
-export async function waitForSettledSequence(
-  connection: string,
-  events: EventsConfig,
-  { waitMs, signal }: { waitMs: number; signal: AbortSignal },
-): Promise<SettledSequence> {
+export async function waitForSettledSequence({ connection, config, signal }: Job<EventStoreConfig>): Promise<SettledSequence> {
+  const { events, settleMs = 5_000 } = config
   return withClient(connection, {}, async (client) => {
     const sequence = await findEventSequence(client, events)
     const start = BigInt(sequence?.start ?? 1)
@@ -158,31 +146,27 @@ export async function waitForSettledSequence(
     if (!sequence) return unsettled(`${events.table}.${events.sequence} has no sequence`)
     if (sequence.cache !== '1' || sequence.increment !== '1')
       return unsettled('its sequence has a cache or an increment other than 1, so sessions can use numbers later')
-    const { rows } = await client.query<{ replica: boolean; last: string }>(
-      `select pg_is_in_recovery() as replica, pg_sequence_last_value($1::oid)::text as last`,
-      [sequence.oid],
-    )
-    if (rows[0]?.replica) return unsettled('a replica does not know the open transactions of its primary')
+    const sql = 'select pg_is_in_recovery() as replica, pg_sequence_last_value($1::oid)::text as last'
+    const { replica, last } = await queryRow<{ replica: boolean; last: string | null }>(client, sql, sequence.oid)
+    if (replica) return unsettled('a replica does not know the open transactions of its primary')
     // Read the locks after the last value: a transaction that took an earlier number and holds no lock now has ended.
-    const first = await listEventWriters(client, sequence.oid, events)
-    const until = Date.now() + waitMs
-    let left = first
-    while (left.length > 0 && Date.now() < until) {
-      signal.throwIfAborted()
-      await delay(50)
-      const now = new Set((await listEventWriters(client, sequence.oid, events)).map(({ id }) => id))
-      left = left.filter(({ id }) => now.has(id))
+    let writers = await listEventWriters(client, sequence.oid, events)
+    const deadline = Date.now() + settleMs
+    while (writers.length > 0 && Date.now() < deadline) {
+      await delay(50, undefined, { signal })
+      const open = new Set((await listEventWriters(client, sequence.oid, events)).map(({ id }) => id))
+      writers = writers.filter(({ id }) => open.has(id))
     }
-    const upTo = BigInt(rows[0]?.last ?? 0)
-    return left.length === 0 ? { upTo, start } : unsettled(`${left.map(({ who }) => who).join(', ')} may have an uncommitted event`)
+    if (writers.length === 0) return { upTo: BigInt(last ?? 0), start }
+    return unsettled(`${writers.map(({ label }) => label).join(', ')} may have an uncommitted event`)
   })
 }
 
 /** Lists the transactions that use the sequence or write to the log. The latter may insert an explicit number. */
-async function listEventWriters(client: Client, sequence: string, { table }: EventsConfig): Promise<{ id: string; who: string }[]> {
-  const { rows } = await client.query<{ id: string; who: string }>(
+async function listEventWriters(client: Client, sequence: string, { table }: EventsConfig): Promise<{ id: string; label: string }[]> {
+  const { rows } = await client.query<{ id: string; label: string }>(
     `select distinct l.virtualtransaction as id,
-       case when l.pid is null then 'a prepared transaction' else format('the session %s', l.pid) end || coalesce(' since ' || to_char(a.xact_start at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'), '') as who
+       case when l.pid is null then 'a prepared transaction' else format('the session %s', l.pid) end || coalesce(' since ' || to_char(a.xact_start at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'), '') as label
      from pg_locks l left join pg_stat_activity a on a.pid = l.pid
      where l.database = (select oid from pg_database where datname = current_database()) and l.granted and l.mode = 'RowExclusiveLock'
        and (l.relation = $1::oid or l.relation in (select $2::regclass::oid union select relid from pg_partition_tree($2::regclass)))`,

@@ -1,134 +1,95 @@
 /** Restores an event store in place: the whole database through a staging database, optionally up to an event, or individual lenses. */
 import { errors } from '../../../core/errors.ts'
-import type { Manifest } from '../../../core/records.ts'
-import type { InPlaceCommitResult } from '../../driver.ts'
-import type { InPlaceCommitContext, InPlaceRestore } from '../../legacy.ts'
-import type { DriverRestoreOptions } from '../../job.ts'
 import { withClient } from '../../../postgres/client.ts'
-import { createLogicalInPlaceRestore, requireConfirmedDatabase } from '../in-place.ts'
-import { resolveLoadPrograms } from '../programs.ts'
-import { type EventsSourceConfig, type ResolvedEventsConfig, toLogicalConfig } from './config.ts'
+import type { ConfirmedJob, InPlace } from '../../driver.ts'
+import type { DriverRestoreOptions } from '../../job.ts'
+import type { EventStoreConfig } from '../config.ts'
+import { findLoadBinDir } from '../database-info.ts'
+import { databaseInPlace, stageDatabase } from '../in-place.ts'
+import { readRecordedLog, readRecordedWatermark } from './event-log.ts'
 import {
-  type LensLoadOptions,
-  type LensRestoreMode,
+  isAlreadyLoaded,
+  type LensLoad,
   loadLenses,
   requireLoadable,
   requireWatermarksArtifact,
   type SelectedLens,
   selectLenses,
 } from './lens-load.ts'
-import { readRecordedLog, readRecordedWatermark } from './event-log.ts'
-import { digestLiveTables, EMPTY_TABLE_DIGEST } from './lens-script.ts'
-import { describeRewind, rewindToEvent, requireSettled } from './restore.ts'
-import { runCheckCommand, baselineCommand } from './verify.ts'
+import { describeRewind, requireSettled, rewindToEvent } from './restore.ts'
+import { listBaselineCommands, runCheckCommand } from './verify.ts'
 
-export function createEventsInPlaceRestore(config: EventsSourceConfig, connection: string): InPlaceRestore {
-  const whole = createLogicalInPlaceRestore(toLogicalConfig(config), connection, async (stagingConnection, manifest, { toSequence }) => {
-    if (toSequence !== undefined) await rewindToEvent(config, stagingConnection, manifest, toSequence)
-  })
-  const { baseline } = config
-  return {
-    ...whole,
-    async check(manifest, confirm, choice = {}) {
-      validateRestoreChoice(choice)
-      if (choice.parts) return checkLensRestore(config, connection, manifest, confirm, choice)
-      await whole.check(manifest, confirm)
-      if (choice.toSequence !== undefined) requireSettled(manifest, choice.toSequence)
-    },
-    stage: async (context, manifest, source, place) =>
-      place?.choice.parts ? stageLenses(manifest, place.choice.parts) : whole.stage(context, manifest, source, place),
-    async rollback(manifest, place) {
-      if (!place?.choice.parts) await whole.rollback(manifest, place)
-    },
-    restoresProjections: ({ parts }) => parts !== undefined,
-    async commit(manifest, confirm, stagedId, filling) {
-      if (filling?.choice.parts)
-        return commitLenses(await resolveLoadPrograms(config, connection, manifest), connection, manifest, confirm, filling)
-      const swapped = await whole.commit(manifest, confirm, stagedId)
-      const toSequence = filling?.choice.toSequence
-      return toSequence === undefined
-        ? swapped
-        : { ...swapped, notes: [...(swapped.notes ?? []), ...describeRewind(config, manifest, toSequence)] }
-    },
-    ...(baseline && {
-      postChecks: [{ name: 'baseline', run: ({ signal }) => runCheckCommand(baselineCommand(baseline), connection, signal) }],
-    }),
-  }
+/** The staged value is the OID of the staging database. Lenses need none, because they are loaded in a single transaction. */
+export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
+  restoreOptions: ['parts', 'mode', 'toSequence'],
+  identify: databaseInPlace.identify,
+  async check(job) {
+    const { parts, toSequence } = job.options
+    requireValidOptions(job.options)
+    if (toSequence !== undefined) requireSettled(job.manifest, toSequence)
+    if (!parts) return databaseInPlace.check(job)
+    requireWatermarksArtifact(job.manifest)
+    await withClient(job.connection, {}, async (client) => requireLoadable(client, job, await selectLenses(client, job)))
+  },
+  async stage(job) {
+    const { parts, toSequence } = job.options
+    if (!parts)
+      return stageDatabase(job, async (connection) => {
+        if (toSequence !== undefined) await rewindToEvent(job.config.events, connection, job.manifest, toSequence)
+      })
+    const selected = job.manifest.artifacts.filter(({ part }) => parts.includes(part))
+    return { database: parts.join(', '), bytes: selected.reduce((sum, { storedBytes }) => sum + storedBytes, 0), staged: '' }
+  },
+  async commit(job, oid) {
+    const { parts, toSequence } = job.options
+    if (parts) return { database: parts.join(', '), notes: await commitLenses(job) }
+    const result = await databaseInPlace.commit(job, oid)
+    if (toSequence !== undefined) result.notes?.push(...describeRewind(job.config.events, job.manifest, toSequence))
+    return result
+  },
+  async rollback(job) {
+    if (!job.options.parts) await databaseInPlace.rollback(job)
+  },
+  restoresProjections: ({ parts }) => parts !== undefined,
+  postChecks: ({ events }) =>
+    listBaselineCommands(events).map((command) => ({
+      name: command.name,
+      run: ({ connection, signal }) => runCheckCommand(command, connection, signal),
+    })),
 }
 
-function validateRestoreChoice({ parts, mode, toSequence }: DriverRestoreOptions): void {
+function requireValidOptions({ parts, mode, toSequence }: DriverRestoreOptions): void {
   const refuse = (object: string, message: string, next: string): never => {
     throw errors.inputInvalid(message, { object, next })
   }
   if (mode && !parts) refuse('mode', '--mode needs --part: it applies to single lenses', 'choose lenses with --part, or leave --mode out')
-  if (parts && !mode)
-    refuse(
-      'mode',
-      `Cannot restore ${parts.join(', ')} into the live database without --mode: it says what happens to the present rows`,
-      'add --mode empty, replace or upsert',
-    )
+  if (parts && !mode) {
+    const message = `Cannot restore ${parts.join(', ')} into the live database without --mode: it says what happens to the present rows`
+    refuse('mode', message, 'add --mode empty, replace or upsert')
+  }
   if (parts && toSequence !== undefined)
     refuse('toSequence', 'Cannot restore a lens up to an event', 'leave out --to-sequence, or rebuild the lens from the events')
 }
 
-async function checkLensRestore(
-  config: EventsSourceConfig,
-  connection: string,
-  manifest: Manifest,
-  confirm: string,
-  { parts = [], mode = 'empty' }: DriverRestoreOptions,
-): Promise<void> {
-  await requireConfirmedDatabase(connection, manifest, confirm, { isWhole: false })
-  requireWatermarksArtifact(manifest)
-  await withClient(connection, {}, async (client) =>
-    requireLoadable(client, config, manifest, await selectLenses(client, config, manifest, parts), mode),
-  )
+/** Loads the selected lenses, and returns a note for each. */
+async function commitLenses(job: ConfirmedJob<EventStoreConfig>): Promise<string[]> {
+  const binDir = await findLoadBinDir(job)
+  await job.requireConfirmed()
+  const lenses = await withClient(job.connection, {}, (client) => selectLenses(client, job))
+  const load = { ...job, binDir, lenses, mode: job.options.mode ?? 'empty' }
+  if (load.mode !== 'empty' || !(await isAlreadyLoaded(load))) {
+    await withClient(job.connection, {}, (client) => requireLoadable(client, job, lenses))
+    job.onProgress({ phase: 'load' })
+    await loadLenses(load)
+  }
+  return lenses.map((lens) => describeLensRestore(load, lens))
 }
 
-/** The stage step for lenses. It only reports their size: the load is a single transaction, so no staging database is needed. */
-function stageLenses(manifest: Manifest, parts: readonly string[]): { database: string; bytes: number } {
-  const chosen = manifest.artifacts.filter(({ part }) => parts.includes(part))
-  return { database: parts.join(', '), bytes: chosen.reduce((sum, { storedBytes }) => sum + storedBytes, 0) }
-}
-
-async function commitLenses(
-  config: ResolvedEventsConfig,
-  connection: string,
-  manifest: Manifest,
-  confirm: string,
-  { context, source, choice: { parts = [], mode = 'empty' } }: InPlaceCommitContext,
-): Promise<InPlaceCommitResult> {
-  await requireConfirmedDatabase(connection, manifest, confirm, { isWhole: false })
-  const { lenses, loaded } = await withClient(connection, {}, async (client) => {
-    const chosen = await selectLenses(client, config, manifest, parts)
-    const done = mode === 'empty' && (await isAlreadyLoaded({ config, connection, manifest, signal: context.signal }, chosen))
-    if (!done) await requireLoadable(client, config, manifest, chosen, mode)
-    return { lenses: chosen, loaded: done }
-  })
-  context.onProgress({ phase: 'load' })
-  if (!loaded) await loadLenses({ config, connection, manifest, source, lenses, mode, signal: context.signal })
-  return { database: parts.join(', '), notes: lenses.map((lens) => describeLensRestore(lens, manifest, mode)) }
-}
-
-/**
- * Detects that an earlier attempt committed the load but its result was lost: the tables have rows, and their digests match the recovery
- * point.
- */
-async function isAlreadyLoaded(
-  { config, connection, manifest, signal }: Pick<LensLoadOptions, 'config' | 'connection' | 'manifest' | 'signal'>,
-  lenses: readonly SelectedLens[],
-): Promise<boolean> {
-  const names = lenses.flatMap(({ tables }) => tables.map(({ name }) => name))
-  const tables = await digestLiveTables(config, connection, names, signal)
-  const equal = names.every((name) => tables[name]?.digest === (manifest.content?.tables[name] ?? EMPTY_TABLE_DIGEST).digest)
-  return equal && names.some((name) => (tables[name]?.rows ?? 0) > 0)
-}
-
-function describeLensRestore({ lens, projector }: SelectedLens, manifest: Manifest, mode: LensRestoreMode): string {
+function describeLensRestore({ manifest, mode }: LensLoad, { lens, projector }: SelectedLens): string {
   const seen = readRecordedWatermark(manifest, projector)
   const { settled } = readRecordedLog(manifest)
-  const held = seen !== undefined && seen > settled
-  const from = held ? `${settled}, before the events that were not committed yet` : (seen ?? 'the beginning')
+  const isCapped = seen !== undefined && seen > settled
+  const from = isCapped ? `${settled}, before the events that were not committed yet` : (seen ?? 'the beginning')
   return mode === 'upsert'
     ? `the rows of the backup were added to ${lens}; ${projector} continues from ${from}, or from where it was before that`
     : `${lens} is as it was in the backup; ${projector} continues from ${from}`

@@ -1,34 +1,35 @@
 /** Validates the selected lenses of a recovery point, and loads them with their watermarks into the live database in one transaction. */
-import { Readable } from 'node:stream'
-import { errors, type HoldfastError } from '../../../core/errors.ts'
+import { errors } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
-import { startChain } from '../../../process/chain.ts'
-import type { DriverRestoreOptions } from '../../job.ts'
-import type { ArtifactSource } from '../../../repository/stream/artifact-source.ts'
-import { type Client, withClient } from '../../../postgres/client.ts'
+import { type Client, queryColumn, queryRows, withClient } from '../../../postgres/client.ts'
 import { digestSettingsSql } from '../../../postgres/content.ts'
 import { listRelations } from '../../../postgres/relations.ts'
-import { longRunningEnvironment } from '../../../postgres/session.ts'
+import { RowDigest } from '../../../postgres/row-digest.ts'
 import { quoteLiteral } from '../../../postgres/sql.ts'
-import type { EventsSourceConfig, ResolvedEventsConfig } from './config.ts'
+import type { DriverRestoreOptions, RestoreJob } from '../../job.ts'
+import type { EventStoreConfig } from '../config.ts'
 import { readLogSize, readRecordedLog, readRecordedWatermark } from './event-log.ts'
-import { buildTriggerToggles, columnAsText, filterTablesBySchema, quoteQualifiedName } from './sql.ts'
-import {
-  type CopyHooks,
-  createPsqlDigester,
-  EMPTY_TABLE_DIGEST,
-  generateCopyStatements,
-  type PsqlDigester,
-  psqlScriptCommand,
-} from './lens-script.ts'
+import { type CopyHooks, generateCopyStatements, runPsqlScript } from './lens-script.ts'
+import { buildTriggerToggles, columnAsText, filterTablesBySchema, quoteEventNames, quoteQualifiedName } from './sql.ts'
 
-export type LensRestoreMode = NonNullable<DriverRestoreOptions['mode']>
+type LensJob = Omit<RestoreJob<EventStoreConfig>, 'dir'>
 
-export interface LensTable {
+interface LensTable {
   /** Qualified name, quoted for SQL. */
   name: string
-  key?: { constraint: string; columns: string[] }
+  key?: PrimaryKey
 }
+
+type PrimaryKey = { constraint: string; columns: string[] }
+
+const PRIMARY_KEY_SQL = `select quote_ident(c.conname) as constraint,
+    array(select quote_ident(a.attname) from unnest(c.conkey) k join pg_attribute a on (a.attrelid, a.attnum) = (c.conrelid, k)) as columns
+  from pg_constraint c where c.conrelid = $1::regclass and c.contype = 'p'`
+
+const INCOMING_FOREIGN_KEYS_SQL = `select distinct format('%s by %s', c.confrelid::regclass, c.conrelid::regclass) from pg_constraint c
+  where c.contype = 'f' and c.confrelid = any($1::regclass[]::oid[]) and c.conrelid <> all($1::regclass[]::oid[])`
+
+const listTableNames = (lenses: readonly SelectedLens[]): string[] => lenses.flatMap(({ tables }) => tables.map(({ name }) => name))
 
 export interface SelectedLens {
   lens: string
@@ -45,35 +46,27 @@ export interface SelectedLens {
  * @throws INPUT_INVALID if a lens is not configured.
  * @throws SOURCE_UNFIT if the recovery point lacks the lens, or the live database lacks its tables.
  */
-export async function selectLenses(
-  client: Client,
-  config: EventsSourceConfig,
-  manifest: Manifest,
-  parts: readonly string[],
-): Promise<SelectedLens[]> {
-  const chosen: SelectedLens[] = []
-  for (const lens of new Set(parts)) chosen.push(await selectLens(client, config, manifest, lens))
-  return chosen
+export async function selectLenses(client: Client, job: LensJob): Promise<SelectedLens[]> {
+  return Array.fromAsync(new Set(job.options.parts), (lens) => selectLens(client, job, lens))
 }
 
-async function selectLens(client: Client, config: EventsSourceConfig, manifest: Manifest, lens: string): Promise<SelectedLens> {
+async function selectLens(client: Client, { config, manifest }: LensJob, lens: string): Promise<SelectedLens> {
   const object = `${manifest.source}/${manifest.id}`
-  const projector = config.lenses[lens]?.projector
+  const projector = config.events.lenses[lens]?.projector
   if (projector === undefined)
     throw errors.inputInvalid(`${manifest.source} has no lens "${lens}"`, {
       object: lens,
-      next: `choose one of ${Object.keys(config.lenses).join(', ')}; everything else is restored with the whole recovery point`,
+      next: `choose one of ${Object.keys(config.events.lenses).join(', ')}; everything else is restored with the whole recovery point`,
     })
-  const artifact = manifest.artifacts.find((one) => one.role === 'lens' && one.part === lens)
+  const artifact = manifest.artifacts.find(({ role, part }) => role === 'lens' && part === lens)
   if (!artifact)
     throw errors.sourceUnfit(`${object} has no part ${lens}`, {
       object,
       next: 'choose another recovery point, or rebuild the lens from the events',
     })
   const relations = await listRelations(client, { schemas: [`"${lens}"`] })
-  const missing = filterTablesBySchema(lens, Object.keys(manifest.content?.tables ?? {})).filter(
-    (name) => !relations.some((one) => one.name === name),
-  )
+  const recorded = filterTablesBySchema(lens, Object.keys(manifest.content?.tables ?? {}))
+  const missing = recorded.filter((table) => !relations.some(({ name }) => name === table))
   if (relations.length === 0 || missing.length > 0)
     throw errors.sourceUnfit(
       `Cannot restore ${lens} into the live database: it has no ${missing.join(', ') || `tables in ${lens}`}, and a part holds only rows`,
@@ -84,133 +77,94 @@ async function selectLens(client: Client, config: EventsSourceConfig, manifest: 
     )
   const tables: LensTable[] = []
   for (const { name, kind } of relations.toSorted((a, b) => (a.name < b.name ? -1 : 1)))
-    if (kind === 'table') tables.push({ name, ...(await findPrimaryKey(client, name)) })
+    if (kind === 'table') tables.push({ name, key: (await queryRows<PrimaryKey>(client, PRIMARY_KEY_SQL, name))[0] })
   return { lens, projector, artifact, tables, views: relations.filter(({ kind }) => kind !== 'table').map(({ name }) => name) }
 }
 
-async function findPrimaryKey(client: Client, table: string): Promise<Pick<LensTable, 'key'>> {
-  const { rows } = await client.query<{ constraint: string; columns: string[] }>(
-    `select quote_ident(c.conname) as constraint, array(select quote_ident(a.attname) from unnest(c.conkey) k join pg_attribute a on (a.attrelid, a.attnum) = (c.conrelid, k)) as columns
-     from pg_constraint c where c.conrelid = $1::regclass and c.contype = 'p'`,
-    [table],
-  )
-  return rows[0] ? { key: rows[0] } : {}
-}
-
 /**
- * Checks that the lenses can be loaded in `mode`.
+ * Checks that the lenses can be loaded in the selected mode.
  *
  * @throws SOURCE_UNFIT if the live tables do not allow the mode, or a lens is ahead of the live event log.
  */
-export async function requireLoadable(
-  client: Client,
-  config: EventsSourceConfig,
-  manifest: Manifest,
-  lenses: readonly SelectedLens[],
-  mode: LensRestoreMode,
-): Promise<void> {
-  const tables = lenses.flatMap((lens) => lens.tables)
+export async function requireLoadable(client: Client, { config, manifest, options }: LensJob, lenses: SelectedLens[]): Promise<void> {
+  const { mode = 'empty' } = options
+  const unfit = (message: string, next: string) => errors.sourceUnfit(message, { object: lenses.map(({ lens }) => lens).join(', '), next })
   if (mode === 'empty') {
-    const full: string[] = []
-    for (const { name } of tables) if ((await client.query(`select from ${name} limit 1`)).rowCount) full.push(name)
-    if (full.length > 0)
-      throw unloadableError(lenses, `not empty: ${full.join(', ')}`, 'choose --mode replace or upsert, or empty them first')
+    const filled: string[] = []
+    for (const name of listTableNames(lenses)) if ((await client.query(`select from ${name} limit 1`)).rowCount) filled.push(name)
+    if (filled.length > 0) throw unfit(`not empty: ${filled.join(', ')}`, 'choose --mode replace or upsert, or empty them first')
+  } else if (mode === 'upsert') {
+    const keyless = lenses.flatMap(({ tables }) => tables.filter(({ key }) => !key).map(({ name }) => name))
+    if (keyless.length > 0) throw unfit(`without a primary key: ${keyless.join(', ')}`, 'choose --mode replace or empty')
+  } else {
+    // Truncating with CASCADE would silently empty the referring tables.
+    const referring = await queryColumn(client, INCOMING_FOREIGN_KEYS_SQL, listTableNames(lenses))
+    if (referring.length > 0) throw unfit(`other tables refer to ${referring.join(', ')}`, 'choose --mode upsert')
   }
-  const keyless = tables.filter(({ key }) => !key).map(({ name }) => name)
-  if (mode === 'upsert' && keyless.length > 0)
-    throw unloadableError(lenses, `without a primary key: ${keyless.join(', ')}`, 'choose --mode replace or empty')
-  const referring = mode === 'replace' ? await listIncomingForeignKeys(client, tables) : []
-  if (referring.length > 0) throw unloadableError(lenses, `other tables refer to ${referring.join(', ')}`, 'choose --mode upsert')
   const { max } = await readLogSize(client, config.events)
   for (const { lens, projector } of lenses) {
     const seen = readRecordedWatermark(manifest, projector)
-    if (seen !== undefined && seen > max)
-      throw unloadableError(
-        lenses,
-        `${lens} has processed events up to ${seen}, but the live log ends at ${max}`,
-        'choose an earlier recovery point, or rebuild the lens from the events',
-      )
+    if (seen === undefined || seen <= max) continue
+    const next = 'choose an earlier recovery point, or rebuild the lens from the events'
+    throw unfit(`${lens} has processed events up to ${seen}, but the live log ends at ${max}`, next)
   }
 }
 
-function unloadableError(lenses: readonly SelectedLens[], message: string, next: string): HoldfastError {
-  return errors.sourceUnfit(message, { object: lenses.map(({ lens }) => lens).join(', '), next })
-}
-
-/** Lists foreign keys from other tables to `tables`. Truncating with CASCADE would silently empty those other tables. */
-async function listIncomingForeignKeys(client: Client, tables: readonly LensTable[]): Promise<string[]> {
-  const { rows } = await client.query<{ one: string }>(
-    `select distinct format('%s by %s', c.confrelid::regclass, c.conrelid::regclass) as one from pg_constraint c
-     where c.contype = 'f' and c.confrelid = any($1::regclass[]::oid[]) and c.conrelid <> all($1::regclass[]::oid[])`,
-    [tables.map(({ name }) => name)],
-  )
-  return rows.map(({ one }) => one)
-}
-
-export interface LensLoadOptions {
-  config: ResolvedEventsConfig
-  connection: string
-  manifest: Manifest
-  source: ArtifactSource
+export interface LensLoad extends LensJob {
+  binDir: string
   lenses: SelectedLens[]
-  mode: LensRestoreMode
-  signal: AbortSignal
+  mode: NonNullable<DriverRestoreOptions['mode']>
 }
 
-export async function loadLenses(load: LensLoadOptions): Promise<void> {
-  const { config, connection, lenses, signal } = load
-  const tables = lenses.flatMap((lens) => lens.tables)
-  const { triggers, env } = await withClient(connection, {}, async (client) => ({
-    triggers: await buildTriggerToggles(client, [...tables.map(({ name }) => name), quoteQualifiedName(config.events.watermarks.table)]),
-    env: await longRunningEnvironment(client, connection),
-  }))
-  const rows = createPsqlDigester()
-  const script = Readable.from(generateLoadScript(load, triggers, rows), { objectMode: false })
-  const chain = startChain([psqlScriptCommand(config.binDir, env)], { stdin: script, signal })
-  await rows.listen(chain.stdout)
-  await chain.done
+/** Expected digest of a table that the manifest does not list. */
+const EMPTY_TABLE = { rows: 0, digest: new RowDigest().digest() }
+
+/**
+ * Detects that an earlier attempt committed the load but its result was lost: the tables have rows, and their digests match the recovery
+ * point.
+ */
+export async function isAlreadyLoaded(load: LensLoad): Promise<boolean> {
+  let [isEqual, hasRows] = [true, false]
+  await runPsqlScript(load, async function* (digestTable) {
+    yield `begin transaction isolation level repeatable read read only;\n${digestSettingsSql()};\n`
+    for (const name of listTableNames(load.lenses)) {
+      const { rows, digest } = yield* digestTable(name, '')
+      isEqual &&= digest === (load.manifest.content?.tables[name] ?? EMPTY_TABLE).digest
+      hasRows ||= rows > 0
+    }
+  })
+  return isEqual && hasRows
 }
 
-async function* generateLoadScript(
-  load: LensLoadOptions,
-  triggers: { off: string; on: string },
-  digester: PsqlDigester,
-): AsyncGenerator<string | Buffer> {
-  const { config, manifest, source, lenses, mode } = load
-  const tables = lenses.flatMap((lens) => lens.tables.map(({ name }) => name))
+export async function loadLenses(load: LensLoad): Promise<void> {
+  const { config, manifest, artifacts, lenses, mode } = load
+  const watermarks = config.events.watermarks.table
+  const tables = listTableNames(lenses)
+  const written = [...tables, quoteQualifiedName(watermarks)]
+  const triggers = await withClient(load.connection, {}, (client) => buildTriggerToggles(client, written))
   const columns = new Map<string, string>()
-  yield `\\o /dev/null\nbegin;\n${digestSettingsSql()};\n`
-  yield `lock table ${[...tables, quoteQualifiedName(config.events.watermarks.table)].join(', ')} in share row exclusive mode;\n`
-  yield `${triggers.off};\n`
-  if (mode === 'replace') yield `truncate ${tables.join(', ')};\n`
-  if (mode === 'empty') for (const name of tables) yield checkSql(`not exists (select from ${name})`, `${name} is not empty`)
-  for (const lens of lenses)
-    yield* generateCopyStatements(
-      await source.read(lens.artifact),
-      new Set(lens.tables.map(({ name }) => name)),
-      mode === 'upsert' ? upsertHooks(lens) : directCopyHooks(columns),
-    )
-  yield* generateCopyStatements(
-    await source.read(requireWatermarksArtifact(manifest)),
-    new Set([config.events.watermarks.table]),
-    watermarkHooks(load),
-  )
-  // After an upsert the tables also contain live rows, so they cannot be compared with the manifest.
-  if (mode !== 'upsert') for (const name of tables) yield* verifyRowsSql(name, columns.get(name) ?? '', manifest, digester)
-  for (const view of lenses.flatMap(({ views }) => views)) yield `refresh materialized view ${view};\n`
-  yield `${triggers.on};\ncommit;\n`
+  await runPsqlScript(load, async function* (digestTable) {
+    yield `begin;\n${digestSettingsSql()};\nlock table ${written.join(', ')} in share row exclusive mode;\n${triggers.off};\n`
+    if (mode === 'replace') yield `truncate ${tables.join(', ')};\n`
+    if (mode === 'empty') for (const name of tables) yield checkSql(`not exists (select from ${name})`, `${name} is not empty`)
+    for (const lens of lenses) {
+      const hooks = mode === 'upsert' ? upsertHooks(lens) : directCopyHooks(columns)
+      yield* generateCopyStatements(await artifacts.read(lens.artifact), listTableNames([lens]), hooks)
+    }
+    yield* generateCopyStatements(await artifacts.read(requireWatermarksArtifact(manifest)), [watermarks], watermarkHooks(load))
+    // After an upsert the tables also contain live rows, so they cannot be compared with the manifest.
+    for (const name of mode === 'upsert' ? [] : tables) {
+      const { rows, digest } = yield* digestTable(name, columns.get(name) ?? '')
+      const expected = manifest.content?.tables[name] ?? EMPTY_TABLE
+      yield checkSql(String(rows === expected.rows && digest === expected.digest), `${name} differs from the manifest`)
+    }
+    for (const view of lenses.flatMap(({ views }) => views)) yield `refresh materialized view ${view};\n`
+    yield `${triggers.on};\ncommit;\n`
+  })
 }
 
 function checkSql(condition: string, message: string): string {
   return `do $holdfast$ begin if not (${condition}) then raise exception using message = ${quoteLiteral(message)}; end if; end $holdfast$;\n`
-}
-
-async function* verifyRowsSql(name: string, columns: string, { content }: Manifest, digester: PsqlDigester): AsyncGenerator<string> {
-  const message = `${name} differs from the manifest`
-  yield digester.ask(name, columns)
-  const { rows, digest } = await digester.answer()
-  const expected = content?.tables[name] ?? EMPTY_TABLE_DIGEST
-  yield checkSql(String(rows === expected.rows && digest === expected.digest), message)
 }
 
 /** Copies rows directly into their table, and records each table's column list in `columns`. */
@@ -261,11 +215,10 @@ export function requireWatermarksArtifact(manifest: Manifest): Artifact {
  * Restores the watermarks of the selected projectors only. They are capped at the settled event number, because a projector would never
  * process an in-flight event below its watermark. After an upsert, restored and live rows are mixed, so watermarks may only decrease.
  */
-function watermarkHooks({ config, manifest, lenses, mode }: LensLoadOptions): CopyHooks {
-  const { table, projector, sequence } = config.events.watermarks
-  const [into, name, mark] = [quoteQualifiedName(table), quoteQualifiedName(projector), quoteQualifiedName(sequence)]
+function watermarkHooks({ config, manifest, lenses, mode }: LensLoad): CopyHooks {
+  const { table: into, projector: name, sequence: mark } = quoteEventNames(config.events).watermarks
   const settled = readRecordedLog(manifest).settled
-  const ours = `${columnAsText(projector)} in (${lenses.map((lens) => quoteLiteral(lens.projector)).join(', ')})`
+  const ours = `${columnAsText(config.events.watermarks.projector)} in (${lenses.map((lens) => quoteLiteral(lens.projector)).join(', ')})`
   const least = `(select min(p.${mark}) from pg_temp.holdfast_watermarks p where p.${name} = ${into}.${name})`
   return {
     into: () => 'pg_temp.holdfast_watermarks',

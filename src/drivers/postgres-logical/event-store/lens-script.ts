@@ -4,12 +4,10 @@ import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import { errors } from '../../../core/errors.ts'
 import type { DatabaseContent } from '../../../core/records.ts'
-import { startChain } from '../../../process/chain.ts'
-import type { Command } from '../../../process/command.ts'
 import { withClient } from '../../../postgres/client.ts'
-import { digestSettingsSql } from '../../../postgres/content.ts'
 import { RowDigest } from '../../../postgres/row-digest.ts'
 import { longRunningEnvironment } from '../../../postgres/session.ts'
+import { startChain } from '../../../process/chain.ts'
 
 /** Controls how the rows and sequences of a dump are loaded. Each method returns SQL. */
 export interface CopyHooks {
@@ -36,7 +34,7 @@ const NEWLINE = 10
  */
 export async function* generateCopyStatements(
   part: Readable,
-  expected: ReadonlySet<string>,
+  expected: readonly string[],
   hooks: CopyHooks,
 ): AsyncGenerator<string | Buffer> {
   const sequences: string[] = []
@@ -54,7 +52,8 @@ export async function* generateCopyStatements(
     if (ENCODING.test(text)) yield `${text}\n`
     const [, table, columns = ''] = COPY.exec(text) ?? []
     if (table !== undefined) {
-      if (!expected.has(table)) throw errors.integrity(`the part has rows of ${table}, which the manifest does not list`, { object: table })
+      if (!expected.includes(table))
+        throw errors.integrity(`the part has rows of ${table}, which the manifest does not list`, { object: table })
       yield `${hooks.before(table)}\ncopy ${hooks.into(table)} ${columns} from stdin;\n`
       copying = { table, columns }
     }
@@ -84,69 +83,35 @@ async function* splitLines(part: Readable): AsyncGenerator<Buffer> {
 
 type TableDigest = DatabaseContent['tables'][string]
 
-/** Expected digest of a table that the manifest does not list. */
-export const EMPTY_TABLE_DIGEST: TableDigest = { rows: 0, digest: new RowDigest().digest() }
+/**
+ * Yields the script lines that make psql print a table, and returns the table's digest, which is comparable with the digests in a manifest.
+ * `columns` is empty, or a column list in parentheses.
+ */
+type TableDigester = (table: string, columns: string) => AsyncGenerator<string, TableDigest>
 
-/** Computes table digests from COPY output inside a running psql transaction. They are comparable with the digests in a manifest. */
-export interface PsqlDigester {
-  /** Returns script lines that make psql print the table. The script must otherwise run with `\o /dev/null`. */
-  ask(table: string, columns: string): string
-  /** Resolves to the digest for the most recent `ask`. */
-  answer(): Promise<TableDigest>
-  /** Consumes psql's output until it ends. */
-  listen(stdout: Readable): Promise<void>
-}
-
-export function createPsqlDigester(): PsqlDigester {
+/** Runs a generated script in psql and stops at the first error. The script can compute table digests inside its own transaction. */
+export async function runPsqlScript(
+  { binDir, connection, signal }: { binDir: string; connection: string; signal: AbortSignal },
+  generate: (digestTable: TableDigester) => AsyncGenerator<string | Buffer>,
+): Promise<void> {
   // A random end marker cannot collide with a row.
-  const end = randomUUID()
-  let asked = Promise.withResolvers<TableDigest>()
-  return {
-    ask(table, columns) {
-      asked = Promise.withResolvers()
-      return `\\o\ncopy ${table} ${columns} to stdout;\ncopy (select '${end}') to stdout;\n\\o /dev/null\n`
-    },
-    answer: () => asked.promise,
-    async listen(stdout) {
-      let digest = new RowDigest()
-      for await (const line of splitLines(stdout)) {
-        if (line.length === end.length + 1 && line.toString('latin1').startsWith(end)) {
-          asked.resolve({ rows: digest.rows, digest: digest.digest() })
-          digest = new RowDigest()
-        } else digest.update(new DataView(line.buffer, line.byteOffset, line.length), 0, line.length)
-      }
-    },
-  }
-}
-
-/** Returns the row counts and digests of live tables, read in one snapshot. */
-export async function digestLiveTables(
-  { binDir }: { binDir: string },
-  connection: string,
-  tables: readonly string[],
-  signal: AbortSignal,
-): Promise<Record<string, TableDigest>> {
-  const found: Record<string, TableDigest> = {}
-  const rows = createPsqlDigester()
-  async function* script(): AsyncGenerator<string> {
-    yield `\\o /dev/null\nbegin transaction isolation level repeatable read read only;\n${digestSettingsSql()};\n`
-    for (const table of tables) {
-      yield rows.ask(table, '')
-      found[table] = await rows.answer()
-    }
-  }
+  const marker = randomUUID()
+  const markerLine = Buffer.from(`${marker}\n`)
+  let pending = Promise.withResolvers<TableDigest>()
+  const script = generate(async function* (table, columns) {
+    pending = Promise.withResolvers()
+    yield `\\o\ncopy ${table} ${columns} to stdout;\ncopy (select '${marker}') to stdout;\n\\o /dev/null\n`
+    return await pending.promise
+  })
   const env = await withClient(connection, {}, (client) => longRunningEnvironment(client, connection))
-  const chain = startChain([psqlScriptCommand(binDir, env)], { stdin: Readable.from(script(), { objectMode: false }), signal })
-  await rows.listen(chain.stdout)
-  await chain.done
-  return found
-}
-
-/** Returns a psql command that runs a script from stdin and stops at the first error. */
-export function psqlScriptCommand(binDir: string, env: Record<string, string>): Command {
-  return {
-    program: join(binDir, 'psql'),
-    args: ['-X', '-q', '-w', '-v', 'ON_ERROR_STOP=1', '-f', '-'],
-    env,
+  const psql = { program: join(binDir, 'psql'), args: ['-Xqw', '--set=ON_ERROR_STOP=1', '--output=/dev/null', '--file=-'], env }
+  const chain = startChain([psql], { stdin: Readable.from(script, { objectMode: false }), signal })
+  let digest = new RowDigest()
+  for await (const line of splitLines(chain.stdout)) {
+    if (line.equals(markerLine)) {
+      pending.resolve({ rows: digest.rows, digest: digest.digest() })
+      digest = new RowDigest()
+    } else digest.updateFrom(line)
   }
+  await chain.done
 }

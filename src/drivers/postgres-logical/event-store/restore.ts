@@ -1,48 +1,26 @@
 /** Restores an event store to a new instance, and rewinds a restored store to a given event number. */
 import { errors, messageOf } from '../../../core/errors.ts'
 import type { Manifest } from '../../../core/records.ts'
-import type { RestoreOutput, DriverRestoreOptions, ReplayStopTarget } from '../../job.ts'
-import type { ArtifactSource } from '../../../repository/stream/artifact-source.ts'
-import type { DriverContext } from '../../../core/progress.ts'
-import { type Client, withClient } from '../../../postgres/client.ts'
-import { destroyInstance } from '../../../postgres/instance.ts'
+import { withClient } from '../../../postgres/client.ts'
 import { listRelations } from '../../../postgres/relations.ts'
-import { restoreScratch } from '../restore.ts'
-import { type EventsSourceConfig, type ResolvedEventsConfig, toLogicalConfig } from './config.ts'
+import type { ReplayStopTarget, RestoreJob, RestoreOutput } from '../../job.ts'
+import type { EventStoreConfig } from '../config.ts'
+import { restoreDatabase } from '../restore.ts'
+import type { EventsConfig } from './config.ts'
 import { readLogSize, readRecordedLog, readRecordedWatermark } from './event-log.ts'
-import { buildTriggerToggles, columnAsText, filterTablesBySchema, quoteQualifiedName } from './sql.ts'
+import { buildTriggerToggles, columnAsText, filterTablesBySchema, quoteEventNames } from './sql.ts'
 import { checkInvariants } from './verify.ts'
 
-export interface EventsRestoreOptions {
-  dir: string
-  to?: ReplayStopTarget
-  choice?: DriverRestoreOptions
-}
-
-export async function restore(
-  config: ResolvedEventsConfig,
-  context: DriverContext,
-  manifest: Manifest,
-  source: ArtifactSource,
-  { dir, to, choice = {} }: EventsRestoreOptions,
-): Promise<RestoreOutput> {
-  if (choice.parts || choice.mode)
-    throw errors.inputInvalid('--part and --mode need --in-place: a new instance gets the whole recovery point', {
-      object: choice.parts ? 'parts' : 'mode',
-      next: 'add --in-place, or leave them out',
-    })
-  const sequence = to ? requireTargetSequence(to) : choice.toSequence
+export async function restoreEventStore(job: RestoreJob<EventStoreConfig>): Promise<RestoreOutput> {
+  const { config, manifest, stopAt } = job
+  const sequence = stopAt ? requireTargetSequence(stopAt) : job.options.toSequence
   if (sequence !== undefined) requireSettled(manifest, sequence)
-  const restored = await restoreScratch(toLogicalConfig(config), context, manifest, source, { dir })
+  // The option `tables` is dropped, because an event store is always restored with all its rows.
+  const restored = await restoreDatabase({ ...job, options: {} })
   if (sequence === undefined) return restored
-  try {
-    context.onProgress({ phase: 'cut' })
-    await rewindToEvent(config, restored.target.connection, manifest, sequence)
-  } catch (error) {
-    await destroyInstance(dir)
-    throw error
-  }
-  return { ...restored, stoppedAt: { sequence: String(sequence), paused: false }, notes: describeRewind(config, manifest, sequence) }
+  job.onProgress({ phase: 'rewind' })
+  await rewindToEvent(config.events, restored.target.connection, manifest, sequence)
+  return { ...restored, stoppedAt: { sequence: String(sequence), paused: false }, notes: describeRewind(config.events, manifest, sequence) }
 }
 
 function requireTargetSequence(target: ReplayStopTarget): number {
@@ -60,22 +38,17 @@ function requireTargetSequence(target: ReplayStopTarget): number {
  *
  * @throws TARGET_OUT_OF_RANGE if no recovery point covers the event.
  */
-export function planEventRecovery(
-  target: ReplayStopTarget,
-  manifests: readonly Manifest[],
-): { label: string; timeline: number; pointId: string } {
+export function planEventRecovery(target: ReplayStopTarget, manifests: readonly Manifest[]) {
   const sequence = requireTargetSequence(target)
   const points = manifests.filter(({ inventory }) => inventory?.['event log']).toSorted((a, b) => (a.createdAt < b.createdAt ? -1 : 1))
-  const first = points.find((manifest) => readRecordedLog(manifest).settled >= BigInt(sequence))
-  if (first) return { label: first.id, timeline: 1, pointId: first.id }
-  const newest = points.at(-1)
-  if (!newest)
+  const selected = points.find((manifest) => readRecordedLog(manifest).settled >= BigInt(sequence)) ?? points.at(-1)
+  if (!selected)
     throw errors.targetOutOfRange('Cannot recover to an event: no recovery point has an event log', {
       object: 'sequence',
       next: 'take a backup first',
     })
-  requireSettled(newest, sequence)
-  return { label: newest.id, timeline: 1, pointId: newest.id }
+  requireSettled(selected, sequence)
+  return { label: selected.id, timeline: 1, pointId: selected.id }
 }
 
 /**
@@ -92,96 +65,73 @@ export function requireSettled(manifest: Manifest, sequence: number): void {
     )
   const { max, settled, inFlightNumbers } = readRecordedLog(manifest)
   if (BigInt(sequence) <= settled) return
-  const why =
+  const reason =
     settled < max
       ? `its log ends at ${max}, but is certainly complete only up to ${settled}: the events ${inFlightNumbers} may have been committed later`
       : `its log ends at ${max}`
-  throw errors.targetOutOfRange(`Cannot restore ${object} up to event ${sequence}: ${why}`, {
+  throw errors.targetOutOfRange(`Cannot restore ${object} up to event ${sequence}: ${reason}`, {
     object,
     next: `choose a later recovery point, or an event up to ${settled}`,
   })
 }
 
-/** A lens that has processed events after the target. It cannot be rewound, so it must be emptied and rebuilt. */
-export interface LensAheadOfTarget {
-  lens: string
-  projector: string
-  /** The last processed event. Undefined if the projector has no watermark. */
-  seen?: bigint
-  projection?: string
-}
-
-export function findLensesAhead(config: EventsSourceConfig, manifest: Manifest, sequence: number): LensAheadOfTarget[] {
-  return Object.entries(config.lenses).flatMap(([lens, { projector, projection }]) => {
-    const seen = readRecordedWatermark(manifest, projector)
-    const ahead = seen === undefined ? countLensRows(lens, manifest) > 0 : seen > BigInt(sequence)
-    return ahead ? [{ lens, projector, ...(seen !== undefined && { seen }), ...(projection !== undefined && { projection }) }] : []
-  })
-}
-
-function countLensRows(lens: string, { content }: Manifest): number {
-  const tables = content?.tables ?? {}
-  return filterTablesBySchema(lens, Object.keys(tables)).reduce((sum, table) => sum + (tables[table]?.rows ?? 0), 0)
+/**
+ * Returns the lenses that have processed events after the target. They cannot be rewound, so they must be emptied and rebuilt. `seen` is
+ * the last processed event, or undefined if the projector has no watermark.
+ */
+function findLensesAhead({ lenses }: EventsConfig, manifest: Manifest, sequence: number) {
+  const tables = manifest.content?.tables ?? {}
+  const hasRows = (lens: string) => filterTablesBySchema(lens, Object.keys(tables)).some((table) => tables[table]?.rows)
+  return Object.entries(lenses)
+    .map(([lens, config]) => ({ lens, ...config, seen: readRecordedWatermark(manifest, config.projector) }))
+    .filter(({ lens, seen }) => (seen === undefined ? hasRows(lens) : seen > BigInt(sequence)))
 }
 
 /**
  * Rewinds a restored event store to event `sequence` in one transaction: deletes later events and outbox rows, lowers the watermarks, and
  * empties the lenses that are ahead. The SQL sequence is not reset, so event numbers are never reused.
  */
-export async function rewindToEvent(config: EventsSourceConfig, connection: string, manifest: Manifest, sequence: number): Promise<void> {
-  requireSettled(manifest, sequence)
-  const ahead = findLensesAhead(config, manifest, sequence)
+export async function rewindToEvent(events: EventsConfig, connection: string, manifest: Manifest, target: number): Promise<void> {
+  requireSettled(manifest, target)
+  const { table, sequence, outbox, watermarks } = quoteEventNames(events)
+  const ahead = findLensesAhead(events, manifest, target)
   await withClient(connection, {}, async (client) => {
     await client.query('begin; set local statement_timeout = 0; set local idle_in_transaction_session_timeout = 0')
-    const lenses =
-      ahead.length > 0
-        ? (await listRelations(client, { schemas: ahead.map(({ lens }) => `"${lens}"`) })).filter(({ kind }) => kind === 'table')
-        : []
-    const { events } = config
-    const { outbox, watermarks } = events
-    const triggers = await buildTriggerToggles(client, [
-      ...[events.table, outbox.table, watermarks.table].map(quoteQualifiedName),
-      ...lenses.map(({ name }) => name),
-    ])
+    const relations = ahead.length > 0 ? await listRelations(client, { schemas: ahead.map(({ lens }) => `"${lens}"`) }) : []
+    const lensTables = relations.filter(({ kind }) => kind === 'table').map(({ name }) => name)
+    const triggers = await buildTriggerToggles(client, [table, outbox.table, watermarks.table, ...lensTables])
     await client.query(triggers.off)
     try {
       // No CASCADE, which would silently empty other tables that refer to a lens.
-      if (lenses.length > 0) await client.query(`truncate ${lenses.map(({ name }) => name).join(', ')}`)
-      const mark = quoteQualifiedName(watermarks.sequence)
-      await client.query(
-        `update ${quoteQualifiedName(watermarks.table)} set ${mark} = 0 where ${columnAsText(watermarks.projector)} = any($1)`,
-        [ahead.map(({ projector }) => projector)],
-      )
-      await client.query(`update ${quoteQualifiedName(watermarks.table)} set ${mark} = $1 where ${mark} > $1`, [sequence])
-      await client.query(`delete from ${quoteQualifiedName(outbox.table)} where ${quoteQualifiedName(outbox.sequence)} > $1`, [sequence])
-      await client.query(`delete from ${quoteQualifiedName(events.table)} where ${quoteQualifiedName(events.sequence)} > $1`, [sequence])
+      if (lensTables.length > 0) await client.query(`truncate ${lensTables.join(', ')}`)
+      const setWatermark = `update ${watermarks.table} set ${watermarks.sequence}`
+      const projectors = ahead.map(({ projector }) => projector)
+      await client.query(`${setWatermark} = 0 where ${columnAsText(events.watermarks.projector)} = any($1)`, [projectors])
+      await client.query(`${setWatermark} = $1 where ${watermarks.sequence} > $1`, [target])
+      await client.query(`delete from ${outbox.table} where ${outbox.sequence} > $1`, [target])
+      await client.query(`delete from ${table} where ${sequence} > $1`, [target])
     } catch (error) {
-      throw errors.sourceUnfit(`Cannot remove the events after ${sequence}: ${messageOf(error)}`, {
+      throw errors.sourceUnfit(`Cannot remove the events after ${target}: ${messageOf(error)}`, {
         object: events.table,
         cause: error,
         next: 'restore to a new instance without --to-sequence, and find what refers to these events',
       })
     }
     await client.query(triggers.on)
-    await requireInvariants(client, config)
-    await client.query('commit')
-    for (const { name } of lenses) await client.query(`analyze ${name}`)
-  })
-}
 
-async function requireInvariants(client: Client, config: EventsSourceConfig): Promise<void> {
-  const { max } = await readLogSize(client, config.events)
-  const failed = (await checkInvariants(client, config, max)).filter(({ ok }) => !ok)
-  if (failed.length === 0) return
-  throw errors.verifyFailed(failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`).join('; '), {
-    object: config.events.table,
+    const { max } = await readLogSize(client, events)
+    const failed = (await checkInvariants(client, events, max)).filter(({ ok }) => !ok)
+    const problems = failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
+    if (failed.length > 0) throw errors.verifyFailed(problems.join('; '), { object: events.table })
+    await client.query('commit')
+    for (const name of lensTables) await client.query(`analyze ${name}`)
   })
 }
 
 /** Returns notes for the operator on which lenses must be rebuilt, and which other projectors had processed the deleted events. */
-export function describeRewind(config: EventsSourceConfig, manifest: Manifest, sequence: number): string[] {
-  const ahead = findLensesAhead(config, manifest, sequence)
-  const own = new Set(Object.values(config.lenses).map(({ projector }) => projector))
+export function describeRewind(events: EventsConfig, manifest: Manifest, sequence: number): string[] {
+  const ahead = findLensesAhead(events, manifest, sequence)
+  const own = new Set(Object.values(events.lenses).map(({ projector }) => projector))
   const others = Object.keys(manifest.inventory ?? {})
     .flatMap((key) => /^watermark (.*)$/s.exec(key)?.[1] ?? [])
     .filter((projector) => !own.has(projector) && (readRecordedWatermark(manifest, projector) ?? 0n) > BigInt(sequence))

@@ -1,10 +1,22 @@
 /** Builds SQL fragments for the configured tables and columns: quoted names, and statements that disable triggers. */
 import type { Client } from '../../../postgres/client.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
+import type { EventsConfig } from './config.ts'
 
 /** Quotes each part of a dotted name such as `event_core.event_log`. */
 export function quoteQualifiedName(name: string): string {
   return name.split('.').map(quoteIdentifier).join('.')
+}
+
+/** Returns the configured table and column names, quoted for SQL. */
+export function quoteEventNames(events: EventsConfig) {
+  const quote = <T extends Record<string, string>>(names: T) =>
+    Object.fromEntries(Object.entries(names).map(([key, name]) => [key, quoteQualifiedName(name)])) as T
+  return {
+    ...quote({ table: events.table, sequence: events.sequence }),
+    outbox: quote(events.outbox),
+    watermarks: quote(events.watermarks),
+  }
 }
 
 /** Converts a column to text with its type's output function. `::text` could run the function of a user-defined cast. */
@@ -26,9 +38,9 @@ export async function buildTriggerToggles(client: Client, tables: readonly strin
      where not t.tgisinternal and t.tgenabled <> 'D' and t.tgparentid = 0 and c.oid = any($1::regclass[]::oid[]) order by 1, 2`,
     [tables],
   )
-  const enableClause = ({ state }: { state: string }) => (state === 'A' ? 'enable always' : state === 'R' ? 'enable replica' : 'enable')
+  const modes: Record<string, string> = { A: 'always', R: 'replica' }
   return {
     off: rows.map(({ table, trigger }) => `alter table ${table} disable trigger ${trigger}`).join('; '),
-    on: rows.map((row) => `alter table ${row.table} ${enableClause(row)} trigger ${row.trigger}`).join('; '),
+    on: rows.map(({ table, trigger, state }) => `alter table ${table} enable ${modes[state] ?? ''} trigger ${trigger}`).join('; '),
   }
 }

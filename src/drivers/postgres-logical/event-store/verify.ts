@@ -1,137 +1,92 @@
-/** Verifies a restored event store: the logical driver's checks, the event log's invariants, and the user's check commands. */
-import { parseDurationSeconds } from '../../../core/format.ts'
+/** Verifies a restored event store: the checks of any database, the event log's invariants, and the user's check commands. */
 import { messageOf } from '../../../core/errors.ts'
+import { parseDurationSeconds } from '../../../core/format.ts'
 import type { Manifest, VerificationCheck } from '../../../core/records.ts'
-import { run } from '../../../process/run.ts'
-import type { RestoredInstance, UserDefinedCheck } from '../../job.ts'
-import type { DriverContext } from '../../../core/progress.ts'
-import { type Client, parseConnection, pgEnvironment, withClient } from '../../../postgres/client.ts'
+import { type Client, queryColumn, withClient } from '../../../postgres/client.ts'
+import { parseConnection, pgEnvironment } from '../../../postgres/conninfo.ts'
 import { withTablesOnly } from '../../../postgres/session.ts'
-import { verifyDatabase as verifyLogical, type LogicalVerifyOptions } from '../verify.ts'
-import { type EventsSourceConfig, type ResolvedEventsConfig, toLogicalConfig } from './config.ts'
-import { countEventsUpTo, readRecordedLog, readLogSize } from './event-log.ts'
-import { quoteQualifiedName } from './sql.ts'
+import { run } from '../../../process/run.ts'
+import type { VerifyJob } from '../../job.ts'
+import { equalCheck, runCheck } from '../../kit/checks.ts'
+import type { EventStoreConfig } from '../config.ts'
+import { verifyDatabase } from '../verify.ts'
+import type { EventsConfig } from './config.ts'
+import { countEventsUpTo, readLogSize, readRecordedLog } from './event-log.ts'
+import { quoteEventNames } from './sql.ts'
 
-export async function verifyEventStore(
-  config: ResolvedEventsConfig,
-  context: DriverContext,
-  manifest: Manifest,
-  target: RestoredInstance,
-  { depth, checks }: LogicalVerifyOptions,
-): Promise<VerificationCheck[]> {
-  const sqlChecks = checks.filter((one) => 'sql' in one)
-  const databaseChecks = await verifyLogical(toLogicalConfig(config), context, manifest, target, { depth, checks: sqlChecks })
-  if (databaseChecks.length === 1) return databaseChecks
-  const runEventChecks = (client: Client) => withTablesOnly(client, () => checkEventLog(client, config, manifest))
-  const eventChecks = await withClient(target.connection, {}, runEventChecks).catch((error: unknown): VerificationCheck[] => [
-    { name: 'events', ok: false, expected: 'readable', actual: messageOf(error) },
-  ])
-  return [...databaseChecks, ...eventChecks, ...(await runCommandChecks(config, context, target, checks))]
-}
-
-async function runCommandChecks(
-  { baseline }: EventsSourceConfig,
-  { signal, onProgress }: DriverContext,
-  { connection }: RestoredInstance,
-  checks: readonly UserDefinedCheck[],
-): Promise<VerificationCheck[]> {
-  const results: VerificationCheck[] = []
-  for (const { name, run } of checks) {
-    if (!Array.isArray(run)) continue
-    onProgress({ phase: name })
-    results.push(await checkCommand(name, { run: run.map(String) }, connection, signal))
+export async function verifyEventStore(job: VerifyJob<EventStoreConfig>): Promise<VerificationCheck[]> {
+  const { events } = job.config
+  const { connection } = job.instance
+  const results = await verifyDatabase({ ...job, checks: job.checks.filter((check) => 'sql' in check) })
+  const isServerDown = results.length === 1
+  if (isServerDown) return results
+  try {
+    results.push(
+      ...(await withClient(connection, {}, (client) => withTablesOnly(client, () => checkEventLog(client, events, job.manifest)))),
+    )
+  } catch (error) {
+    results.push({ name: 'events', ok: false, expected: 'readable', actual: messageOf(error) })
   }
-  if (baseline) {
-    onProgress({ phase: 'baseline' })
-    results.push(await checkCommand('baseline', baselineCommand(baseline), connection, signal))
+
+  const commands: CheckCommand[] = job.checks.flatMap(({ name, run }) => (Array.isArray(run) ? [{ name, run: run.map(String) }] : []))
+  for (const command of [...commands, ...listBaselineCommands(events)]) {
+    job.onProgress({ phase: command.name })
+    const expected = `${command.run.join(' ')} exits 0`
+    results.push(await runCheck(job, command.name, expected, () => runCheckCommand(command, connection, job.signal).then(() => expected)))
   }
   return results
 }
 
-async function checkEventLog(client: Client, config: EventsSourceConfig, manifest: Manifest): Promise<VerificationCheck[]> {
-  const { events } = config
+async function checkEventLog(client: Client, events: EventsConfig, manifest: Manifest): Promise<VerificationCheck[]> {
+  const describe = (number: number, to: bigint) => `${number} events up to ${to}`
   const { count, max } = await readLogSize(client, events)
-  if (manifest.imported) return [uncomparedLogCheck(`${count} events up to ${max}`), ...(await checkInvariants(client, config, max))]
+  const invariants = await checkInvariants(client, events, max)
+  if (manifest.imported) {
+    const name = 'event log (not compared: not recorded when it was taken)'
+    return [{ name, ok: true, expected: 'can be read', actual: describe(count, max) }, ...invariants]
+  }
   const log = readRecordedLog(manifest)
-  const equal = (name: string, expected: string, actual: string): VerificationCheck => ({ name, ok: expected === actual, expected, actual })
-  const describeCount = (number: number, to: bigint) => `${number} events up to ${to}`
+  const settledEvents = await countEventsUpTo(client, events, log.settled)
   return [
-    equal('event log', describeCount(log.events, log.max), describeCount(count, max)),
-    equal(
-      'settled events',
-      describeCount(log.settledEvents, log.settled),
-      describeCount(await countEventsUpTo(client, events, log.settled), log.settled),
-    ),
-    ...(await checkInvariants(client, config, max)),
+    equalCheck('event log', describe(log.events, log.max), describe(count, max)),
+    equalCheck('settled events', describe(log.settledEvents, log.settled), describe(settledEvents, log.settled)),
+    ...invariants,
   ]
 }
-
-const uncomparedLogCheck = (actual: string): VerificationCheck => ({
-  name: 'event log (not compared: not recorded when it was taken)',
-  ok: true,
-  expected: 'can be read',
-  actual,
-})
 
 /** Checks the invariants of any event store: no watermark is past event `max`, and every outbox row has its event. */
-export async function checkInvariants(client: Client, { events }: EventsSourceConfig, max: bigint): Promise<VerificationCheck[]> {
-  const { outbox, watermarks } = events
-  const none = async (name: string, expected: string, sql: string, values: string[] = []): Promise<VerificationCheck> => {
-    const { rows } = await client.query<{ one: string }>(`${sql} limit 5`, values)
-    return { name, ok: rows.length === 0, expected, actual: rows.length === 0 ? expected : rows.map(({ one }) => one).join(', ') }
+export async function checkInvariants(client: Client, events: EventsConfig, max: bigint): Promise<VerificationCheck[]> {
+  const { table, sequence, outbox, watermarks } = quoteEventNames(events)
+  const expectNoRows = async (name: string, expected: string, sql: string, ...values: string[]): Promise<VerificationCheck> => {
+    const found = await queryColumn(client, `${sql} limit 5`, ...values)
+    return { name, ok: found.length === 0, expected, actual: found.length === 0 ? expected : found.join(', ') }
   }
+  const ahead = `select format('%s at %s', ${watermarks.projector}, ${watermarks.sequence}) from ${watermarks.table} where ${watermarks.sequence} > $1`
+  const orphans = `select format('%s', o.${outbox.sequence}) from ${outbox.table} o
+    where not exists (select from ${table} e where e.${sequence} = o.${outbox.sequence})`
   return [
-    await none(
-      'watermarks',
-      'none beyond the log',
-      `select format('%s at %s', ${quoteQualifiedName(watermarks.projector)}, ${quoteQualifiedName(watermarks.sequence)}) as one from ${quoteQualifiedName(watermarks.table)} where ${quoteQualifiedName(watermarks.sequence)} > $1`,
-      [String(max)],
-    ),
-    await none(
-      'outbox',
-      'every row has its event',
-      `select format('%s', o.${quoteQualifiedName(outbox.sequence)}) as one from ${quoteQualifiedName(outbox.table)} o
-       where not exists (select from ${quoteQualifiedName(events.table)} e where e.${quoteQualifiedName(events.sequence)} = o.${quoteQualifiedName(outbox.sequence)})`,
-    ),
+    await expectNoRows('watermarks', 'none beyond the log', ahead, String(max)),
+    await expectNoRows('outbox', 'every row has its event', orphans),
   ]
 }
 
-export type BaselineConfig = NonNullable<EventsSourceConfig['baseline']>
-
-const COMMAND_TIMEOUT_MS = 3_600_000
-
-export interface CheckCommand {
+interface CheckCommand {
+  name: string
   run: readonly string[]
-  cwd?: string
-  timeoutMs?: number
+  /** The working directory. */
+  in?: string
+  /** A duration such as `1h`, which is the default. */
+  timeout?: string
 }
+
+/** Returns the baseline command, if the source has one. */
+export const listBaselineCommands = ({ baseline }: EventsConfig): CheckCommand[] => (baseline ? [{ name: 'baseline', ...baseline }] : [])
 
 /** Runs a user's command with `PG*` and `DATABASE_URL` pointing to the database. Throws if it fails or times out. */
-export async function runCheckCommand(
-  { run: [program = '', ...args], cwd, timeoutMs = COMMAND_TIMEOUT_MS }: CheckCommand,
-  connection: string,
-  signal: AbortSignal,
-): Promise<void> {
+export async function runCheckCommand(command: CheckCommand, connection: string, signal: AbortSignal): Promise<void> {
+  const [program = '', ...args] = command.run
   const env = { ...pgEnvironment(connection), DATABASE_URL: formatDatabaseUrl(connection) }
-  await run({ program, args, env, ...(cwd !== undefined && { cwd }) }, { signal, timeoutMs })
-}
-
-export const baselineCommand = (baseline: BaselineConfig): CheckCommand => ({
-  run: baseline.run,
-  cwd: baseline.in,
-  timeoutMs: parseDurationSeconds(baseline.timeout) * 1000,
-})
-
-/** Runs the command, and reports a failure as a failed check instead of throwing. */
-async function checkCommand(name: string, command: CheckCommand, connection: string, signal: AbortSignal): Promise<VerificationCheck> {
-  const expected = `${command.run.join(' ')} exits 0`
-  try {
-    await runCheckCommand(command, connection, signal)
-    return { name, ok: true, expected, actual: expected }
-  } catch (error) {
-    if (signal.aborted) throw error
-    return { name, ok: false, expected, actual: messageOf(error) }
-  }
+  await run({ program, args, env, cwd: command.in }, { signal, timeoutMs: parseDurationSeconds(command.timeout ?? '1h') * 1000 })
 }
 
 /** Omits the password, which is passed in `PGPASSWORD`. */

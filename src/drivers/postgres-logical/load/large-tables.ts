@@ -7,12 +7,12 @@ import { pipeline } from 'node:stream/promises'
 import pg from 'pg'
 import { from as copyFrom } from 'pg-copy-streams'
 import type { Artifact } from '../../../core/records.ts'
-import { startChain } from '../../../process/chain.ts'
 import { type Client, closeSession, connect } from '../../../postgres/client.ts'
 import { isLoadedDirectly, NUMBER_BYTES, parseCopyTarget, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
-import { sizesByEntry } from '../dump/split-archive.ts'
-import type { ArchiveToc } from './retry-failed.ts'
+import { startChain } from '../../../process/chain.ts'
 import { runAllOrStop } from '../../../process/concurrency.ts'
+import { sizesByEntry } from '../dump/split-archive.ts'
+import type { LoadJob, LocalArchive } from './load-job.ts'
 
 /** Returns the entries of tables that are stored in their own objects. There is at most one such table per object. */
 export function selectLargeTables(entries: readonly TocEntry[], data: readonly Artifact[]): TocEntry[] {
@@ -34,29 +34,16 @@ export function selectTablesToSplit(entries: readonly TocEntry[], data: readonly
   return selectLargeTables(entries, data).filter((entry) => (objects.get(entry.id)?.length ?? 0) > 1 && bytesOf(entry) > 1.25 * share)
 }
 
-interface SplitLoadOptions {
-  connection: string
-  database: string
-  config: { binDir: string }
-  /** Folder for temporary files. */
-  dir: string
-  jobs: number
-}
-
 /**
  * Loads one table through `jobs` parallel COPY sessions. Returns false if the server rejected a row. The table is then still empty, and the
  * later pg_restore run reports the reason.
  */
-export async function loadTableInParallel(
-  load: SplitLoadOptions,
-  archive: ArchiveToc,
-  entry: TocEntry,
-  signal: AbortSignal,
-): Promise<boolean> {
+export async function loadTableInParallel(load: LoadJob, archive: LocalArchive, entry: TocEntry): Promise<boolean> {
+  const { signal } = load
   const list = join(load.dir, `large-${entry.id}`)
   await writeFile(list, `${entry.id};\n`)
-  const args = ['--file=-', `--use-list=${list}`, archive.head]
-  const script = startChain([{ program: join(load.config.binDir, 'pg_restore'), args }], { signal })
+  const args = ['--file=-', `--use-list=${list}`, archive.tocFile]
+  const script = startChain([{ program: join(load.binDir, 'pg_restore'), args }], { signal })
   const batches = readRowBatches(script.stdout)
   const encoding = archive.entries.find(({ kind }) => kind === 'ENCODING')?.sql ?? ''
   const failed = new AbortController()
@@ -121,12 +108,6 @@ async function* batchWholeLines(stream: AsyncIterable<Buffer>, batchBytes: numbe
 /** Maximum growth of one COPY statement in `withFreeze`: a few keywords, and two identifiers of 63 escaped quotes each. */
 export const FREEZE_BYTES = 300
 
-export interface FreezableArchive {
-  path: string
-  /** Length of the TOC. Set it only if `FREEZE_BYTES` per table are unused after the TOC. If omitted, nothing is frozen. */
-  headBytes?: number
-}
-
 /**
  * Patches the archive while `restore` runs, so that it truncates `tables` and loads them with COPY FREEZE. No foreign key may refer to them
  * yet.
@@ -134,13 +115,9 @@ export interface FreezableArchive {
  * pg_restore has no FREEZE option, but sends the archive's COPY statements unchanged. Frozen rows are written once. Otherwise the first
  * index build and a later VACUUM each rewrite every page. With `wal_level = minimal` the load also needs no WAL.
  */
-export async function withFreeze<T>(
-  { path, headBytes }: FreezableArchive,
-  tables: readonly TocEntry[],
-  restore: () => Promise<T>,
-): Promise<T> {
-  if (headBytes === undefined || tables.length === 0) return restore()
-  const head = await buffer(createReadStream(path, { end: headBytes - 1 }))
+export async function withFreeze<T>({ path, tocBytes }: LocalArchive, tables: readonly TocEntry[], restore: () => Promise<T>): Promise<T> {
+  if (tocBytes === undefined || tables.length === 0) return restore()
+  const head = await buffer(createReadStream(path, { end: tocBytes - 1 }))
   await writeFile(path, addFreezeToToc(head, tables), { flag: 'r+' })
   return restore().finally(() => writeFile(path, head, { flag: 'r+' }))
 }
@@ -154,10 +131,8 @@ function addFreezeToToc(head: Buffer, tables: readonly TocEntry[]): Buffer {
     // Not found if the table name is not valid UTF-8.
     if (at < 0) continue
     // FREEZE requires the TRUNCATE in the same transaction, so both are sent as one query.
-    parts.push(
-      head.subarray(from, at),
-      encodeArchiveString(`TRUNCATE ONLY ${parseCopyTarget(copy).name}; ${copy.replace(/;\n$/, ' (FREEZE);\n')}`),
-    )
+    const frozen = `TRUNCATE ONLY ${parseCopyTarget(copy).name}; ${copy.replace(/;\n$/, ' (FREEZE);\n')}`
+    parts.push(head.subarray(from, at), encodeArchiveString(frozen))
     from = at + plain.length
   }
   return Buffer.concat([...parts, head.subarray(from)])

@@ -3,10 +3,7 @@ import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors } from '../../../core/errors.ts'
 import type { Manifest } from '../../../core/records.ts'
-import type { Command } from '../../../process/command.ts'
-import type { ArtifactSource } from '../../../repository/stream/artifact-source.ts'
-import { type Client, withDatabase } from '../../../postgres/client.ts'
-import { programEnvironment } from '../../../postgres/session.ts'
+import { type Client, queryRow } from '../../../postgres/client.ts'
 import { databaseArgument } from '../../../postgres/conninfo.ts'
 import {
   type ArchiveSection,
@@ -16,127 +13,90 @@ import {
   qualifiedEntryName,
   type TocEntry,
 } from '../../../postgres/dump-toc.ts'
+import { unquoteIdentifier } from '../../../postgres/sql.ts'
+import type { Command } from '../../../process/command.ts'
+import type { RestoreJob } from '../../job.ts'
 import { findSplitArchive, readTocEntries, sizesByEntry } from '../dump/split-archive.ts'
-import { type FreezableArchive, loadTableInParallel, selectLargeTables, selectTablesToSplit, withFreeze } from './large-tables.ts'
-import type { ResolvedLogicalConfig } from '../programs.ts'
+import { loadTableInParallel, selectLargeTables, selectTablesToSplit, withFreeze } from './large-tables.ts'
+import { loadEnvironment, type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'
 import { matchRejectedDefinitions, prepareReload, runPgRestore } from './restore-errors.ts'
 import {
-  type ArchiveToc,
   formatMissingWarnings,
   hasNoLoadedRows,
-  type LoadTarget,
   MISSING_ROWS_WARNING,
   NOT_VALID_WARNING,
   reloadRows,
   retryDefinitions,
-  withLoadSession,
 } from './retry-failed.ts'
-
-export interface ArchiveLoadOptions {
-  config: ResolvedLogicalConfig
-  manifest: Manifest
-  /** A superuser connection to any database of the server. */
-  connection: string
-  /** Name of the database to create. */
-  database: string
-  /** An existing folder for the dump's files, removed by the caller. */
-  dir: string
-  jobs: number
-  /** True for an isolated instance, which ignores tablespaces and must not connect to other servers. */
-  quarantined?: boolean
-  /** If set, only the rows of these tables (`schema.table`) are loaded. All definitions are still restored. */
-  tables?: readonly string[] | undefined
-  /** Returns true for entries to skip. */
-  leaveOut?: (entry: TocEntry) => boolean
-}
-
-export interface LocalArchive extends ArchiveToc, FreezableArchive {
-  /** The file or folder to pass to pg_restore. */
-  path: string
-}
 
 interface RestorePass {
   /** Sections are restored one at a time, because retried objects must exist before the next section starts. */
   section?: ArchiveSection
   /** Defaults to all entries. */
-  entries?: readonly TocEntry[] | undefined
+  entries?: readonly TocEntry[]
   /** If true, pg_restore also creates the database. */
-  creates?: boolean | undefined
+  creates?: boolean
   /** Disables triggers, for when foreign keys already exist but the referenced rows do not. */
-  unchecked?: boolean | undefined
+  withoutTriggers?: boolean
   /** Rows to load with COPY FREEZE. */
   frozen?: readonly TocEntry[]
 }
-
-export const NO_TRIGGERS = { session_replication_role: 'replica' }
 
 /**
  * Restores data and indexes with parallel jobs and everything else serially, then retries the entries that the server rejected. Returns a
  * warning for each object that is missing or NOT VALID.
  */
-export async function runRestorePass(
-  load: ArchiveLoadOptions,
-  archive: LocalArchive,
-  pass: RestorePass,
-  signal: AbortSignal,
-): Promise<string[]> {
-  const { section, creates, unchecked, frozen = [] } = pass
-  const target = { ...load, signal }
-  const restore = async (run: RestoreRun) => runPgRestore(await restoreCommand(load, archive, { creates, unchecked, ...run }), signal)
+export async function runRestorePass(load: LoadJob, archive: LocalArchive, pass: RestorePass): Promise<string[]> {
+  const { section, creates, withoutTriggers, frozen = [] } = pass
+  const restore = async (run: RestoreRun) =>
+    runPgRestore(await restoreCommand(load, archive, { creates, withoutTriggers, ...run }), load.signal)
   if (archive.entries.length === 0) return formatMissingWarnings((await restore({ args: section ? [`--section=${section}`] : [] })).refused)
 
-  const wanted = (pass.entries ?? archive.entries).filter((entry) => (!section || entry.section === section) && !load.leaveOut?.(entry))
+  const selected = (pass.entries ?? archive.entries).filter((entry) => (!section || entry.section === section) && !load.leaveOut?.(entry))
   const inParallel = async (entries: readonly TocEntry[]) => (await restore({ entries, args: [`--jobs=${load.jobs}`] })).isClean
   const { rest, refused } = await withFreeze(archive, frozen, async () => {
-    const entries = load.jobs > 1 ? await restoreInParallel(target, wanted, inParallel) : wanted
+    const entries = load.jobs > 1 ? await restoreInParallel(load, selected, inParallel) : selected
     return { rest: entries, refused: entries.length > 0 ? (await restore({ entries })).refused : [] }
   })
 
   const loadRows = async (entry: TocEntry) =>
-    (await restore({ entries: [entry], args: entry.owner === '' ? [] : [`--role=${entry.owner}`], unchecked: true })).refused[0]?.error
-  const rows = await prepareReload(target, [...archive.entries.filter(({ kind }) => kind === 'TABLE'), ...rest], refused)
-  const reloaded =
-    rows.again.length > 0 ? await withDatabaseSearchPath(archive, () => reloadRows({ ...target, load: loadRows }, rows.again)) : []
+    (await restore({ entries: [entry], args: entry.owner === '' ? [] : [`--role=${entry.owner}`], withoutTriggers: true })).refused[0]
+      ?.error
+  const rows = await prepareReload(load, [...archive.entries.filter(({ kind }) => kind === 'TABLE'), ...rest], refused)
+  const reloaded = rows.again.length > 0 ? await withDatabaseSearchPath(archive, () => reloadRows(load, rows.again, loadRows)) : []
   const definitions = matchRejectedDefinitions(rest, refused)
-  return [
-    ...reloaded,
-    ...formatMissingWarnings([...rows.unknown, ...definitions.unknown]),
-    ...(await retryDefinitions(target, definitions.again)),
-  ]
+  const missing = formatMissingWarnings([...rows.unknown, ...definitions.unknown])
+  return [...reloaded, ...missing, ...(await retryDefinitions(load, definitions.again))]
 }
 
-type RestoreRun = Pick<RestorePass, 'entries' | 'creates' | 'unchecked'> & { args?: string[] }
+type RestoreRun = Pick<RestorePass, 'entries' | 'creates' | 'withoutTriggers'> & { args?: string[] }
 
-async function restoreCommand(load: ArchiveLoadOptions, { path }: LocalArchive, run: RestoreRun): Promise<Command> {
-  const { config, database, dir, quarantined } = load
+async function restoreCommand(load: LoadJob, { path }: LocalArchive, run: RestoreRun): Promise<Command> {
+  const { binDir, database, dir, quarantined } = load
   const args = [...(run.args ?? []), ...(run.creates ? ['--create', '--dbname=template1'] : [`--dbname=${databaseArgument(database)}`])]
   if (quarantined) args.push('--no-tablespaces')
   if (run.entries) {
-    const list = join(dir, 'wanted')
+    const list = join(dir, 'entries')
     await writeFile(list, run.entries.map(({ id }) => `${id};\n`).join(''))
     args.push(`--use-list=${list}`)
   }
-  return {
-    program: join(config.binDir, 'pg_restore'),
-    args: ['--no-password', ...args, path],
-    env: { ...loadEnvironment(load, run.unchecked ? NO_TRIGGERS : {}), LC_ALL: 'C' },
-  }
+  return { program: join(binDir, 'pg_restore'), args: ['--no-password', ...args, path], env: loadEnvironment(load, run) }
 }
 
 /** Patches the archive while `restore` runs, so that it uses the database's search path instead of an empty one. */
-async function withDatabaseSearchPath<T>({ head, entries }: ArchiveToc, restore: () => Promise<T>): Promise<T> {
-  const write = (text = '') => patchArchiveFile(head, (sql, kind) => kind === 'SEARCHPATH' && sql.fill(' ').write(text))
+async function withDatabaseSearchPath<T>({ tocFile, entries }: LocalArchive, restore: () => Promise<T>): Promise<T> {
+  const write = (text = '') => patchArchiveFile(tocFile, (sql, kind) => kind === 'SEARCHPATH' && sql.fill(' ').write(text))
   await write('RESET search_path;')
   return restore().finally(() => write(entries.find(({ kind }) => kind === 'SEARCHPATH')?.sql))
 }
 
 /** Restores rows, indexes and constraints. The tables must already exist. */
-export async function restoreContents(load: ArchiveLoadOptions, archive: LocalArchive, signal: AbortSignal): Promise<string[]> {
-  if (!load.tables) return restoreRows(load, archive, archive.entries, signal)
+export async function restoreContents(load: LoadJob, archive: LocalArchive): Promise<string[]> {
+  if (!load.tables) return restoreRows(load, archive, archive.entries)
   const tables = resolveTableNames(archive.entries, load.tables, load.manifest)
-  const wanted = archive.entries.filter((entry) => !isDataKind(entry.kind) || isDataOfTables(tables, entry))
-  const hasPartitions = wanted.some((entry) => entry.kind === 'TABLE ATTACH' && tables.has(qualifiedEntryName(entry)))
-  const warnings = await (hasPartitions ? restoreKeysFirst : restoreRows)(load, archive, wanted, signal)
+  const selected = archive.entries.filter((entry) => !DATA_KINDS.has(entry.kind) || isDataOfTables(tables, entry))
+  const hasPartitions = selected.some((entry) => entry.kind === 'TABLE ATTACH' && tables.has(qualifiedEntryName(entry)))
+  const warnings = await (hasPartitions ? restoreKeysFirst : restoreRows)(load, archive, selected)
   const lost = warnings.find((warning) => MISSING_ROWS_WARNING.test(warning))
   if (lost !== undefined)
     throw errors.sourceUnfit(`Cannot restore ${load.tables.join(', ')}: ${lost}`, {
@@ -147,50 +107,25 @@ export async function restoreContents(load: ArchiveLoadOptions, archive: LocalAr
   return warnings.filter((warning) => !NOT_VALID_WARNING.test(warning))
 }
 
-async function restoreRows(
-  load: ArchiveLoadOptions,
-  archive: LocalArchive,
-  wanted: readonly TocEntry[],
-  signal: AbortSignal,
-): Promise<string[]> {
+async function restoreRows(load: LoadJob, archive: LocalArchive, selected: readonly TocEntry[]): Promise<string[]> {
   const data = findSplitArchive(load.manifest)?.data ?? []
-  let left = wanted
-  for (const table of selectTablesToSplit(wanted, data, load.jobs))
-    if (await loadTableInParallel(load, archive, table, signal)) left = left.filter((entry) => entry !== table)
+  let remaining = selected
+  for (const table of selectTablesToSplit(selected, data, load.jobs))
+    if (await loadTableInParallel(load, archive, table)) remaining = remaining.filter((entry) => entry !== table)
   return [
-    ...(await runRestorePass(load, archive, { section: 'data', entries: left, frozen: selectLargeTables(left, data) }, signal)),
-    ...(await runRestorePass(load, archive, { section: 'post-data', entries: left }, signal)),
+    ...(await runRestorePass(load, archive, { section: 'data', entries: remaining, frozen: selectLargeTables(remaining, data) })),
+    ...(await runRestorePass(load, archive, { section: 'post-data', entries: remaining })),
   ]
 }
 
 /** Creates keys before loading rows, because before PostgreSQL 18 a partitioned table cannot have a NOT VALID foreign key. */
-async function restoreKeysFirst(
-  load: ArchiveLoadOptions,
-  archive: LocalArchive,
-  wanted: readonly TocEntry[],
-  signal: AbortSignal,
-): Promise<string[]> {
-  const { keys = [], rest = [] } = Object.groupBy(wanted, (entry) => (isIndexOrConstraint(entry) ? 'keys' : 'rest'))
+async function restoreKeysFirst(load: LoadJob, archive: LocalArchive, selected: readonly TocEntry[]): Promise<string[]> {
+  const { keys = [], rest = [] } = Object.groupBy(selected, (entry) => (isIndexOrConstraint(entry) ? 'keys' : 'rest'))
   return [
-    ...(await runRestorePass(load, archive, { section: 'post-data', entries: keys }, signal)),
-    ...(await runRestorePass(load, archive, { section: 'data', entries: rest, unchecked: true }, signal)),
-    ...(await runRestorePass(load, archive, { section: 'post-data', entries: rest }, signal)),
+    ...(await runRestorePass(load, archive, { section: 'post-data', entries: keys })),
+    ...(await runRestorePass(load, archive, { section: 'data', entries: rest, withoutTriggers: true })),
+    ...(await runRestorePass(load, archive, { section: 'post-data', entries: rest })),
   ]
-}
-
-/** Returns the environment for a load. It overrides role and database settings, which are meant for the source's applications. */
-export function loadEnvironment(load: ArchiveLoadOptions, more: Record<string, string> = {}): Record<string, string> {
-  return programEnvironment(withDatabase(load.connection, load.database), {
-    // A job may be idle while another builds an index. Servers before PostgreSQL 14 reject this setting.
-    ...(Number.parseInt(load.manifest.versions['postgresql'] ?? '', 10) >= 14 && { idle_session_timeout: '0' }),
-    default_transaction_read_only: 'off',
-    lc_messages: 'C',
-    lock_timeout: '0',
-    role: 'none',
-    synchronous_commit: 'off',
-    maintenance_work_mem: '128MB',
-    ...more,
-  })
 }
 
 /**
@@ -202,7 +137,7 @@ export function loadEnvironment(load: ArchiveLoadOptions, more: Record<string, s
  * @param restore - Resolves to false if the server rejected anything.
  */
 async function restoreInParallel(
-  target: LoadTarget,
+  target: LoadJob,
   entries: readonly TocEntry[],
   restore: (chosen: readonly TocEntry[]) => Promise<boolean>,
 ): Promise<readonly TocEntry[]> {
@@ -224,10 +159,10 @@ const isLoadedAtomically = (entry: TocEntry): boolean => !hasInserts(entry) && i
  * tablespace is missing.
  */
 async function filterCheckable(client: Client, entries: readonly TocEntry[]): Promise<TocEntry[]> {
-  const { rows } = await client.query<{ utf8: boolean; tablespaces: string[] }>(
+  const { utf8, tablespaces } = await queryRow<{ utf8: boolean; tablespaces: string[] }>(
+    client,
     `select getdatabaseencoding() = 'UTF8' as utf8, array(select spcname::text from pg_tablespace where spcname ~ '^[ -~]+$') as tablespaces`,
   )
-  const [{ utf8, tablespaces }] = rows as [(typeof rows)[number]]
   const fit = entries.filter(
     ({ schema, name, tablespace }) => (utf8 || /^[ -~]+$/.test(schema + name)) && (!tablespace || tablespaces.includes(tablespace)),
   )
@@ -264,7 +199,6 @@ async function matchEntryIds(client: Client, entries: readonly TocEntry[], objec
 }
 
 const DATA_KINDS = new Set(['TABLE DATA', 'BLOBS', 'BLOB METADATA', 'MATERIALIZED VIEW DATA'])
-const isDataKind = (kind: string): boolean => DATA_KINDS.has(kind)
 
 /**
  * Resolves table names to qualified names, and adds their partitions and inheriting tables. A name is `schema.table`, or just the table if
@@ -272,25 +206,21 @@ const isDataKind = (kind: string): boolean => DATA_KINDS.has(kind)
  *
  * @throws INPUT_INVALID if a name is unknown or ambiguous.
  */
-function resolveTableNames(
-  entries: readonly TocEntry[],
-  names: readonly string[],
-  { source, id }: Pick<Manifest, 'source' | 'id'>,
-): Set<string> {
+function resolveTableNames(entries: readonly TocEntry[], names: readonly string[], { source, id }: Manifest): Set<string> {
   const tables = entries.filter(({ kind }) => kind === 'TABLE')
   // For an extension's table, a dump has only the data entry.
   const known = [...tables, ...entries.filter(({ kind }) => kind === 'TABLE DATA')]
   const found = new Set<string>()
   for (const name of names) {
     const [, schema, table] = (QUALIFIED_NAME.exec(name) ?? []).map((part) => part && parseIdentifier(part))
-    const called = [...new Set(known.filter((one) => one.name === table && one.schema === (schema ?? one.schema)).map(qualifiedEntryName))]
-    const [one] = called
-    if (!one || called.length > 1)
-      throw errors.inputInvalid(`${source}/${id} has ${called.length > 1 ? 'several tables' : 'no table'} ${name}`, {
+    const matching = known.filter((entry) => entry.name === table && entry.schema === (schema ?? entry.schema))
+    const [match, other] = new Set(matching.map(qualifiedEntryName))
+    if (!match || other)
+      throw errors.inputInvalid(`${source}/${id} has ${other ? 'several tables' : 'no table'} ${name}`, {
         object: name,
         next: `write it as holdfast point show ${source} ${id} lists it. If it was dropped before this backup, name an older recovery point: holdfast point list ${source}`,
       })
-    found.add(one)
+    found.add(match)
   }
   const byId = new Map(tables.map((table) => [table.id, qualifiedEntryName(table)]))
   const links = entries
@@ -311,14 +241,14 @@ export function findDataEntryIds(entries: readonly TocEntry[], names: readonly s
 }
 
 /** Returns the fraction of the dump, from 0 to 1, that must be read to restore the named tables. */
-export async function estimateDumpFraction(manifest: Manifest, source: ArtifactSource, names: readonly string[]): Promise<number> {
+export async function estimateDumpFraction({ manifest, artifacts }: RestoreJob<unknown>, names: readonly string[]): Promise<number> {
   const pieces = findSplitArchive(manifest)
   if (!pieces) return 1
   const sizes = sizesByEntry(pieces.data)
-  const ids = [...findDataEntryIds(await readTocEntries(pieces, source), names, manifest)]
+  const ids = [...findDataEntryIds(await readTocEntries(pieces, artifacts), names, manifest)]
   return ids.flatMap((id) => sizes.get(id) ?? []).reduce((sum, bytes) => sum + bytes, 0) / manifest.sizeBytes
 }
 
 const QUALIFIED_NAME = /^(?:("(?:[^"]|"")+"|[^".]+)\.)?("(?:[^"]|"")+"|[^".]+)$/
 const parseIdentifier = (part: string): string =>
-  part.startsWith('"') ? part.slice(1, -1).replaceAll('""', '"') : part.replace(/[A-Z]/g, (letter) => letter.toLowerCase())
+  part.startsWith('"') ? unquoteIdentifier(part) : part.replace(/[A-Z]/g, (letter) => letter.toLowerCase())

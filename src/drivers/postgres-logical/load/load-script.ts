@@ -8,14 +8,14 @@ import { createReadStream } from 'node:fs'
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, type HoldfastError } from '../../../core/errors.ts'
-import { startChain } from '../../../process/chain.ts'
 import { blankAttverOptions } from '../../../postgres/attribute-options.ts'
-import { quoteIdentifier } from '../../../postgres/sql.ts'
 import type { TocEntry } from '../../../postgres/dump-toc.ts'
-import { type ArchiveLoadOptions, loadEnvironment, NO_TRIGGERS } from './load-archive.ts'
+import { quoteIdentifier } from '../../../postgres/sql.ts'
+import { startChain } from '../../../process/chain.ts'
+import { findSectionOffsets, ScriptCursor } from '../dump/sql-script.ts'
+import { loadEnvironment, type LoadJob } from './load-job.ts'
 import { TRANSIENT_ERROR } from './restore-errors.ts'
-import { type RejectedDefinition, type ReloadOptions, reloadRows, retryDefinitions } from './retry-failed.ts'
-import { ScriptCursor, findSectionOffsets } from '../dump/sql-script.ts'
+import { type RejectedDefinition, reloadRows, retryDefinitions } from './retry-failed.ts'
 
 /** A byte range of the script, and the session settings to apply first. */
 interface ScriptRange {
@@ -30,16 +30,13 @@ interface ScriptFailure {
   error: string
 }
 
-type RunRange = (stretch: ScriptRange) => Promise<ScriptFailure | undefined>
-
 /**
  * Loads the script, and returns a warning for each object that is missing or NOT VALID.
  *
  * @throws PROCESS_FAILED if the server rejects an INSERT or a large object.
  */
-export async function loadScript(load: ArchiveLoadOptions, file: string, signal: AbortSignal): Promise<string[]> {
-  const run = (stretch: ScriptRange) => runPsql(load, file, stretch, signal)
-  const first = await run({ settings: [], start: 0, end: Infinity })
+export async function loadScript(load: LoadJob, file: string): Promise<string[]> {
+  const first = await runPsql(load, file, { settings: [], start: 0, end: Infinity })
   if (!first) return []
   const cursor = new ScriptCursor(file)
   const refusals: RejectedStatements = { definitions: [], rows: new Map(), settings: new Set() }
@@ -48,12 +45,12 @@ export async function loadScript(load: ArchiveLoadOptions, file: string, signal:
     await recordFailure(cursor, first, refusals)
     for (const end of [...(await findSectionOffsets(file)), Infinity].filter((offset) => offset >= cursor.offset)) {
       while (cursor.offset < end) {
-        const failure = await run({ settings: acceptedSettings(cursor, refusals), start: cursor.offset, end })
+        const failure = await runPsql(load, file, { settings: acceptedSettings(cursor, refusals), start: cursor.offset, end })
         if (!failure) break
         await recordFailure(cursor, failure, refusals)
       }
       await cursor.moveUntil(() => cursor.offset >= end)
-      warnings.push(...(await retryRejected({ ...load, signal }, refusals, run)))
+      warnings.push(...(await retryRejected(load, file, refusals)))
     }
     return warnings
   } finally {
@@ -88,20 +85,13 @@ async function recordFailure(cursor: ScriptCursor, { line, error }: ScriptFailur
 }
 
 /** Retries the statements that were rejected since the previous call. */
-async function retryRejected(
-  target: Omit<ReloadOptions, 'load'>,
-  { definitions, rows }: RejectedStatements,
-  run: RunRange,
-): Promise<string[]> {
-  const load = async (entry: TocEntry) => {
+async function retryRejected(load: LoadJob, file: string, { definitions, rows }: RejectedStatements): Promise<string[]> {
+  const loadRows = async (entry: TocEntry) => {
     const { settings, ...bytes } = rows.get(entry) as ScriptRange
     const asOwner = `reset session authorization; reset search_path; set role ${entry.owner === '' ? 'none' : quoteIdentifier(entry.owner)};`
-    return (await run({ ...bytes, settings: [...settings, asOwner] }))?.error
+    return (await runPsql(load, file, { ...bytes, settings: [...settings, asOwner] }))?.error
   }
-  const warnings = [
-    ...(await reloadRows({ ...target, load }, [...rows.keys()])),
-    ...(await retryDefinitions(target, definitions.splice(0))),
-  ]
+  const warnings = [...(await reloadRows(load, [...rows.keys()], loadRows)), ...(await retryDefinitions(load, definitions.splice(0)))]
   rows.clear()
   return warnings
 }
@@ -115,12 +105,12 @@ const IGNORABLE_STATEMENT = /^(?:SET \w+ = .*|CREATE SCHEMA public;|)$/
 const EXIT_SCRIPT_ERROR = 3
 const PSQL_ERROR = /^psql:<stdin>:(?<line>\d+): ERROR: +(?<error>.*)$/gm
 
-async function runPsql(load: ArchiveLoadOptions, file: string, { settings, start, end }: ScriptRange, signal: AbortSignal) {
+async function runPsql(load: LoadJob, file: string, { settings, start, end }: ScriptRange) {
+  const { signal } = load
   const first = join(load.dir, 'settings')
   await writeFile(first, `${settings.join('\n')}\n`)
   const args = ['-Xqw', '--set=ON_ERROR_STOP=1', '--set=VERBOSITY=terse', '--output=/dev/null', `--file=${first}`, '--file=-']
-  const env = { ...loadEnvironment(load, NO_TRIGGERS), LC_ALL: 'C' }
-  const psql = { program: join(load.config.binDir, 'psql'), args, env }
+  const psql = { program: join(load.binDir, 'psql'), args, env: loadEnvironment(load, { withoutTriggers: true }) }
   const stdin = createReadStream(file, { start, end: end - 1, highWaterMark: 1024 * 1024 })
   const chain = startChain([psql], { stdin, signal })
   chain.stdout.resume()
@@ -145,5 +135,5 @@ function parseFailure(stderr: string): ScriptFailure {
   return { line: Number(line), error: error.replace(/ at character \d+$/, '') }
 }
 
-const scriptLoadError = (why: string, retryable: boolean): HoldfastError =>
-  errors.processFailed(`psql could not restore the whole dump: ${why}`, { object: 'psql', retryable })
+const scriptLoadError = (reason: string, retryable: boolean): HoldfastError =>
+  errors.processFailed(`psql could not restore the whole dump: ${reason}`, { object: 'psql', retryable })

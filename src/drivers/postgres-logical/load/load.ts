@@ -3,59 +3,33 @@ import { mkdir } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { errors } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
-import { run } from '../../../process/run.ts'
-import type { ArtifactSource } from '../../../repository/stream/artifact-source.ts'
-import type { DriverContext } from '../../../core/progress.ts'
-import { withClient } from '../../../postgres/client.ts'
-import { psqlEnvironment } from '../../../postgres/session.ts'
-import { quoteIdentifier } from '../../../postgres/sql.ts'
+import { queryColumn, queryRows, queryValue } from '../../../postgres/client.ts'
+import { withDatabase } from '../../../postgres/conninfo.ts'
 import type { TocEntry } from '../../../postgres/dump-toc.ts'
-import { findSplitArchive, assembleArchive } from '../dump/split-archive.ts'
+import { psqlEnvironment } from '../../../postgres/session.ts'
+import { quoteIdentifier, unquoteIdentifier } from '../../../postgres/sql.ts'
+import { run } from '../../../process/run.ts'
+import { readPart } from '../../kit/manifest.ts'
 import { createDatabaseSql, readRecordedSource } from '../database-info.ts'
+import { assembleArchive, findSplitArchive } from '../dump/split-archive.ts'
 import { FREEZE_BYTES } from './large-tables.ts'
-import { type ArchiveLoadOptions, findDataEntryIds, type LocalArchive, restoreContents, runRestorePass } from './load-archive.ts'
+import { findDataEntryIds, restoreContents, runRestorePass } from './load-archive.ts'
+import type { LoadJob, LocalArchive } from './load-job.ts'
 import { loadScript } from './load-script.ts'
-import { refreshViews, prepareArchive } from './materialized-views.ts'
-
-export interface DatabaseLoadOptions extends ArchiveLoadOptions {
-  source: ArtifactSource
-}
+import { prepareArchive, refreshViews } from './materialized-views.ts'
 
 /**
- * Creates missing roles and returns a warning for each failure. With `keepExisting`, existing roles are not altered. With `tablespaces`,
- * which is meant for isolated instances, tablespaces are created too, because the database may refer to them.
+ * Creates missing roles and returns a warning for each failure. On a live server, existing roles keep their passwords and privileges. An
+ * isolated instance also gets the tablespaces, because the database may refer to them.
  */
-export async function loadRoles(
-  { config, manifest, source, connection }: DatabaseLoadOptions,
-  { signal }: DriverContext,
-  { keepExisting = false, tablespaces = false } = {},
-): Promise<string[]> {
-  const artifact = manifest.artifacts.find(({ role }) => role === 'globals')
-  if (artifact)
-    return restoreGlobals({
-      artifact,
-      source,
-      connection,
-      binDir: config.binDir,
-      signal,
-      tablespaces,
-      keep: new Set(keepExisting ? await listRoles(connection) : []),
-    })
+export async function loadRoles(load: LoadJob): Promise<string[]> {
+  const { manifest, connection } = load
+  const existing = await queryColumn(connection, 'select rolname::text from pg_roles')
+  if (findArtifact(manifest, 'globals')) return restoreGlobals(load, new Set(load.quarantined ? [] : existing))
   // Without a globals artifact, only the role names are known.
-  await withClient(connection, {}, async (client) => {
-    const { rows } = await client.query<{ role: string }>(
-      'select role from unnest($1::text[]) role where not exists (select from pg_roles where rolname = role)',
-      [readRecordedSource(manifest).database.roles],
-    )
-    for (const { role } of rows) await client.query(`create role ${quoteIdentifier(role)} nologin`)
-  })
+  const missing = readRecordedSource(manifest).database.roles.filter((role) => !existing.includes(role))
+  for (const role of missing) await queryRows(connection, `create role ${quoteIdentifier(role)} nologin`)
   return []
-}
-
-async function listRoles(connection: string): Promise<string[]> {
-  return withClient(connection, {}, async (client) =>
-    (await client.query<{ role: string }>('select rolname::text as role from pg_roles')).rows.map(({ role }) => role),
-  )
 }
 
 /**
@@ -63,42 +37,35 @@ async function listRoles(connection: string): Promise<string[]> {
  *
  * @param onCreated - Called while the database is still empty. Not called if pg_restore creates the database.
  */
-export async function loadDatabase(
-  load: DatabaseLoadOptions,
-  context: DriverContext,
-  onCreated: () => Promise<void> = async () => {},
-): Promise<string[]> {
-  if (!isCreatedByArchive(load)) {
+export async function loadDatabase(load: LoadJob, onCreated: () => Promise<void>): Promise<string[]> {
+  const creates = isCreatedByArchive(load)
+  if (!creates) {
     await createDatabase(load)
     await onCreated()
   }
-  const { signal } = context
   const script = isScriptOnly(load.manifest) && findArtifact(load.manifest, 'plain')
   if (script) {
-    const file = await fetchFile(load, script, context)
-    context.onProgress({ phase: 'restore' })
-    return loadScript(load, file, signal)
+    const file = await fetchFile(load, script)
+    load.onProgress({ phase: 'restore' })
+    return loadScript(load, file)
   }
-  const { archive, rows } = await fetchArchives(load, context)
-  context.onProgress({ phase: 'restore' })
+  const { archive, rows } = await fetchArchives(load)
+  load.onProgress({ phase: 'restore' })
   return [
-    ...(await runRestorePass(load, archive, { section: 'pre-data', creates: isCreatedByArchive(load) }, signal)),
+    ...(await runRestorePass(load, archive, { section: 'pre-data', creates })),
     // Restore all sections, because large objects are created in one section and filled in another.
-    ...(rows ? await runRestorePass(load, rows, {}, signal) : []),
-    ...(await restoreContents(load, archive, signal)),
-    ...(load.tables ? [] : await refreshViews({ ...load, signal }, rows ? 'all' : archive.views)),
+    ...(rows ? await runRestorePass(load, rows, {}) : []),
+    ...(await restoreContents(load, archive)),
+    ...(load.tables ? [] : await refreshViews(load, rows ? 'all' : archive.views)),
   ]
 }
 
 const findArtifact = ({ artifacts }: Manifest, role: string) => artifacts.find((artifact) => artifact.role === role)
 
 /** True if pg_restore can create the database from the archive, which also restores its settings and privileges. */
-function isCreatedByArchive({ manifest, database }: DatabaseLoadOptions): boolean {
-  const {
-    database: { name },
-    selection,
-  } = readRecordedSource(manifest)
-  return name === database && !selection.tables?.length && !isScriptOnly(manifest)
+function isCreatedByArchive({ manifest, database }: LoadJob): boolean {
+  const source = readRecordedSource(manifest)
+  return source.database.name === database && !source.selection.tables?.length && !isScriptOnly(manifest)
 }
 
 /** The script is the last resort, because archives have a TOC and can be restored in parallel. */
@@ -107,79 +74,57 @@ function isScriptOnly(manifest: Manifest): boolean {
   return has('plain') && !findSplitArchive(manifest) && !has('database') && !has('directory-entry') && !(has('schema') && has('data'))
 }
 
-async function createDatabase({ manifest, connection, database }: DatabaseLoadOptions): Promise<void> {
+async function createDatabase({ manifest, connection, database }: LoadJob): Promise<void> {
   const source = readRecordedSource(manifest)
-  await withClient(connection, {}, async (client) => {
-    const { rows } = await client.query<{ version: number }>(`select current_setting('server_version_num')::int as version`)
-    await client.query(createDatabaseSql(database, source.database, rows[0]?.version ?? 0))
-  })
+  const versionNumber = Number(await queryValue(connection, 'show server_version_num'))
+  await queryRows(connection, createDatabaseSql(database, source.database, versionNumber))
   // A dump of selected tables does not create their schemas.
   if (!source.selection.tables?.length) return
-  await withClient(connection, { database }, async (client) => {
-    for (const schema of listSchemas(Object.keys(manifest.content?.tables ?? {})))
-      await client.query(`create schema if not exists ${schema}`)
-  })
+  const schemas = Object.keys(manifest.content?.tables ?? {}).map((name) => /^("(?:[^"]|"")+"|[^.]+)\./.exec(name)?.[1] ?? 'public')
+  for (const schema of new Set(schemas)) await queryRows(withDatabase(connection, database), `create schema if not exists ${schema}`)
 }
 
-function listSchemas(tables: string[]): string[] {
-  return [...new Set(tables.map((name) => /^("(?:[^"]|"")+"|[^.]+)\./.exec(name)?.[1] ?? 'public'))]
-}
-
-interface DownloadedArchives {
-  /** `views` holds the REFRESH statements for materialized views, which run last. */
-  archive: LocalArchive & { views: string[] }
-  /** The data-only archive, if `archive` has only definitions. */
-  rows?: LocalArchive
-}
-
-async function fetchArchives(load: DatabaseLoadOptions, context: DriverContext): Promise<DownloadedArchives> {
+/** Downloads the archive. `rows` is the data-only archive, if `archive` has only definitions. */
+async function fetchArchives(load: LoadJob): Promise<{ archive: LocalArchive; rows?: LocalArchive }> {
   const { manifest, tables } = load
-  const open = async (path: string) => ({ path, ...(await prepareArchive(path)) })
   const files = manifest.artifacts.filter(({ role }) => role === 'directory-entry')
-  if (files.length > 0) return { archive: await fetchDirectory(load, files, context) }
+  if (files.length > 0) return { archive: await fetchDirectory(load, files) }
   const pieces = findSplitArchive(manifest)
   if (pieces) {
     const file = join(load.dir, 'database')
-    context.onProgress({ phase: 'download database' })
-    const choose = (entries: readonly TocEntry[]) => findDataEntryIds(entries, tables ?? [], manifest)
-    const gap = FREEZE_BYTES * pieces.data.length
-    const headBytes = await assembleArchive(pieces, { source: load.source, file, gap, ...(tables && { choose }) })
-    return { archive: { ...(await open(file)), headBytes } }
+    load.onProgress({ phase: 'download database' })
+    const choose = tables && ((entries: readonly TocEntry[]) => findDataEntryIds(entries, tables, manifest))
+    const tocBytes = await assembleArchive(pieces, { source: load.artifacts, file, gap: FREEZE_BYTES * pieces.data.length, choose })
+    return { archive: { ...(await prepareArchive(file)), tocBytes } }
   }
   const [whole, schema, data] = ['database', 'schema', 'data'].map((role) => findArtifact(manifest, role))
   const definitions = whole ?? schema
+  const object = `${manifest.source}/${manifest.id}`
   if (!definitions)
-    throw errors.sourceUnfit(`Cannot restore ${manifest.source}/${manifest.id}: it has no table definitions`, {
-      object: `${manifest.source}/${manifest.id}`,
-      next: 'restore another recovery point',
-    })
-  const archive = await open(await fetchFile(load, definitions, context))
-  return whole || !data ? { archive } : { archive, rows: await open(await fetchFile(load, data, context)) }
+    throw errors.sourceUnfit(`Cannot restore ${object}: it has no table definitions`, { object, next: 'restore another recovery point' })
+  const archive = await prepareArchive(await fetchFile(load, definitions))
+  return whole || !data ? { archive } : { archive, rows: await prepareArchive(await fetchFile(load, data)) }
 }
 
-async function fetchFile({ source, dir }: DatabaseLoadOptions, artifact: Artifact, context: DriverContext): Promise<string> {
-  const file = join(dir, artifact.part)
-  context.onProgress({ phase: `download ${artifact.part}`, totalBytes: artifact.storedBytes })
-  await source.toFile(artifact, file)
+async function fetchFile(load: LoadJob, artifact: Artifact): Promise<string> {
+  const file = join(load.dir, artifact.part)
+  load.onProgress({ phase: `download ${artifact.part}`, totalBytes: artifact.storedBytes })
+  await load.artifacts.toFile(artifact, file)
   return file
 }
 
 /** Downloads the TOC first, because it shows which files hold the selected tables. */
-async function fetchDirectory(
-  load: DatabaseLoadOptions,
-  files: Artifact[],
-  context: DriverContext,
-): Promise<DownloadedArchives['archive']> {
+async function fetchDirectory(load: LoadJob, files: Artifact[]): Promise<LocalArchive> {
   const path = join(load.dir, 'directory')
   await mkdir(path)
   const outside = files.find(({ part }) => part !== `directory/${basename(part)}`)
   if (outside) throw errors.integrity(`${outside.key} names a file outside of its folder`, { object: outside.key })
   const { contents = [], data = [] } = Object.groupBy(files, ({ part }) => (basename(part) === 'toc.dat' ? 'contents' : 'data'))
-  for (const file of contents) await fetchFile(load, file, context)
-  const archive = await prepareArchive(join(path, 'toc.dat'))
+  for (const file of contents) await fetchFile(load, file)
+  const archive = await prepareArchive(path, join(path, 'toc.dat'))
   const chosen = load.tables && findDataEntryIds(archive.entries, load.tables, load.manifest)
-  for (const file of data) if (chosen?.has(Number.parseInt(basename(file.part), 10)) ?? true) await fetchFile(load, file, context)
-  return { path, ...archive }
+  for (const file of data) if (chosen?.has(Number.parseInt(basename(file.part), 10)) ?? true) await fetchFile(load, file)
+  return archive
 }
 
 /**
@@ -191,32 +136,21 @@ const TABLESPACE =
 
 const LOCATION = /^(CREATE TABLESPACE .* LOCATION) .*;$/
 
-export interface GlobalsOptions {
-  artifact: Artifact
-  source: ArtifactSource
-  connection: string
-  binDir: string
-  /** Roles to leave unchanged. On a live server the current passwords and privileges must be kept. */
-  keep: ReadonlySet<string>
-  /** If true, also creates the tablespaces, inside the data directory. */
-  tablespaces: boolean
-  signal: AbortSignal
-}
-
-/** Runs the globals script of a recovery point and returns a warning for each failed statement. An existing role is not a failure. */
-export async function restoreGlobals(options: GlobalsOptions): Promise<string[]> {
-  const chunks: Buffer[] = []
-  for await (const chunk of await options.source.read(options.artifact)) chunks.push(chunk as Buffer)
-  const lines = Buffer.concat(chunks)
-    .toString('utf8')
+/**
+ * Runs the globals script of a recovery point and returns a warning for each failed statement. An existing role is not a failure.
+ *
+ * @param keep - Roles to leave unchanged.
+ */
+async function restoreGlobals(load: LoadJob, keep: ReadonlySet<string>): Promise<string[]> {
+  const lines = (await readPart(load.manifest, load.artifacts, 'globals'))
     .split('\n')
-    .filter((line) => (options.tablespaces || !TABLESPACE.test(line)) && !isAboutKeptRoles(line, options.keep))
+    .filter((line) => (load.quarantined || !TABLESPACE.test(line)) && !isAboutKeptRoles(line, keep))
     .map((line) => line.replace(LOCATION, "SET allow_in_place_tablespaces = on; $1 '';"))
-  const failed = await runGlobals(options, lines)
+  const failed = await runGlobals(load, lines)
   // Retry without GRANTED BY, because the grantor may be missing on this server or lack the privilege.
   const again = failed.filter(({ line }) => GRANTED_BY.test(line)).map(({ line }) => line.replace(GRANTED_BY, ';'))
-  const left = [...failed.filter(({ line }) => !GRANTED_BY.test(line)), ...(again.length > 0 ? await runGlobals(options, again) : [])]
-  return left.map(
+  const remaining = [...failed.filter(({ line }) => !GRANTED_BY.test(line)), ...(again.length > 0 ? await runGlobals(load, again) : [])]
+  return remaining.map(
     ({ line, error }) => `${/^(?:\S+ ){2}(?:"(?:[^"]|"")+"|[^\s;]+)/.exec(line)?.[0] ?? 'a statement about roles'} failed: ${error}`,
   )
 }
@@ -225,10 +159,7 @@ const GRANTED_BY = / GRANTED BY (?:"(?:[^"]|"")+"|[^\s;"]+);$/
 /** 42710 is duplicate_object. */
 const PSQL_ERROR = /^psql:<stdin>:(?<at>\d+): ERROR: +(?!42710: role )\w{5}: (?<error>.*)$/gm
 
-async function runGlobals(
-  { connection, binDir, signal }: GlobalsOptions,
-  lines: readonly string[],
-): Promise<{ line: string; error: string }[]> {
+async function runGlobals({ connection, binDir, signal }: LoadJob, lines: readonly string[]): Promise<{ line: string; error: string }[]> {
   const env = psqlEnvironment(connection, { role: 'none', lc_messages: 'C', default_transaction_read_only: 'off' })
   const args = ['-X', '-q', '-w', '-v', 'VERBOSITY=verbose', '-v', 'ON_ERROR_STOP=0', '-f', '-']
   const { stderr } = await run({ program: join(binDir, 'psql'), args, env, stdin: lines.join('\n') }, { signal })
@@ -245,5 +176,5 @@ const MEMBERSHIP_STATEMENT = new RegExp(`^GRANT ${ROLE} TO ${ROLE}`)
 /** Returns true if the statement affects only roles in `keep`. */
 function isAboutKeptRoles(line: string, keep: ReadonlySet<string>): boolean {
   const named = (ROLE_STATEMENT.exec(line) ?? MEMBERSHIP_STATEMENT.exec(line))?.slice(1)
-  return named?.every((role) => keep.has(role.startsWith('"') ? role.slice(1, -1).replaceAll('""', '"') : role)) ?? false
+  return named?.every((role) => keep.has(unquoteIdentifier(role))) ?? false
 }

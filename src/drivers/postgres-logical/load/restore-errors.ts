@@ -5,20 +5,13 @@
  * never run.
  */
 import { errors } from '../../../core/errors.ts'
+import type { Client } from '../../../postgres/client.ts'
+import { hasInserts, isLoadedDirectly, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
+import { quoteIdentifier } from '../../../postgres/sql.ts'
 import type { Command } from '../../../process/command.ts'
 import { run } from '../../../process/run.ts'
-import type { Client } from '../../../postgres/client.ts'
-import { quoteIdentifier } from '../../../postgres/sql.ts'
-import { hasInserts, isLoadedDirectly, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
-import {
-  deleteLoadedRows,
-  hasNoLoadedRows,
-  type LoadTarget,
-  type MissingObject,
-  queryByName,
-  type RejectedDefinition,
-  withLoadSession,
-} from './retry-failed.ts'
+import { type LoadTarget, withLoadSession } from './load-job.ts'
+import { deleteLoadedRows, hasNoLoadedRows, type MissingObject, queryByName, type RejectedDefinition } from './retry-failed.ts'
 
 export interface RestoreRejection {
   error: string
@@ -121,14 +114,14 @@ export async function prepareReload(
   const ofRows = refused.filter(({ statement, error }) => statement === undefined && !alreadyReported.has(error))
   const again = new Set<TocEntry>()
   const unknown: MissingObject[] = []
-  for (const [table, refusals] of Map.groupBy(ofRows, (one) => one.table)) {
-    const called = data.filter(({ name }) => name === table)
-    const found = await withLoadSession(target, (client) => resetFailedTables(client, called, data))
+  for (const [table, refusals] of Map.groupBy(ofRows, (refusal) => refusal.table)) {
+    const named = data.filter(({ name }) => name === table)
+    const found = await withLoadSession(target, (client) => resetFailedTables(client, named, data))
     for (const entry of found) again.add(entry)
-    const entry = called.length === 1 ? called[0] : undefined
+    const entry = named.length === 1 ? named[0] : undefined
     // Rejected INSERT statements produce one error each, so report at most one error per table.
-    const most = table === undefined ? refusals.length : Math.max(called.length, 1)
-    unknown.push(...refusals.slice(found.length, most).map((one) => ({ ...one, entry })))
+    const most = table === undefined ? refusals.length : Math.max(named.length, 1)
+    unknown.push(...refusals.slice(found.length, most).map((refusal) => ({ ...refusal, entry })))
   }
   return { again: data.filter((entry) => again.has(entry)), unknown }
 }
@@ -137,10 +130,10 @@ export async function prepareReload(
  * Returns the entries whose tables have no loaded rows, after deleting partial loads. Rows that are loaded through a parent may land in any
  * partition, so all its partitions are emptied.
  */
-async function resetFailedTables(client: Client, called: readonly TocEntry[], data: readonly TocEntry[]): Promise<TocEntry[]> {
-  const parents = new Set(called.filter((entry) => !isLoadedDirectly(entry)).map(loadTargetName))
+async function resetFailedTables(client: Client, named: readonly TocEntry[], data: readonly TocEntry[]): Promise<TocEntry[]> {
+  const parents = new Set(named.filter((entry) => !isLoadedDirectly(entry)).map(loadTargetName))
   const empty: TocEntry[] = []
-  for (const entry of new Set([...called, ...data.filter((one) => parents.has(loadTargetName(one)))])) {
+  for (const entry of new Set([...named, ...data.filter((other) => parents.has(loadTargetName(other)))])) {
     if ((await queryByName(client, 'select where to_regclass($1) is not null', [qualifiedEntryName(entry)])).length === 0) continue
     if (hasInserts(entry) || !isLoadedDirectly(entry)) await deleteLoadedRows(client, entry)
     if (await hasNoLoadedRows(client, entry)) empty.push(entry)

@@ -5,17 +5,11 @@
  * violate are added as NOT VALID. Objects that still fail become warnings.
  */
 import { errors, messageOf } from '../../../core/errors.ts'
-import { type Client, withClient } from '../../../postgres/client.ts'
-import { NO_EVENT_TRIGGERS, withUserSearchPath } from '../../../postgres/session.ts'
-import { quoteIdentifier } from '../../../postgres/sql.ts'
+import { type Client, queryColumn } from '../../../postgres/client.ts'
 import { hasInserts, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
-
-export interface ArchiveToc {
-  /** Path of the archive file, or of `toc.dat` for the directory format. */
-  head: string
-  /** Empty if the archive format is unsupported. */
-  entries: readonly TocEntry[]
-}
+import { withUserSearchPath } from '../../../postgres/session.ts'
+import { quoteIdentifier } from '../../../postgres/sql.ts'
+import { type LoadTarget, withLoadSession } from './load-job.ts'
 
 export interface RejectedDefinition extends MissingObject {
   /** Always taken from the dump, never from an error message. */
@@ -29,14 +23,14 @@ export async function retryDefinitions(target: LoadTarget, definitions: readonly
     const notValid: string[] = []
     // Definitions may depend on each other, so repeat until a round makes no progress.
     for (let waiting = definitions; ; ) {
-      const left: RejectedDefinition[] = []
-      for (const one of waiting) {
-        const { error, warning } = await retryDefinition(client, one)
+      const remaining: RejectedDefinition[] = []
+      for (const definition of waiting) {
+        const { error, warning } = await retryDefinition(client, definition)
         if (warning !== undefined) notValid.push(warning)
-        if (error !== undefined) left.push({ ...one, error })
+        if (error !== undefined) remaining.push({ ...definition, error })
       }
-      if (left.length === 0 || left.length === waiting.length) return [...notValid, ...formatMissingWarnings(left)]
-      waiting = left
+      if (remaining.length === 0 || remaining.length === waiting.length) return [...notValid, ...formatMissingWarnings(remaining)]
+      waiting = remaining
     }
   })
 }
@@ -81,8 +75,8 @@ async function addNotValid(client: Client, statement: string): Promise<string | 
   const failure = await trySql(client, notValid)
   const [, table, addition] = /^ALTER TABLE (.+)(\n +ADD CONSTRAINT [\s\S]*)$/.exec(notValid) ?? []
   if (table === undefined || !failure?.includes('NOT VALID foreign key on partitioned table')) return failure
-  const { rows } = await client.query<{ name: string }>('select relid::text as name from pg_partition_tree($1) where isleaf', [table])
-  return trySql(client, rows.map(({ name }) => `ALTER TABLE ${name}${addition}`).join('\n'))
+  const partitions = await queryColumn(client, 'select relid::text from pg_partition_tree($1) where isleaf', table)
+  return trySql(client, partitions.map((name) => `ALTER TABLE ${name}${addition}`).join('\n'))
 }
 
 /** SQLSTATEs that are unrelated to the object: disk full, out of memory, lock timeout, statement cancelled. */
@@ -118,13 +112,12 @@ export interface MissingObject {
 /** Formats warnings for missing objects. Errors that only result from another missing object are combined into one line. */
 export function formatMissingWarnings(objects: readonly MissingObject[]): string[] {
   const isFollowOnError = ({ error }: MissingObject) => / does not exist$/.test(error)
-  const [roots, others] = objects.every(isFollowOnError)
-    ? [objects, []]
-    : [objects.filter((one) => !isFollowOnError(one)), objects.filter(isFollowOnError)]
+  const hasRoots = !objects.every(isFollowOnError)
+  const { roots = [], others = [] } = Object.groupBy(objects, (object) => (hasRoots && isFollowOnError(object) ? 'others' : 'roots'))
   const names = [...new Set(others.map(describeObject))]
   const more = names.length > 10 ? ` and ${names.length - 10} more` : ''
   return [
-    ...roots.map((one) => `missing: ${describeObject(one)}: ${one.error}; ${suggestFix(one)}`),
+    ...roots.map((object) => `missing: ${describeObject(object)}: ${object.error}; ${suggestFix(object)}`),
     ...(names.length > 0 ? [`also missing, because it needs something that is: ${names.slice(0, 10).join(', ')}${more}`] : []),
   ]
 }
@@ -143,38 +136,6 @@ function suggestFix({ statement = '', error }: MissingObject): string {
   return 'to add it by hand, get the dump as a file: holdfast restore --offline'
 }
 
-export interface LoadTarget {
-  connection: string
-  database: string
-  signal: AbortSignal
-}
-
-/**
- * Runs `use` with a session that can write regardless of restored settings and event triggers.
- *
- * Callers treat a failed statement as a rejected object, so the connection is checked afterwards.
- *
- * @throws SOURCE_UNREACHABLE if the connection was lost, or the abort reason if the signal was aborted.
- */
-export function withLoadSession<T>(target: LoadTarget, use: (client: Client) => Promise<T>): Promise<T> {
-  const { connection, database, signal } = target
-  return withClient(connection, { database, signal }, async (client) => {
-    await client.query(`set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
-    return use(client).finally(() => requireConnected(client, target))
-  })
-}
-
-async function requireConnected(client: Client, { database, signal }: LoadTarget): Promise<void> {
-  await client.query('select').catch((cause: unknown) => {
-    signal.throwIfAborted()
-    throw errors.sourceUnreachable(`Lost the connection to database ${database} while restoring it`, {
-      object: database,
-      cause,
-      next: 'look for the reason in the log of the server, then restore again',
-    })
-  })
-}
-
 /** SQL `from` clause for the loaded rows of a table. It excludes rows that CREATE EXTENSION inserted. */
 const loadedRowsClause = (entry: TocEntry): string =>
   `from only ${qualifiedEntryName(entry)} where xmin not in (select xmin from pg_extension)`
@@ -186,10 +147,8 @@ export async function deleteLoadedRows(client: Client, entry: TocEntry): Promise
   await client.query(`delete ${loadedRowsClause(entry)}`)
 }
 
-export interface ReloadOptions extends LoadTarget {
-  /** Loads an entry's rows as the table owner, with the database's search path and without triggers. Returns the server's error, if any. */
-  load(entry: TocEntry): Promise<string | undefined>
-}
+/** Loads an entry's rows as the table owner, with the database's search path and without triggers. Returns the server's error, if any. */
+type RowLoader = (entry: TocEntry) => Promise<string | undefined>
 
 /**
  * Retries rejected table data. Functions in CHECK constraints and generated columns may need the database's search path. Must run before
@@ -197,16 +156,16 @@ export interface ReloadOptions extends LoadTarget {
  *
  * Returns a warning for each table that remains empty and each constraint that becomes NOT VALID.
  */
-export async function reloadRows(reload: ReloadOptions, entries: readonly TocEntry[]): Promise<string[]> {
+export async function reloadRows(target: LoadTarget, entries: readonly TocEntry[], load: RowLoader): Promise<string[]> {
   if (entries.length === 0) return []
-  return withLoadSession(reload, async (client) => {
+  return withLoadSession(target, async (client) => {
     const dropped: CheckConstraint[] = []
-    const left: MissingObject[] = []
+    const remaining: MissingObject[] = []
     for (const entry of entries) {
-      const error = await withOwnerPrivileges(client, entry, () => loadWithoutChecks(client, reload, entry, dropped))
-      if (error !== undefined) left.push({ entry, error })
+      const error = await withOwnerPrivileges(client, entry, () => loadWithoutChecks(client, load, entry, dropped))
+      if (error !== undefined) remaining.push({ entry, error })
     }
-    return [...(await restoreDroppedChecks(client, dropped)), ...formatMissingWarnings(left)]
+    return [...(await restoreDroppedChecks(client, dropped)), ...formatMissingWarnings(remaining)]
   })
 }
 
@@ -257,12 +216,7 @@ const CHECK_VIOLATION = /^(?:value for domain (?<domain>.+)|new row for relation
  * A CHECK constraint may now reject rows that it once accepted. Drops each such constraint, adds it to `dropped` and loads again. Returns
  * any remaining error.
  */
-async function loadWithoutChecks(
-  client: Client,
-  { load }: ReloadOptions,
-  entry: TocEntry,
-  dropped: CheckConstraint[],
-): Promise<string | undefined> {
+async function loadWithoutChecks(client: Client, load: RowLoader, entry: TocEntry, dropped: CheckConstraint[]) {
   for (;;) {
     const error = await load(entry)
     if (error === undefined) return undefined
@@ -287,7 +241,7 @@ async function findViolatedChecks(client: Client, entry: TocEntry, error: string
      select case when t.oid is null then 'table' else 'domain' end as kind, coalesce(t.oid::regtype::text, conrelid::regclass::text) as object,
        quote_ident(conname) as name, pg_get_constraintdef(c.oid) as definition, quote_nullable(obj_description(c.oid, 'pg_constraint')) as comment,
        coalesce(typowner, (select relowner from pg_class where oid = conrelid))::regrole::text as owner
-     from pg_constraint c left join pg_type t on t.oid = contypid
+     from pg_constraint c remaining join pg_type t on t.oid = contypid
      where contype = 'c' and conname = $2 and coninhcount = 0
        and case when $3::text is null then conrelid in (table family) else $3 in (quote_ident(typname), t.oid::regtype::text) end`,
     [loadTargetName(entry), name, domain],
@@ -304,10 +258,8 @@ async function restoreDroppedChecks(client: Client, dropped: readonly CheckConst
   for (const { kind, object, name, definition, comment, owner } of dropped.toReversed()) {
     await client.query(`alter ${kind} ${object} add constraint ${name} ${definition.replace(/ NOT VALID$/, '')} NOT VALID`)
     await client.query(`comment on constraint ${name} on ${kind === 'domain' ? 'domain ' : ''}${object} is ${comment}`)
-    const failure = await trySql(
-      client,
-      `set local role ${owner}; ${withUserSearchPath(`alter ${kind} ${object} validate constraint ${name}`)}`,
-    )
+    const validate = withUserSearchPath(`alter ${kind} ${object} validate constraint ${name}`)
+    const failure = await trySql(client, `set local role ${owner}; ${validate}`)
     if (failure !== undefined) warnings.push(notValidWarning(name, failure))
   }
   return warnings

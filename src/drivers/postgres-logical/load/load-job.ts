@@ -1,0 +1,79 @@
+/** Describes one load of a dump into a running server, and opens the sessions that perform it. */
+import { errors } from '../../../core/errors.ts'
+import { type Client, withClient } from '../../../postgres/client.ts'
+import { withDatabase } from '../../../postgres/conninfo.ts'
+import type { TocEntry } from '../../../postgres/dump-toc.ts'
+import { parseMajorVersion } from '../../../postgres/programs.ts'
+import { NO_EVENT_TRIGGERS, programEnvironment } from '../../../postgres/session.ts'
+import type { RestoreJob } from '../../job.ts'
+
+export interface LoadJob extends Pick<RestoreJob<unknown>, 'manifest' | 'artifacts' | 'signal' | 'onProgress'> {
+  binDir: string
+  /** A superuser connection to any database of the server. */
+  connection: string
+  /** Name of the database to create. */
+  database: string
+  /** An existing folder for the dump's files, removed by the caller. */
+  dir: string
+  jobs: number
+  /** True for an isolated instance, which ignores tablespaces and must not connect to other servers. */
+  quarantined?: boolean
+  /** If set, only the rows of these tables (`schema.table`) are loaded. All definitions are still restored. */
+  tables?: readonly string[]
+  /** Returns true for entries to skip. */
+  leaveOut?: (entry: TocEntry) => boolean
+}
+
+export type LoadTarget = Pick<LoadJob, 'connection' | 'database' | 'signal'>
+
+/** A downloaded archive. */
+export interface LocalArchive {
+  /** The file or folder to pass to pg_restore. */
+  path: string
+  /** The file with the TOC: the archive itself, or `toc.dat` for the directory format. */
+  tocFile: string
+  /** Empty if the archive format is unsupported. */
+  entries: readonly TocEntry[]
+  /** The REFRESH statements for materialized views, which run last. */
+  views: string[]
+  /** Length of the TOC. Set only if `FREEZE_BYTES` per table are unused after it. If omitted, no rows are loaded with COPY FREEZE. */
+  tocBytes?: number
+}
+
+/** Returns the environment for a load. It overrides role and database settings, which are meant for the source's applications. */
+export function loadEnvironment(load: LoadJob, { withoutTriggers = false }): Record<string, string> {
+  const environment = programEnvironment(withDatabase(load.connection, load.database), {
+    // A job may be idle while another builds an index. Servers before PostgreSQL 14 reject this setting.
+    ...(parseMajorVersion(load.manifest.versions['postgresql'] ?? '') >= 14 && { idle_session_timeout: '0' }),
+    default_transaction_read_only: 'off',
+    lc_messages: 'C',
+    lock_timeout: '0',
+    role: 'none',
+    synchronous_commit: 'off',
+    maintenance_work_mem: '128MB',
+    ...(withoutTriggers && { session_replication_role: 'replica' }),
+  })
+  return { ...environment, LC_ALL: 'C' }
+}
+
+/**
+ * Runs `use` with a session that can write regardless of restored settings and event triggers.
+ *
+ * Callers treat a failed statement as a rejected object, so the connection is checked afterwards.
+ *
+ * @throws SOURCE_UNREACHABLE if the connection was lost, or the abort reason if the signal was aborted.
+ */
+export function withLoadSession<T>({ connection, database, signal }: LoadTarget, use: (client: Client) => Promise<T>): Promise<T> {
+  const throwConnectionLost = (cause: unknown) => {
+    signal.throwIfAborted()
+    throw errors.sourceUnreachable(`Lost the connection to database ${database} while restoring it`, {
+      object: database,
+      cause,
+      next: 'look for the reason in the log of the server, then restore again',
+    })
+  }
+  return withClient(connection, { database, signal }, async (client) => {
+    await client.query(`set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
+    return use(client).finally(() => client.query('select').catch(throwConnectionLost))
+  })
+}
