@@ -1,5 +1,5 @@
 /** Searches the repositories of a source in order: its own repository first, then the replica repositories. */
-import type { CatalogProblem } from '../../src/repository/catalog/index-cache.ts'
+import type { CatalogProblem } from '../../src/repository/catalog/signed-records.ts'
 import { selectRepositories } from '../../src/config/lookup.ts'
 import { tryRepositories, type RepositoryFailure } from '../../src/core/replicas.ts'
 import { errors, HoldfastError } from '../../src/core/errors.ts'

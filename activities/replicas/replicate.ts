@@ -82,7 +82,9 @@ export function createReplicationActivities(services: Services) {
           ? await partitionByReadability({ source, store, catalog, here, signal }, choose)
           : { choice: choose(), frozen: [] }
         const states = await catalog.compareCopies(await services.store(to), source)
-        const unverified = states.flatMap(({ id, looked }) => (looked || choice.points.some((point) => point.id === id) ? [] : [id]))
+        const unverified = states.flatMap(({ id, hasOwnVerification }) =>
+          hasOwnVerification || choice.points.some((point) => point.id === id) ? [] : [id],
+        )
         return { ...choice, unverified: unverified.slice(0, MAX_POINTS_PER_RUN), ...(frozen.length > 0 && { frozen }) }
       })
     },

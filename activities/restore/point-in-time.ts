@@ -1,6 +1,6 @@
 /** Activities that select a base backup, recover it to a point in time, and find and discard restored instances. */
 import { mapConcurrently } from '../../src/process/concurrency.ts'
-import type { CatalogProblem } from '../../src/repository/catalog/index-cache.ts'
+import type { CatalogProblem } from '../../src/repository/catalog/signed-records.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import type { PitrTarget } from '../../src/contract/inputs.ts'
 import type { RecoveryReport } from '../../src/contract/results.ts'

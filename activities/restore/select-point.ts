@@ -1,5 +1,5 @@
 /** Resolves `latest`, `random` or an id to a recovery point and the repository to read it from. */
-import type { CatalogProblem } from '../../src/repository/catalog/index-cache.ts'
+import type { CatalogProblem } from '../../src/repository/catalog/signed-records.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { listSourceRepositories } from '../../src/config/lookup.ts'
 import { errors, HoldfastError } from '../../src/core/errors.ts'

@@ -1,11 +1,10 @@
 /** Activities that plan retention, delete recovery points and host snapshots, and manage holds. */
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
-import { hasManualHold } from '../../src/repository/catalog/list.ts'
+import { hasManualHold } from '../../src/repository/catalog/annotations.ts'
 import { listReplicatedArchives, listArchiveRetention } from '../../src/config/lookup.ts'
 import { resolveRetentionRules } from '../../src/config/retention-rules.ts'
-import type { Config, SourceConfig } from '../../src/config/schema.ts'
 import type { RetentionReport, SnapshotExpiry } from '../../src/contract/results.ts'
-import { errors, HoldfastError } from '../../src/core/errors.ts'
+import { errors, ignoreErrorCodes } from '../../src/core/errors.ts'
 import { findNewestPoint, findUnclearedFailures, isFutureDated } from '../../src/core/select-point.ts'
 import type { Hold, PointSummary } from '../../src/core/records.ts'
 import { planRetention } from '../../src/core/retention.ts'
@@ -21,7 +20,8 @@ import { planTransitions } from '../../src/core/storage-classes.ts'
 import { createArchivePruneActivities, createWalPruneActivities, getPitrWindow, readPointInventory } from './prune-wal.ts'
 import { withProgress } from '../runtime/context.ts'
 import { createStorageClassActivities, getTransitions } from './storage-class.ts'
-import { getSourceConfig, openSourceRepository, type RepositoryDriver, resolveRepositoryName, type Services } from '../runtime/services.ts'
+import { getSourceConfig, type RepositoryDriver, resolveRepositoryName, type Services } from '../runtime/services.ts'
+import { pointHeldError, pointNeededError } from '../../src/repository/catalog/delete.ts'
 
 type HoldRequest = Pick<Hold, 'source' | 'id' | 'held' | 'actor' | 'reason' | 'at'> & { repository?: string; acceptShrink?: boolean }
 
@@ -33,7 +33,6 @@ export function createRetentionActivities(services: Services) {
     ...createStorageClassActivities(services),
     ...createArchivePruneActivities(services),
     ...createWalPruneActivities(services),
-    ...createSnapshotPruneActivities(services),
 
     async listSources(): Promise<string[]> {
       return Object.keys(config.sources)
@@ -49,27 +48,18 @@ export function createRetentionActivities(services: Services) {
      */
     async checkDeletable({ source, id, repository }: { source: string; id: string; repository?: string }): Promise<{ label?: string }> {
       const points = await (await openCatalog(source, repository)).listPoints(source)
-      const point = points.find((one) => one.id === id)
+      const point = points.find((candidate) => candidate.id === id)
       if (!point) throw errors.notFound(`${source} has no recovery point "${id}"`, { object: id, next: `holdfast point list ${source}` })
-      const children = points.filter((one) => one.parents.includes(id)).map((one) => one.id)
-      if (children.length > 0)
-        throw errors.pointProtected(`Cannot delete ${id}: ${children.join(', ')} need${children.length === 1 ? 's' : ''} it`, {
-          object: id,
-          next: `delete ${children.join(', ')} first`,
-        })
+      const dependents = points.filter(({ parents }) => parents.includes(id)).map((dependent) => dependent.id)
+      if (dependents.length > 0) throw pointNeededError(id, dependents)
       refuseIfShrinkHold('delete', source, id, points)
-      if (point.held)
-        throw errors.pointProtected(`Cannot delete ${id}: it is on hold`, {
-          object: id,
-          next: `holdfast point hold ${source} ${id} --release --reason "…"`,
-        })
-      const good = points.filter((one) => one.verified)
-      if (point.verified && good.length === 1)
-        throw errors.pointProtected(`Cannot delete ${id}: it is the last recovery point of ${source} that is known to be good`, {
+      if (point.held) throw pointHeldError(source, id)
+      if (point.verified && points.filter(({ verified }) => verified).length === 1)
+        throw errors.pointProtected(`Cannot delete ${id}: it is the last verified recovery point of ${source}`, {
           object: id,
           next: `take and verify another one first: holdfast backup ${source} --verify full`,
         })
-      return point.label === undefined ? {} : { label: point.label }
+      return { label: point.label }
     },
 
     /**
@@ -100,16 +90,24 @@ export function createRetentionActivities(services: Services) {
             needed.push({ id, by })
             continue
           }
-          const result = await catalog.deletePoint(source, id).catch((error: unknown) => {
-            if (error instanceof HoldfastError && error.code === 'POINT_PROTECTED') return undefined
-            throw error
-          })
+          const result = await catalog.deletePoint(source, id).catch(ignoreErrorCodes('POINT_PROTECTED'))
           if (!result) held.push(id)
           else if (result.locked.length > 0) locked.push(id)
           // Uses the label from the plan, because the manifest no longer exists if this step is retried.
           else if (label !== undefined) await driver.externalRepository?.delete(context, label)
         }
-        return { ...report, locked, held, ...(needed.length > 0 && { needed }) }
+        return { ...report, locked, held, needed: unlessEmpty(needed) }
+      })
+    },
+
+    /** Deletes the snapshots on the source's hosts that are older than the duration `keep` and contained in a verified recovery point. */
+    async expireSnapshots({ source, keep, dryRun }: { source: string; keep: string; dryRun: boolean }): Promise<SnapshotExpiry> {
+      return withProgress(async (context) => {
+        const catalog = await openCatalog(source)
+        const points = (await catalog.listPoints(source)).filter(({ verified }) => verified)
+        const verified = await Promise.all(points.map(async ({ id }) => (await catalog.readManifest(source, id)).manifest))
+        const driver = await services.driver(source)
+        return (await driver.snapshots?.prune?.(context, { keep, verified, dryRun })) ?? { removed: 0, unverified: 0 }
       })
     },
 
@@ -161,54 +159,43 @@ async function keepRequiredBaseBackups(
   return { ...report, keep: [...report.keep, ...stay], delete: report.delete.filter((point) => !isBase(point)) }
 }
 
-async function buildRetentionPlan(services: Services, source: string, repository: string | undefined): Promise<RetentionReport> {
+async function buildRetentionPlan(services: Services, source: string, replica: string | undefined): Promise<RetentionReport> {
   const { config } = services
   const configured = getSourceConfig(config, source)
-  const place = resolveRepositoryName(config, source, repository)
-  await (await services.catalog(place)).checkRepositoryId()
-  const points = await (await services.catalog(place)).listPoints(source)
+  const repository = resolveRepositoryName(config, source, replica)
+  const isReplica = repository !== configured.repository
+  const catalog = await services.catalog(repository)
+  await catalog.checkRepositoryId()
+  const points = await catalog.listPoints(source)
   const failed = findUnclearedFailures(points).map(({ id }) => id)
   const healthy = failed.length === 0
   const now = new Date()
-  const keepDeclineReference = place === configured.repository && parseShrinkThreshold(configured.shrinkThreshold) !== undefined
-  const plan = planRetention(points, { ...resolveRetentionRules(configured, place), keepDeclineReference }, now, { healthy })
-  const kept = points.filter(({ id }) => plan.keep.some((one) => one.id === id))
-  const { move, stay } = planTransitions(kept, getTransitions(config, place), now, { healthy })
-  const label = new Map(points.map((point) => [point.id, point.label]))
-  return {
+  const keepDeclineReference = !isReplica && parseShrinkThreshold(configured.shrinkThreshold) !== undefined
+  const plan = planRetention(points, { ...resolveRetentionRules(configured, repository), keepDeclineReference }, now, { healthy })
+  const kept = points.filter((point) => plan.keep.some(({ id }) => id === point.id))
+  const { move, stay } = planTransitions(kept, getTransitions(config, repository), now, { healthy })
+  const labels = new Map(points.map(({ id, label }) => [id, label]))
+  const archives = listArchiveRetention(config, configured).filter(
+    ({ archive }) => !isReplica || listReplicatedArchives(config, configured, repository).includes(archive),
+  )
+  const report = {
     source,
     keep: plan.keep,
-    delete: plan.delete.map(({ id, reason }) => ({ id, reason, ...(label.get(id) !== undefined && { label: label.get(id) }) })),
+    delete: plan.delete.map(({ id, reason }) => ({ id, reason, label: labels.get(id) })),
     locked: [],
     held: [],
-    ...(failed.length > 0 && { failed }),
-    ...(move.length > 0 && { move }),
-    ...(stay.length > 0 && { stay }),
-    ...(place === configured.repository ? getOwnRepositorySettings(config, configured) : getReplicaSettings(config, configured, place)),
+    failed: unlessEmpty(failed),
+    move: unlessEmpty(move),
+    stay: unlessEmpty(stay),
+    keepLogs: unlessEmpty(archives),
   }
+  if (isReplica) return { ...report, repository }
+  // An engine's own WAL archive and its host snapshots are pruned only together with the source's own repository.
+  const keepSnapshots = 'keepSnapshots' in configured ? configured.keepSnapshots : undefined
+  return { ...report, pitrWindow: getPitrWindow(configured), keepSnapshots }
 }
 
-/** Returns the retention settings for WAL and host snapshots, which apply when the source's own repository is pruned. */
-function getOwnRepositorySettings(
-  config: Config,
-  source: SourceConfig,
-): Pick<RetentionReport, 'pitrWindow' | 'keepLogs' | 'keepSnapshots'> {
-  const window = getPitrWindow(source)
-  const logs = listArchiveRetention(config, source)
-  const keep = 'keepSnapshots' in source ? source.keepSnapshots : undefined
-  return {
-    ...(window !== undefined && { pitrWindow: window }),
-    ...(logs.length > 0 && { keepLogs: logs }),
-    ...(keep !== undefined && { keepSnapshots: keep }),
-  }
-}
-
-/** Returns the retention settings for the WAL that is replicated to this repository. */
-function getReplicaSettings(config: Config, source: SourceConfig, repository: string): Pick<RetentionReport, 'repository' | 'keepLogs'> {
-  const copied = listReplicatedArchives(config, source, repository)
-  const logs = listArchiveRetention(config, source).filter(({ archive }) => copied.includes(archive))
-  return { repository, ...(logs.length > 0 && { keepLogs: logs }) }
-}
+const unlessEmpty = <T>(items: T[]): T[] | undefined => (items.length > 0 ? items : undefined)
 
 /** The activities for retention, deletion and holds. */
 export type RetentionActivities = ReturnType<typeof createRetentionActivities>
@@ -249,20 +236,4 @@ async function acceptShrink(
     object: id,
     next: shrink ? acceptShrinkCommand(source, shrink) : 'holdfast status',
   })
-}
-
-/** Creates the activity that prunes the snapshots that an engine keeps on the source's hosts. */
-function createSnapshotPruneActivities(services: Services) {
-  return {
-    /** Deletes snapshots older than the duration `keep`, but only if a verified recovery point contains them. */
-    async expireSnapshots({ source, keep, dryRun }: { source: string; keep: string; dryRun: boolean }): Promise<SnapshotExpiry> {
-      return withProgress(async (context) => {
-        const { catalog } = await openSourceRepository(services, source)
-        const points = (await catalog.listPoints(source)).filter(({ verified }) => verified)
-        const good = await Promise.all(points.map(async ({ id }) => (await catalog.readManifest(source, id)).manifest))
-        const driver = await services.driver(source)
-        return (await driver.snapshots?.prune?.(context, { keep, verified: good, dryRun })) ?? { removed: 0, unverified: 0 }
-      })
-    },
-  }
 }

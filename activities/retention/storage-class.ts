@@ -5,20 +5,16 @@ import { dataPrefix } from '../../src/repository/catalog/layout.ts'
 import { listOwnEncryptedArtifacts } from '../../src/repository/catalog/annotations.ts'
 import type { Config } from '../../src/config/schema.ts'
 import type { TransitionSummary } from '../../src/contract/results.ts'
-import { HoldfastError } from '../../src/core/errors.ts'
+import { hasErrorCode } from '../../src/core/errors.ts'
 import type { Artifact, Manifest } from '../../src/core/records.ts'
 import { isArchiveClass, type Transition, type TransitionPlan } from '../../src/core/storage-classes.ts'
 import { readAgeHeader } from '../../src/repository/stream/age-header.ts'
 import { requireStoredObject } from '../../src/repository/stream/download.ts'
-import type { ObjectInfo, Store, StoreReader } from '../../src/repository/stores/store.ts'
-import { withProgress } from '../runtime/context.ts'
+import { type Store, listObjects } from '../../src/repository/stores/store.ts'
+import { withProgress, type AttemptContext } from '../runtime/context.ts'
 import { openSourceRepository, type Services } from '../runtime/services.ts'
 
-interface MovePointsInput {
-  source: string
-  repository?: string
-  move: TransitionPlan['move']
-}
+type MovePointsInput = { source: string; repository?: string; move: TransitionPlan['move'] }
 
 /** Returns the storage class transitions of a repository. Only S3 repositories have any. */
 export function getTransitions({ repositories }: Config, repository: string): readonly Transition[] {
@@ -32,17 +28,18 @@ export function createStorageClassActivities(services: Services) {
     /** Moves exactly the listed recovery points. Idempotent: objects that are already in the target class are skipped. */
     async movePoints({ source, repository, move }: MovePointsInput): Promise<TransitionSummary> {
       return withProgress(async (context) => {
-        const { workflowId, runId } = context
         const { store, catalog } = await openSourceRepository(services, source, repository)
         const moved: TransitionSummary = { objects: 0, bytes: 0, locked: 0 }
         for (const { id, storageClass } of move) {
           await context.requireCurrent()
           const manifest = await catalog.findManifest(source, id)
-          if (manifest && isArchiveClass(storageClass))
-            await saveEncryptionHeaders({ store, catalog, run: { workflowId, runId } }, manifest)
-          const { artifacts = [] } = manifest ?? {}
-          const artifactsByKey = new Map(artifacts.map((artifact) => [artifact.key, artifact]))
-          await mapConcurrently(await listMovableObjects(storageClass, store, dataPrefix(source, id)), async ({ key, size }) => {
+          if (manifest && isArchiveClass(storageClass)) await saveEncryptionHeaders(store, catalog, manifest, context)
+          const artifactsByKey = new Map(manifest?.artifacts.map((artifact) => [artifact.key, artifact]))
+          // Objects in a different archive class cannot be moved. Objects that are already in the target class are included, because an
+          // earlier move may have left an old version.
+          const objects = await listObjects(store, dataPrefix(source, id))
+          const movable = objects.filter((object) => !isArchiveClass(object.storageClass) || object.storageClass === storageClass)
+          await mapConcurrently(movable, async ({ key, size }) => {
             context.signal.throwIfAborted()
             const problem = await findObjectProblem(store, key, artifactsByKey.get(key))
             if (problem !== undefined) {
@@ -73,41 +70,29 @@ async function findObjectProblem(store: Store, key: string, artifact: Artifact |
     await requireStoredObject(store, artifact)
     return undefined
   } catch (error) {
-    if (!(error instanceof HoldfastError) || error.code !== 'INTEGRITY') throw error
+    if (!hasErrorCode(error, 'INTEGRITY')) throw error
     return error.message
   }
 }
 
 /**
- * Lists the objects to move. Objects in a different archive class cannot be moved. Objects already in the target class are included,
- * because an earlier move may have left an old version.
- */
-async function listMovableObjects(storageClass: string, store: Store, prefix: string): Promise<ObjectInfo[]> {
-  const found: ObjectInfo[] = []
-  for await (const info of store.list(prefix))
-    if (!isArchiveClass(info.storageClass) || info.storageClass === storageClass) found.push(info)
-  return found
-}
-
-interface HeaderBackupContext {
-  store: StoreReader
-  catalog: Pick<Catalog, 'keysOf' | 'addKeys'>
-  run: { workflowId: string; runId: string }
-}
-
-/**
  * Saves the encryption headers of a recovery point in a readable storage class before it is archived, so that a key rotation needs no
- * retrieval. Does nothing if a key note exists already. Unreadable headers do not prevent the move.
+ * retrieval. Does nothing if a key rotation record exists already. Unreadable headers do not prevent the move.
  */
-async function saveEncryptionHeaders({ store, catalog, run }: HeaderBackupContext, manifest: Manifest): Promise<void> {
+async function saveEncryptionHeaders(
+  store: Store,
+  catalog: Catalog,
+  manifest: Manifest,
+  { workflowId, runId }: AttemptContext,
+): Promise<void> {
   const { source, id, encryption } = manifest
   const own = listOwnEncryptedArtifacts(manifest)
   if (own.length === 0 || (await catalog.keysOf(source, id)).length > 0) return
   try {
     const headers = await mapConcurrently(own, async ({ key }) => ({ key, header: (await readAgeHeader(store, key)).toString() }))
-    const note = { format: 'holdfast/v1', type: 'keys', source, id, at: new Date().toISOString(), headers } as const
-    await catalog.addKeys({ ...note, recipients: encryption.recipients, ...run })
+    const rotation = { format: 'holdfast/v1', type: 'keys', source, id, at: new Date().toISOString(), headers } as const
+    await catalog.addKeys({ ...rotation, recipients: encryption.recipients, workflowId, runId })
   } catch (error) {
-    if (!(error instanceof HoldfastError) || !['INTEGRITY', 'NOT_FOUND', 'POINT_ARCHIVED'].includes(error.code)) throw error
+    if (!hasErrorCode(error, 'INTEGRITY', 'NOT_FOUND', 'POINT_ARCHIVED')) throw error
   }
 }

@@ -5,15 +5,27 @@ import { errors, type HoldfastError } from './errors.ts'
 export const DAYS = ['SUNDAY', 'MONDAY', 'TUESDAY', 'WEDNESDAY', 'THURSDAY', 'FRIDAY', 'SATURDAY'] as const
 export type Day = (typeof DAYS)[number]
 
-/** Returns the number (0 is Sunday) of a full or three-letter day name, or undefined if it is not a day. */
-export function findDay(name: string): number | undefined {
-  const word = name.toUpperCase()
-  const at = DAYS.findIndex((day) => day === word || day.slice(0, 3) === word)
-  return at < 0 ? undefined : at
+/**
+ * Parses a list of days and ranges, such as `Mon,Thu` or `Fri-Mon`, into day numbers (0 is Sunday). Names are full or have three letters.
+ *
+ * @param invalid - Creates the error to throw.
+ */
+export function parseDays(words: string, invalid: (reason: string) => Error): Set<number> {
+  const parseDay = (name: string) => {
+    const day = DAYS.findIndex((full) => [full, full.slice(0, 3)].includes(name.toUpperCase()))
+    if (day < 0) throw invalid(`"${name}" is not a day: Mon, Tue, Wed, Thu, Fri, Sat, Sun`)
+    return day
+  }
+  const days = words.split(',').flatMap((word) => {
+    const [first = 0, last = first, ...more] = word.split('-').map(parseDay)
+    if (more.length > 0) throw invalid(`"${word}" is not a day or a range of days`)
+    return expandDayRange(first, last)
+  })
+  return new Set(days)
 }
 
 /** Returns the day numbers from `first` to `last` inclusive, wrapping around the end of the week. */
-export const expandDayRange = (first: number, last: number): number[] =>
+const expandDayRange = (first: number, last: number): number[] =>
   Array.from({ length: ((last - first + 7) % 7) + 1 }, (_, i) => (first + i) % 7)
 
 /** Every `step`-th value from `start` to `end`. */
@@ -86,7 +98,7 @@ function parseEvery(rest: string[], text: string): Pick<Calendar, 'minute' | 'ho
 
 function parseMonthly(rest: string[], text: string): Pick<Calendar, 'minute' | 'hour' | 'dayOfMonth'> {
   const [day = '1', time = '05:00', ...more] = rest
-  if (more.length > 0) throw invalidCalendarError(text, `"${more.join(' ')}" is too much`)
+  if (more.length > 0) throw invalidCalendarError(text, `"${more.join(' ')}" is unexpected`)
   if (!/^\d+$/.test(day) || Number(day) < 1 || Number(day) > 28) throw invalidCalendarError(text, `"${day}" is not a day from 1 to 28`)
   return { ...parseTimeOfDay(time, text), dayOfMonth: Number(day) }
 }
@@ -100,12 +112,7 @@ function parseTimeOfDay(word: string, text: string): { hour: number; minute: num
 
 /** Parses a list of days into ranges that do not wrap, as Temporal requires: `fri-mon` becomes Sunday to Monday and Friday to Saturday. */
 function parseDayRanges(words: string, text: string): { start: Day; end: Day }[] {
-  const chosen = new Set<number>()
-  for (const word of words.split(',')) {
-    const [from, to, ...more] = word.split('-').map((name) => parseDay(name, text))
-    if (from === undefined || more.length > 0) throw invalidCalendarError(text, `"${word}" is not a day or a range of days`)
-    for (const day of expandDayRange(from, to ?? from)) chosen.add(day)
-  }
+  const chosen = parseDays(words, (reason) => invalidCalendarError(text, reason))
   const ranges: { start: Day; end: Day }[] = []
   for (const [index, day] of DAYS.entries()) {
     if (!chosen.has(index)) continue
@@ -116,19 +123,13 @@ function parseDayRanges(words: string, text: string): { start: Day; end: Day }[]
   return ranges
 }
 
-function parseDay(name: string, text: string): number {
-  const index = findDay(name)
-  if (index === undefined) throw invalidCalendarError(text, `"${name}" is not a day: Mon, Tue, Wed, Thu, Fri, Sat, Sun`)
-  return index
-}
-
 function atMostOne(words: string[], text: string): string | undefined {
-  if (words.length > 1) throw invalidCalendarError(text, `"${words.slice(1).join(' ')}" is too much`)
+  if (words.length > 1) throw invalidCalendarError(text, `"${words.slice(1).join(' ')}" is unexpected`)
   return words[0]
 }
 
-function invalidCalendarError(text: string, why: string): HoldfastError {
-  return errors.configInvalid(`"${text}" is not a calendar: ${why}; write for example ${EXAMPLES}`, { object: text })
+function invalidCalendarError(text: string, reason: string): HoldfastError {
+  return errors.configInvalid(`"${text}" is not a calendar: ${reason}; write for example ${EXAMPLES}`, { object: text })
 }
 
 const MINUTE_MS = 60_000
@@ -165,8 +166,8 @@ export function findClockChanges(timeZone: string, begin: number, end: number): 
   return found
 }
 
-/** Returns a function that computes the zone's UTC offset in minutes at a time. */
-function createOffsetReader(timeZone: string): (at: number) => number {
+/** Returns a function that computes the zone's UTC offset in minutes at a time in epoch milliseconds. */
+export function createOffsetReader(timeZone: string): (at: number) => number {
   const format = new Intl.DateTimeFormat('en-US', { timeZone, timeZoneName: 'longOffset' })
   return (at) => {
     const [, sign, hours, minutes] = /GMT([+-])(\d\d):(\d\d)/.exec(format.format(at)) ?? []
@@ -209,15 +210,16 @@ export function findMovedRuns(calendar: Calendar, changes: readonly ClockChange[
   })
 }
 
-function matchesCalendar({ minute, hour, dayOfWeek, dayOfMonth }: Calendar, local: number): boolean {
+function matchesCalendar(calendar: Calendar, local: number): boolean {
   const date = new Date(local)
-  const day = date.getUTCDay()
-  return (
-    matchesField(minute, date.getUTCMinutes()) &&
-    matchesField(hour, date.getUTCHours()) &&
-    (dayOfMonth === undefined || dayOfMonth === date.getUTCDate()) &&
-    (dayOfWeek === undefined || dayOfWeek.some(({ start, end }) => DAYS.indexOf(start) <= day && day <= DAYS.indexOf(end)))
-  )
+  const isTime = matchesField(calendar.minute, date.getUTCMinutes()) && matchesField(calendar.hour, date.getUTCHours())
+  return isTime && matchesDay(calendar, date)
+}
+
+function matchesDay({ dayOfWeek, dayOfMonth }: Calendar, local: Date): boolean {
+  const day = local.getUTCDay()
+  const isWeekday = dayOfWeek?.some(({ start, end }) => DAYS.indexOf(start) <= day && day <= DAYS.indexOf(end)) ?? true
+  return isWeekday && (dayOfMonth === undefined || dayOfMonth === local.getUTCDate())
 }
 
 const matchesField = (steps: number | StepRange, value: number): boolean =>
@@ -231,26 +233,25 @@ const MAX_SEARCH_HOURS = 32 * 24
  * moves.
  */
 export function findLastDueTime(calendar: Calendar, timezone: string, now: number): number | undefined {
-  const named = findLastMatch(calendar, timezone, now)
+  const matched = findLastMatch(calendar, timezone, now)
   const moved = findMovedRuns(calendar, findClockChanges(timezone, now - 2 * DAY_MS, now + DAY_MS)).at(-1)
-  if (!moved || named === undefined) return named
-  if (moved.at <= now) return Math.max(named, moved.at)
-  return moved.skipped.includes(named) ? findLastMatch(calendar, timezone, Math.min(...moved.skipped) - 1) : named
+  if (!moved || matched === undefined) return matched
+  if (moved.at <= now) return Math.max(matched, moved.at)
+  return moved.skipped.includes(matched) ? findLastMatch(calendar, timezone, Math.min(...moved.skipped) - 1) : matched
 }
 
 /** Returns the last instant at or before `now` whose local time matches the calendar. */
-function findLastMatch({ minute, hour, dayOfWeek, dayOfMonth }: Calendar, timezone: string, now: number): number | undefined {
-  const read = createLocalTimeReader(timezone)
+function findLastMatch(calendar: Calendar, timezone: string, now: number): number | undefined {
+  const offsetAt = createOffsetReader(timezone)
   let at = now - (now % MINUTE_MS)
   for (let hours = 0; hours < MAX_SEARCH_HOURS; hours++) {
-    const local = read(at)
-    const isDay =
-      (dayOfMonth === undefined || dayOfMonth === local.dayOfMonth) &&
-      (dayOfWeek === undefined || dayOfWeek.some(({ start, end }) => DAYS.indexOf(start) <= local.day && local.day <= DAYS.indexOf(end)))
-    const found = isDay && floorToStep(hour, local.hour) === local.hour ? floorToStep(minute, local.minute) : undefined
-    if (found !== undefined) return at - (local.minute - found) * MINUTE_MS
+    const local = new Date(at + offsetAt(at) * MINUTE_MS)
+    const minute = local.getUTCMinutes()
+    const isHour = matchesDay(calendar, local) && matchesField(calendar.hour, local.getUTCHours())
+    const dueMinute = isHour ? floorToStep(calendar.minute, minute) : undefined
+    if (dueMinute !== undefined) return at - (minute - dueMinute) * MINUTE_MS
     // Go to the last minute of the previous local hour. Some zones are offset from UTC by half an hour.
-    at -= (local.minute + 1) * MINUTE_MS
+    at -= (minute + 1) * MINUTE_MS
   }
   return undefined
 }
@@ -259,14 +260,4 @@ function findLastMatch({ minute, hour, dayOfWeek, dayOfMonth }: Calendar, timezo
 function floorToStep(steps: number | StepRange, most: number): number | undefined {
   const { start, end, step } = typeof steps === 'number' ? { start: steps, end: steps, step: 1 } : steps
   return most < start ? undefined : start + Math.floor((Math.min(most, end) - start) / step) * step
-}
-
-function createLocalTimeReader(timeZone: string): (at: number) => { minute: number; hour: number; day: number; dayOfMonth: number } {
-  const options = { weekday: 'short', day: 'numeric', hour: 'numeric', minute: 'numeric', hourCycle: 'h23' } as const
-  const format = new Intl.DateTimeFormat('en-US', { ...options, timeZone })
-  return (at) => {
-    const parts = Object.fromEntries(format.formatToParts(at).map(({ type, value }) => [type, value]))
-    const day = DAYS.findIndex((name) => name.startsWith(String(parts['weekday']).toUpperCase()))
-    return { minute: Number(parts['minute']), hour: Number(parts['hour']), day, dayOfMonth: Number(parts['day']) }
-  }
 }

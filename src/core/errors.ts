@@ -33,84 +33,88 @@ const entry = (retryable: boolean, exitCode: number, next: string): ErrorEntry =
 /** The defaults of each error code: whether it is retryable, its exit code, and the advice for the operator. */
 export const ERRORS = {
   CONFIG_INVALID: entry(false, EXIT.usage, 'correct the named keys in holdfast.yaml and run holdfast doctor'),
-  INPUT_INVALID: entry(false, EXIT.usage, 'correct what the message names'),
-  SECRET_MISSING: entry(false, EXIT.usage, 'give the worker the environment variable or the file that the message names'),
+  INPUT_INVALID: entry(false, EXIT.usage, 'correct the input and run the command again'),
+  SECRET_MISSING: entry(false, EXIT.usage, 'provide the missing environment variable or file on the worker'),
   NOT_FOUND: entry(false, EXIT.notFound, 'use a name from holdfast.yaml, or a recovery point from: holdfast point list'),
   TOOL_MISSING: entry(false, EXIT.failed, 'install the named program on the worker'),
-  PROCESS_FAILED: entry(true, EXIT.failed, 'read what the program printed: it is in the message'),
+  PROCESS_FAILED: entry(true, EXIT.failed, 'fix the error that the program printed, then start the run again'),
   PROCESS_HIDDEN: entry(
     false,
     EXIT.refused,
     'run the worker as the user of that process, or as root with the capability SYS_PTRACE (Docker: --cap-add SYS_PTRACE)',
   ),
-  PROCESS_TIMEOUT: entry(true, EXIT.failed, 'find out what the program waited for, then start the run again'),
+  PROCESS_TIMEOUT: entry(true, EXIT.failed, 'find out why the program did not finish, then start the run again'),
   STALLED: entry(
     false,
     EXIT.failed,
     'check the source, the repository and the network with holdfast doctor, then start the run again; if the step only needs more time, raise stallTimeout of the source',
   ),
-  CANCELLED: entry(false, EXIT.cancelled, 'start it again when you are ready'),
+  CANCELLED: entry(false, EXIT.cancelled, 'start the run again'),
   STORE_UNREACHABLE: entry(true, EXIT.unreachable, 'check that the repository can be reached from the worker'),
   STORE_DENIED: entry(false, EXIT.refused, 'give the worker permission to read and write the repository'),
   STORE_CONFLICT: entry(
     false,
     EXIT.refused,
-    'compare the two objects before you delete anything: the repository already has another one under this name',
+    'the repository has a different object with this key: compare both objects before you delete one',
   ),
-  STORE_UNSUPPORTED: entry(false, EXIT.failed, 'use a store that supports this: holdfast doctor shows which features are missing'),
-  OBJECT_LOCKED: entry(false, EXIT.refused, 'wait until the lock of the object ends'),
+  STORE_UNSUPPORTED: entry(false, EXIT.failed, 'use a store that supports this feature; holdfast doctor lists the missing features'),
+  OBJECT_LOCKED: entry(false, EXIT.refused, 'wait until the object lock expires'),
   INTEGRITY: entry(
     false,
     EXIT.integrity,
     'restore from another recovery point; check them all with: holdfast verify <source> --unverified',
   ),
-  SIGNATURE_INVALID: entry(false, EXIT.integrity, 'do not trust this record: compare it with another copy of the repository'),
-  KEY_MISSING: entry(false, EXIT.refused, 'give the worker the age identity of one of the recipients that the manifest names'),
-  KEY_WRONG: entry(false, EXIT.refused, 'give the worker the age identity of one of the recipients that the manifest names'),
-  SPACE_SHORT: entry(false, EXIT.failed, 'free space in the folder that the message names, or choose another folder'),
+  SIGNATURE_INVALID: entry(false, EXIT.integrity, 'do not trust this record: compare it with the record in a replica repository'),
+  KEY_MISSING: entry(false, EXIT.refused, 'give the worker an age identity that matches a recipient in the manifest'),
+  KEY_WRONG: entry(false, EXIT.refused, 'give the worker an age identity that matches a recipient in the manifest'),
+  SPACE_SHORT: entry(false, EXIT.failed, 'free up disk space, or choose another folder'),
   REPOSITORY_FULL: entry(false, EXIT.refused, 'keep fewer recovery points, or raise the limit of the repository if its store has space'),
   REPOSITORY_MISMATCH: entry(false, EXIT.refused, 'mount the disk of the repository, or correct its location; then run: holdfast doctor'),
-  SOURCE_UNREACHABLE: entry(true, EXIT.unreachable, 'check that the server runs, and that the connection of the source is right'),
+  SOURCE_UNREACHABLE: entry(
+    true,
+    EXIT.unreachable,
+    "check that the server is running and that the source's connection settings are correct",
+  ),
   SOURCE_LOCKED: entry(
     true,
     EXIT.busy,
     "wait for the session that holds the lock, or end it: select pid, query from pg_stat_activity join pg_locks using (pid) where granted and mode like '%Exclusive%'",
   ),
-  SOURCE_UNFIT: entry(false, EXIT.failed, 'change on the source what the message names, then start the run again'),
+  SOURCE_UNFIT: entry(false, EXIT.failed, 'fix the reported problem on the source, then start the run again'),
   VERSION_UNFIT: entry(false, EXIT.failed, 'install client programs of the same version as the server, or newer'),
   VERIFY_FAILED: entry(false, EXIT.integrity, 'read which checks failed (holdfast point show), then take a new backup'),
   ARCHIVE_UNHEALTHY: entry(false, EXIT.failed, 'repair archive_command, then run: holdfast doctor'),
-  TARGET_OUT_OF_RANGE: entry(false, EXIT.refused, 'choose a moment inside the recoverable window: holdfast status --window'),
-  TARGET_NOT_REACHED: entry(false, EXIT.integrity, 'choose an earlier moment, or "latest"'),
-  TARGET_AMBIGUOUS: entry(false, EXIT.usage, 'say which timeline you mean'),
+  TARGET_OUT_OF_RANGE: entry(false, EXIT.refused, 'choose a target inside the recovery window: holdfast status --window'),
+  TARGET_NOT_REACHED: entry(false, EXIT.integrity, 'choose an earlier target, or "latest"'),
+  TARGET_AMBIGUOUS: entry(false, EXIT.usage, 'specify the timeline with --timeline'),
   CONFIRM_MISMATCH: entry(
     false,
     EXIT.refused,
-    'check what would be replaced, then repeat the command with --confirm and the fingerprint that the message shows',
+    'review the data that would be replaced, then repeat the command with --confirm and the reported fingerprint',
   ),
   SET_INCOMPLETE: entry(
     false,
     EXIT.failed,
-    'fix the source that the message names, then back up the set again; during a recovery, restore only that source',
+    'fix the failed source, then back up the set again; during a recovery, restore only that source',
   ),
   WINDOW_CLOSED: entry(false, EXIT.failed, 'widen the backup window of the source, or back up now: holdfast backup <source>'),
   POINT_ARCHIVED: entry(
     false,
     EXIT.refused,
-    'retrieve it from the archive: holdfast verify --retrieve and holdfast restore wait until it can be read; or choose a recovery point or a copy that is not archived',
+    'retrieve it from the archive storage class with holdfast verify --retrieve or holdfast restore, or choose a recovery point or replica that is not archived',
   ),
-  POINT_PROTECTED: entry(false, EXIT.refused, 'release the hold, or first delete the recovery points that need it'),
-  BUSY: entry(false, EXIT.busy, 'wait for the run that the message names, or cancel it'),
-  PREEMPTED: entry(false, EXIT.busy, 'start it again when the failover has finished'),
-  APPROVAL_REFUSED: entry(false, EXIT.refused, 'ask another person to approve the plan as it is shown now'),
-  REJECTED: entry(false, EXIT.refused, 'somebody rejected the plan: read the reason, then start a new run'),
-  ABORTED: entry(false, EXIT.refused, 'somebody aborted the run: read the reason before you start it again'),
+  POINT_PROTECTED: entry(false, EXIT.refused, 'release the hold, or first delete the recovery points that depend on it'),
+  BUSY: entry(false, EXIT.busy, 'wait for the other run to finish, or cancel it'),
+  PREEMPTED: entry(false, EXIT.busy, 'start the run again after the failover has finished'),
+  APPROVAL_REFUSED: entry(false, EXIT.refused, 'ask another person to approve the current plan'),
+  REJECTED: entry(false, EXIT.refused, 'read the reason for the rejection, then start a new run'),
+  ABORTED: entry(false, EXIT.refused, 'read the reason for the abort before you start a new run'),
   PAST_NO_RETURN: entry(
     false,
     EXIT.refused,
-    'let the failover finish, because the new primary may already serve; you can fail back afterwards',
+    'let the failover finish, because the new primary may already accept writes; you can fail back afterwards',
   ),
-  NOT_READY: entry(false, EXIT.refused, 'repair what the message names, then check again: holdfast status'),
+  NOT_READY: entry(false, EXIT.refused, 'fix the reported problem, then check again: holdfast status'),
   LAG_TOO_LARGE: entry(
     false,
     EXIT.refused,
@@ -119,26 +123,26 @@ export const ERRORS = {
   FENCE_UNPROVEN: entry(
     false,
     EXIT.refused,
-    'stop the old primary by hand and confirm that with two people (holdfast run attest-fenced), or make its host reachable again',
+    'stop the old primary manually and confirm that with two people (holdfast run attest-fenced), or make its host reachable again',
   ),
-  EPOCH_STALE: entry(false, EXIT.refused, 'let the newer run finish: it has taken over this failover group, and this one has stopped'),
+  EPOCH_STALE: entry(false, EXIT.refused, 'let the newer run finish; it has taken over this failover group'),
   STANDBY_UNHEALTHY: entry(false, EXIT.failed, 'repair the standby, or rebuild it: holdfast standby rebuild <group>'),
-  TRAFFIC_UNCONFIRMED: entry(true, EXIT.failed, 'look at the DNS record on the authoritative name servers'),
-  TRAFFIC_CONFLICT: entry(false, EXIT.refused, 'look at the DNS record, which somebody else changed; then set it by hand, or try again'),
-  TRAFFIC_DENIED: entry(false, EXIT.refused, 'give the worker the key or the permission to change the DNS record'),
-  CHECK_FAILED: entry(true, EXIT.failed, 'repair what the check reports'),
-  REWIND_FAILED: entry(false, EXIT.failed, 'nothing: the run copies the whole database from the primary instead'),
-  MIGRATION_FAILED: entry(false, EXIT.failed, 'read what the migration printed, and whether the source was restored'),
-  WORKER_UNREACHABLE: entry(
-    true,
-    EXIT.unreachable,
-    'start a worker on the host that the message names: holdfast worker --roles host:<name>',
+  TRAFFIC_UNCONFIRMED: entry(true, EXIT.failed, 'check the DNS record on the authoritative name servers'),
+  TRAFFIC_CONFLICT: entry(
+    false,
+    EXIT.refused,
+    'check the DNS record, which was changed outside this run; then set it manually, or try again',
   ),
-  UNAUTHENTICATED: entry(false, EXIT.refused, 'send a token as "Authorization: Bearer <token>"; holdfast token create makes one'),
-  PERMISSION_DENIED: entry(false, EXIT.refused, 'ask somebody who has the role that the message names'),
+  TRAFFIC_DENIED: entry(false, EXIT.refused, 'give the worker the key or the permission to change the DNS record'),
+  CHECK_FAILED: entry(true, EXIT.failed, 'fix the problem that the check reports'),
+  REWIND_FAILED: entry(false, EXIT.failed, 'no action is needed: the run copies the whole database from the primary instead'),
+  MIGRATION_FAILED: entry(false, EXIT.failed, "read the migration's output, and check whether the source was restored"),
+  WORKER_UNREACHABLE: entry(true, EXIT.unreachable, 'start a worker on that host: holdfast worker --roles host:<name>'),
+  UNAUTHENTICATED: entry(false, EXIT.refused, 'send a token as "Authorization: Bearer <token>"; to create one: holdfast token create'),
+  PERMISSION_DENIED: entry(false, EXIT.refused, 'ask a user who has the required role'),
   RECEIVER_UNREACHABLE: entry(true, EXIT.unreachable, 'check the address of the channel: holdfast notify --test'),
   MESSAGE_REFUSED: entry(false, EXIT.refused, 'correct the channel in holdfast.yaml, then: holdfast notify --test'),
-  TEMPORAL_UNREACHABLE: entry(true, EXIT.unreachable, 'check that Temporal runs, and that temporal.address is right'),
+  TEMPORAL_UNREACHABLE: entry(true, EXIT.unreachable, 'check that Temporal is running and that temporal.address is correct'),
   UNEXPECTED: entry(true, EXIT.failed, "this looks like a bug: check the run in the Temporal UI and the worker's log, then report it"),
 } as const satisfies Record<string, ErrorEntry>
 
@@ -203,6 +207,17 @@ export function amendError(error: HoldfastError, changes: ErrorOptions & { messa
 export const hasErrorCode = <Code extends ErrorCode>(error: unknown, ...codes: Code[]): error is HoldfastError & { code: Code } =>
   error instanceof HoldfastError && codes.includes(error.code as Code)
 
+/**
+ * Returns a rejection handler that yields undefined for a `HoldfastError` with one of these codes, and rethrows every other error.
+ *
+ * @example const bytes = await readObject(store, key).catch(ignoreErrorCodes('NOT_FOUND'))
+ */
+export function ignoreErrorCodes(...codes: ErrorCode[]): (error: unknown) => undefined {
+  return (error) => {
+    if (!hasErrorCode(error, ...codes)) throw error
+  }
+}
+
 /** Returns the message of an `Error`, or any other thrown value as a string. */
 export function messageOf(error: unknown): string {
   return error instanceof Error ? error.message : String(error)
@@ -236,5 +251,4 @@ export function readFailureParts({ message, details }: { message: string; detail
 }
 
 /** True if stored data is corrupt or has an invalid signature, as opposed to a store that is unreachable or denies access. */
-export const isIntegrityError = (error: unknown): error is HoldfastError =>
-  error instanceof HoldfastError && (error.code === 'SIGNATURE_INVALID' || error.code === 'INTEGRITY')
+export const isIntegrityError = (error: unknown): error is HoldfastError => hasErrorCode(error, 'SIGNATURE_INVALID', 'INTEGRITY')

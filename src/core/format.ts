@@ -34,7 +34,6 @@ export function formatConfigSize(bytes: number): string {
   return `${Number((bytes / size).toFixed(1))}${unit}`
 }
 
-/** Times and sizes as a person says them. */
 const DURATION_UNITS = [
   ['day', 86_400],
   ['h', 3600],
@@ -55,7 +54,7 @@ export function formatDuration(seconds: number): string {
 }
 
 /** Returns the count and the noun, with an `s` appended unless the count is 1. */
-export const plural = (count: number, what: string): string => `${count} ${what}${count === 1 ? '' : 's'}`
+export const plural = (count: number, noun: string): string => `${count} ${noun}${count === 1 ? '' : 's'}`
 
 /** Formats bytes for display like `48.0 GB`, in powers of 1000 as disk vendors and cloud bills do. */
 export const formatBytes = (count: number): string => {
@@ -66,15 +65,8 @@ export const formatBytes = (count: number): string => {
 
 /** Formats an ISO 8601 time or epoch milliseconds like `22 Dec, 23:41`, in the time zone of this process. */
 export function formatLocalTime(at: string | number, precision: 'minutes' | 'seconds' = 'minutes'): string {
-  const options = {
-    day: 'numeric',
-    month: 'short',
-    hour: '2-digit',
-    minute: '2-digit',
-    hourCycle: 'h23',
-    ...(precision === 'seconds' && { second: '2-digit' as const }),
-  } as const
-  return new Intl.DateTimeFormat('en-GB', options).format(new Date(at))
+  const options = { day: 'numeric', month: 'short', hour: '2-digit', minute: '2-digit', hourCycle: 'h23' } as const
+  return new Intl.DateTimeFormat('en-GB', { ...options, second: precision === 'seconds' ? '2-digit' : undefined }).format(new Date(at))
 }
 
 /** Returns the IANA name of this process's time zone. */

@@ -64,13 +64,6 @@ function diffFacts(from: Inventory, to: Inventory): FactChange[] {
   return things.flatMap((thing) => {
     const [before = {}, after = {}] = [from[thing], to[thing]]
     const facts = [...new Set([...Object.keys(before), ...Object.keys(after)])]
-    return facts
-      .filter((fact) => before[fact] !== after[fact])
-      .map((fact) => ({
-        thing,
-        fact,
-        ...(before[fact] !== undefined && { before: before[fact] }),
-        ...(after[fact] !== undefined && { after: after[fact] }),
-      }))
+    return facts.filter((fact) => before[fact] !== after[fact]).map((fact) => ({ thing, fact, before: before[fact], after: after[fact] }))
   })
 }

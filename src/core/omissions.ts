@@ -30,7 +30,7 @@ export function createOmissions(): OmissionCollector {
       const fits = groups.size < MAX_REASONS || groups.has(keyOf(given))
       const { cause, reason, next }: OmissionReason = fits ? given : { cause: given.cause, reason: 'other reasons' }
       const key = keyOf({ cause, reason })
-      const group = groups.get(key) ?? { cause, reason: printable(reason), ...(next !== undefined && { next }), count: 0, names: [] }
+      const group = groups.get(key) ?? { cause, reason: printable(reason), next, count: 0, names: [] }
       groups.set(key, group)
       group.count += count
       group.names.push(...names.slice(0, MAX_NAMES - group.names.length).map(printable))

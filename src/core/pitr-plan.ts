@@ -74,44 +74,37 @@ export interface PitrChoice {
   window: RecoveryWindow
 }
 
+type TimelineCandidate = Omit<PitrChoice, 'label'>
+
 /** Engines and stores record whole seconds, so the real time may be up to this much later. */
 const WHOLE_SECOND_MS = 1000
-
-interface TimelineCandidate {
-  timeline: number
-  base: PitrBase
-  window: RecoveryWindow
-}
 
 /**
  * Returns the recovery windows, each from the first backup in a contiguous range of WAL to the end of that range, and the gaps after the
  * oldest backup.
  */
 export function computePitrWindows(archive: WalArchiveListing, bases: readonly PitrBase[]): RecoveryWindows {
-  const timelines = [...new Set(archive.segments.flatMap(({ wal }) => parseSegmentName(wal, archive.segmentBytes)?.timeline ?? []))].sort(
-    (a, b) => a - b,
-  )
+  const timelines = new Set(archive.segments.flatMap(({ wal }) => parseSegmentName(wal, archive.segmentBytes)?.timeline ?? []))
   const windows: RecoveryWindow[] = []
   const gaps: RecoveryGap[] = []
-  for (const timeline of timelines) {
-    const runs = listContiguousRanges(timeline, archive)
+  for (const timeline of [...timelines].sort((a, b) => a - b)) {
+    const ranges = listContiguousRanges(timeline, archive)
     const own = listTimelineSpans(timeline, archive).at(-1)?.from ?? 0
     const oldest = Math.min(
       ...bases.filter((base) => isInTimelineHistory(base, timeline, archive)).map((base) => segmentNumber(base.walStart, archive)),
     )
-    for (const [index, run] of runs.entries()) {
-      const first = listBasesInRange(run, timeline, archive, bases)[0]
-      const after = runs[index + 1]
-      const expired = after !== undefined && isPrunedGap(run, after, archive, bases)
-      if (first && run.last.number >= own)
-        windows.push({ ...buildWindow(timeline, run, first, archive), ...(expired && { alone: expired }) })
+    for (const [index, range] of ranges.entries()) {
+      const first = listBasesInRange(range, timeline, archive, bases)[0]
+      const after = ranges[index + 1]
+      const expired = after && isPrunedGap(range, after, archive, bases) ? true : undefined
+      if (first && range.last.number >= own) windows.push({ ...buildWindow(timeline, range, first, archive), alone: expired })
       if (!after || after.first.number < own || after.first.number < oldest) continue
       gaps.push({
         timeline,
-        missing: after.first.number - run.last.number - 1,
-        afterWal: segmentName(run.last, archive.segmentBytes),
+        missing: after.first.number - range.last.number - 1,
+        afterWal: segmentName(range.last, archive.segmentBytes),
         beforeWal: segmentName(after.first, archive.segmentBytes),
-        ...(expired && { expired }),
+        expired,
       })
     }
   }
@@ -136,11 +129,11 @@ export function choosePitrBase(
   const goal = parseRecoveryTarget(target)
   const bases = filterBySystemId(all, options.systemId)
   const timelines = target.timeline === undefined ? listBranchTimelines(archive) : [target.timeline]
-  const reach = timelines.flatMap((timeline) => findCandidates(goal, timeline, archive, bases))
-  const [only, ...others] = dropEquivalentTimelines(reach, goal, archive)
+  const candidates = timelines.flatMap((timeline) => findCandidates(goal, timeline, archive, bases))
+  const [only, ...others] = dropEquivalentTimelines(candidates, goal, archive)
   if (!only) throw outOfRangeError(target, computePitrWindows(archive, bases), archive, timelines)
   if (others.length > 0) throw ambiguousTargetError(target, [only, ...others])
-  return { label: only.base.label, timeline: only.timeline, base: only.base, window: only.window }
+  return { ...only, label: only.base.label }
 }
 
 /** A parsed target. `at` is in epoch milliseconds. */
@@ -176,71 +169,67 @@ export function parseRecoveryTarget(target: RecoveryTargetSpec): ParsedTarget {
 
 /** Returns the newest usable base backup on the timeline, or an empty list if the target is not reachable on it. */
 function findCandidates(goal: ParsedTarget, timeline: number, archive: WalArchiveListing, bases: readonly PitrBase[]): TimelineCandidate[] {
-  const runs = listContiguousRanges(timeline, archive)
-    .map((run) => ({ run, usable: listBasesInRange(run, timeline, archive, bases) }))
-    .filter(({ usable }) => usable.length > 0)
-  const end = listContiguousRanges(timeline, archive).at(-1)?.last.number
-  const branch = ({ run, usable }: (typeof runs)[number], base: PitrBase): TimelineCandidate[] => [
-    { timeline, base, window: buildWindow(timeline, run, usable[0] as PitrBase, archive) },
-  ]
-  for (const candidate of runs.toReversed()) {
-    const base = selectBaseInRange(goal, candidate.usable, candidate.run, candidate.run.last.number === end, archive)
-    if (base) return branch(candidate, base)
+  const ranges = listContiguousRanges(timeline, archive)
+  let oldestBase: TimelineCandidate | undefined
+  for (const range of ranges.toReversed()) {
+    const usable = listBasesInRange(range, timeline, archive, bases)
+    const [first] = usable
+    if (!first) continue
+    const window = buildWindow(timeline, range, first, archive)
+    const base = selectBaseInRange(goal, usable, range, range === ranges.at(-1), archive)
+    if (base) return [{ timeline, base, window }]
+    oldestBase ??= { timeline, base: first, window }
   }
   // The position of a transaction ID or of a foreign restore point is unknown. The oldest backup of the newest WAL range is the most likely
   // to precede it.
-  const newest = runs.at(-1)
-  return newest && (goal.kind === 'xid' || goal.kind === 'name') ? branch(newest, newest.usable[0] as PitrBase) : []
+  return oldestBase && (goal.kind === 'xid' || goal.kind === 'name') ? [oldestBase] : []
 }
 
 function selectBaseInRange(
   goal: ParsedTarget,
   usable: PitrBase[],
-  run: SegmentRange,
-  lastRun: boolean,
+  range: SegmentRange,
+  isLastRange: boolean,
   archive: WalArchiveListing,
 ): PitrBase | undefined {
-  const newest = (fits: (base: PitrBase) => boolean) => usable.findLast(fits)
   switch (goal.kind) {
     case 'time':
-      return goal.at < Date.parse(run.lastStoredAt) + WHOLE_SECOND_MS
-        ? newest((base) => Date.parse(base.stoppedAt) + WHOLE_SECOND_MS <= goal.at)
-        : undefined
+      if (goal.at >= Date.parse(range.lastStoredAt) + WHOLE_SECOND_MS) return undefined
+      return usable.findLast((base) => Date.parse(base.stoppedAt) + WHOLE_SECOND_MS <= goal.at)
     case 'lsn':
-      return goal.lsn <= segmentEnd(run.last.number, archive.segmentBytes)
-        ? newest((base) => parseLsn(base.lsnStop) <= goal.lsn)
-        : undefined
+      if (goal.lsn > segmentEnd(range.last.number, archive.segmentBytes)) return undefined
+      return usable.findLast((base) => parseLsn(base.lsnStop) <= goal.lsn)
     // `latest` is only reachable in the last range. Otherwise replay would stop at a gap and treat it as the end of the WAL.
     case 'latest':
-      return lastRun ? usable.at(-1) : undefined
+      return isLastRange ? usable.at(-1) : undefined
     // A backup certainly precedes the commit only if it ended before the transaction ID was assigned.
     case 'xid':
-      return newest((base) => base.nextXid !== undefined && BigInt(base.nextXid) <= goal.xid)
+      return usable.findLast((base) => base.nextXid !== undefined && BigInt(base.nextXid) <= goal.xid)
     case 'name':
-      return newest((base) => base.restorePoint?.name === goal.name)
+      return usable.findLast((base) => base.restorePoint?.name === goal.name)
   }
 }
 
 /** Removes timelines that have not diverged from an earlier candidate at the target, because they yield the same state. */
-function dropEquivalentTimelines(reach: TimelineCandidate[], goal: ParsedTarget, archive: WalArchiveListing): TimelineCandidate[] {
-  return reach.filter((branch, index) => !reach.slice(0, index).some((earlier) => isBeforeFork(goal, earlier, branch, archive)))
+function dropEquivalentTimelines(candidates: TimelineCandidate[], goal: ParsedTarget, archive: WalArchiveListing): TimelineCandidate[] {
+  return candidates.filter((branch, index) => !candidates.slice(0, index).some((earlier) => isBeforeFork(goal, earlier, branch, archive)))
 }
 
 function isBeforeFork(goal: ParsedTarget, one: TimelineCandidate, other: TimelineCandidate, archive: WalArchiveListing): boolean {
-  const parted = findDivergenceLsn(one.timeline, other.timeline, archive.histories)
-  if (parted === undefined) return false
-  if (goal.kind === 'lsn') return goal.lsn <= parted
+  const divergence = findDivergenceLsn(one.timeline, other.timeline, archive.histories)
+  if (divergence === undefined) return false
+  if (goal.kind === 'lsn') return goal.lsn <= divergence
   if (goal.kind !== 'time') return false
   // The time of the fork is unknown, but it is later than the time at which the preceding segment was archived.
   const before = archive.segments.filter(
-    ({ wal }) => parseSegmentName(wal, archive.segmentBytes)?.number === segmentNumberAt(parted, archive.segmentBytes) - 1,
+    ({ wal }) => parseSegmentName(wal, archive.segmentBytes)?.number === segmentNumberAt(divergence, archive.segmentBytes) - 1,
   )
   return before.some(({ storedAt }) => goal.at <= Date.parse(storedAt))
 }
 
 /** Returns the backups in the timeline's history whose own WAL is inside the range, sorted by end LSN. */
 export function listBasesInRange<Base extends PitrBase>(
-  run: SegmentRange,
+  range: SegmentRange,
   timeline: number,
   archive: WalArchiveListing,
   bases: readonly Base[],
@@ -249,8 +238,8 @@ export function listBasesInRange<Base extends PitrBase>(
     .filter(
       (base) =>
         isInTimelineHistory(base, timeline, archive) &&
-        segmentNumber(base.walStart, archive) >= run.first.number &&
-        segmentNumber(base.walStop, archive) <= run.last.number,
+        segmentNumber(base.walStart, archive) >= range.first.number &&
+        segmentNumber(base.walStop, archive) <= range.last.number,
     )
     .sort((a, b) => (parseLsn(a.lsnStop) < parseLsn(b.lsnStop) ? -1 : 1))
 }
@@ -266,20 +255,20 @@ export function isInTimelineHistory(base: PitrBase, timeline: number, { historie
  * True if retention caused the gap: it starts at the end of one backup and ends at the start of another.
  * A gap from failed archiving cannot start there, because the restore point after a backup is archived before the backup is published.
  */
-function isPrunedGap(run: SegmentRange, after: SegmentRange, archive: WalArchiveListing, bases: readonly PitrBase[]): boolean {
+function isPrunedGap(range: SegmentRange, after: SegmentRange, archive: WalArchiveListing, bases: readonly PitrBase[]): boolean {
   const at = (name: 'walStart' | 'walStop', segment: WalSegmentId) =>
     bases.some((base) => base[name] === segmentName(segment, archive.segmentBytes))
-  return at('walStop', run.last) && at('walStart', after.first)
+  return at('walStop', range.last) && at('walStart', after.first)
 }
 
-function buildWindow(timeline: number, run: SegmentRange, first: PitrBase, archive: WalArchiveListing): RecoveryWindow {
+function buildWindow(timeline: number, range: SegmentRange, first: PitrBase, archive: WalArchiveListing): RecoveryWindow {
   return {
     timeline,
     from: { lsn: first.lsnStop, time: first.stoppedAt, label: first.label },
     to: {
-      lsn: formatLsn(segmentEnd(run.last.number, archive.segmentBytes)),
-      time: run.lastStoredAt,
-      wal: segmentName(run.last, archive.segmentBytes),
+      lsn: formatLsn(segmentEnd(range.last.number, archive.segmentBytes)),
+      time: range.lastStoredAt,
+      wal: segmentName(range.last, archive.segmentBytes),
     },
   }
 }
@@ -315,12 +304,12 @@ function outOfRangeError(
     first && last
       ? `the first recoverable moment is ${first.time} (${first.lsn}), the last ${last.time} (${last.lsn})`
       : 'there is no backup with its WAL'
-  const passed = new Set(timelines.flatMap((timeline) => listTimelineSpans(timeline, archive).map((stretch) => stretch.timeline)))
-  const holes = gaps
-    .filter((gap) => passed.has(gap.timeline) && !gap.expired)
+  const ancestors = new Set(timelines.flatMap((timeline) => listTimelineSpans(timeline, archive).map((span) => span.timeline)))
+  const missing = gaps
+    .filter((gap) => ancestors.has(gap.timeline) && !gap.expired)
     .map((gap) => `${gap.missing} WAL segments between ${gap.afterWal} and ${gap.beforeWal} are missing`)
   const alone = windows.some((window) => window.alone) ? ['before that, only single recovery points are kept'] : []
-  return errors.targetOutOfRange([`Cannot recover to ${describeTarget(target)}: ${range}`, ...holes, ...alone].join('; '), {
+  return errors.targetOutOfRange([`Cannot recover to ${describeTarget(target)}: ${range}`, ...missing, ...alone].join('; '), {
     object: describeTarget(target),
     details: { windows, gaps },
   })
@@ -338,13 +327,13 @@ function ambiguousTargetError(target: RecoveryTargetSpec, branches: TimelineCand
 /** Formats a target for a message, such as `lsn 0/3000148 on timeline 2`. */
 export function describeTarget(target: RecoveryTargetSpec): string {
   const { timeline, latest, ...rest } = target
-  const what = latest
+  const moment = latest
     ? 'the latest state'
     : Object.entries(rest)
         .filter(([, value]) => value !== undefined)
         .map(([key, value]) => `${key} ${value}`)
         .join(', ')
-  return timeline === undefined ? what : `${what} on timeline ${timeline}`
+  return timeline === undefined ? moment : `${moment} on timeline ${timeline}`
 }
 
 function invalidTargetError(message: string): HoldfastError {

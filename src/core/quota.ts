@@ -7,8 +7,8 @@ import type { PointSummary } from './records.ts'
 
 /** The `limit` setting of a repository, with sizes like `80GB`. */
 export interface RepositoryLimit {
-  warn?: string | undefined
-  cap?: string | undefined
+  warn?: string
+  cap?: string
 }
 
 /** The space that the recovery points of a repository use, and its limits. */
@@ -29,9 +29,9 @@ export function computeRepositoryUsage(
 ): RepositoryUsage {
   const usedBytes = points.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
   const [warnBytes, capBytes] = [warn, cap].map((size) => (size === undefined ? undefined : parseSizeBytes(size)))
-  const state =
-    usedBytes >= (capBytes ?? Number.POSITIVE_INFINITY) ? 'full' : usedBytes > (warnBytes ?? Number.POSITIVE_INFINITY) ? 'warn' : 'ok'
-  return { repository, usedBytes, state, ...(warnBytes !== undefined && { warnBytes }), ...(capBytes !== undefined && { capBytes }) }
+  const usage = { repository, usedBytes, warnBytes, capBytes }
+  if (capBytes !== undefined && usedBytes >= capBytes) return { ...usage, state: 'full' }
+  return { ...usage, state: warnBytes !== undefined && usedBytes > warnBytes ? 'warn' : 'ok' }
 }
 
 /** Safety backups and the first backup after a failback ignore the cap, because recovery from an incident must not wait for space. */
@@ -57,13 +57,9 @@ export function checkRepositoryQuota(
   { source, kind, estimateBytes }: PlannedBackup,
 ): string | undefined {
   const { repository, usedBytes, warnBytes, capBytes } = usage
-  const likely =
-    estimateStoredBytes(
-      points.filter((point) => point.source === source),
-      kind,
-    ) ?? estimateBytes
+  const sourcePoints = points.filter((point) => point.source === source)
   const holds = `the repository ${repository} holds ${formatConfigSize(usedBytes)} of recovery points`
-  const projectedBytes = usedBytes + likely
+  const projectedBytes = usedBytes + (estimateStoredBytes(sourcePoints, kind) ?? estimateBytes)
   if (capBytes !== undefined && projectedBytes > capBytes && !NEVER_REFUSED.includes(kind))
     throw errors.repositoryFull(
       `${holds}, and this backup would bring it to about ${formatConfigSize(projectedBytes)}: its limit is ${formatConfigSize(capBytes)}`,
@@ -86,7 +82,6 @@ function estimateStoredBytes(own: readonly PointSummary[], kind: PointKind): num
 function describeBlockedPruning(points: readonly PointSummary[]): string {
   const sources = [...new Set(points.map(({ source }) => source))]
   const unhealthy = sources.filter((source) => findUnclearedFailures(points.filter((point) => point.source === source)).length > 0)
-  return unhealthy.length === 0
-    ? ''
-    : `. Nothing of ${unhealthy.join(', ')} is deleted until a newer recovery point passes verification: holdfast verify ${unhealthy[0]}`
+  if (unhealthy.length === 0) return ''
+  return `. Nothing of ${unhealthy.join(', ')} is deleted until a newer recovery point passes verification: holdfast verify ${unhealthy[0]}`
 }

@@ -4,15 +4,21 @@
  * Records keep unknown top-level fields when they are parsed, so that an older Holdfast can read a newer record.
  */
 import { z } from 'zod'
-import { POINT_KINDS } from './ids.ts'
+import { POINT_KINDS, type PointKind } from './ids.ts'
 
 const bytes = z.number().int().nonnegative()
-const isoTime = z.iso.datetime({ offset: true })
+/** A time in ISO 8601 with `Z` or a UTC offset. */
+export const isoTime = z.iso.datetime({ offset: true })
 const hex = z.string().regex(/^[0-9a-f]{64}$/)
 
 export const signatureSchema = z.object({ keyId: z.string(), algorithm: z.literal('ed25519'), value: z.string() })
 /** The Ed25519 signature of a record. `keyId` is a name in `signing.publicKeys`. */
 export type Signature = z.infer<typeof signatureSchema>
+
+/** Returns the schema of a signed record of this type, with the fields that all records have. */
+export function defineRecord<const Type extends string, Shape extends z.ZodRawShape>(type: Type, shape: Shape) {
+  return z.looseObject({ format: z.literal('holdfast/v1'), type: z.literal(type), ...shape, signature: signatureSchema.optional() })
+}
 
 /** The data of one entry in a pg_dump archive. A block without `id` continues the entry from the previous object. */
 const blockSchema = z.object({ id: z.number().int().optional(), kind: z.number().int().optional(), bytes })
@@ -44,7 +50,7 @@ export const artifactSchema = z.looseObject({
 export type Artifact = z.infer<typeof artifactSchema>
 
 /** Row counts and digests of a PostgreSQL database at the consistency point of the backup. */
-export const contentSchema = z.object({
+const contentSchema = z.object({
   /** The digest method, if it is not SQL: `copy-1` digests the output of COPY. Only digests of the same method are comparable. */
   measure: z.string().optional(),
   /** Row count and order-independent digest, by `schema.table`. */
@@ -69,7 +75,7 @@ export type DatabaseContent = z.infer<typeof contentSchema>
  * The contents of a recovery point as named values that a verification compares, like `{ "stream ORDERS": { messages: 10 } }`.
  * It must stay small: store a long list as an artifact, and only its digest here.
  */
-export const inventorySchema = z.record(z.string(), z.record(z.string(), z.union([z.string(), z.number()])))
+const inventorySchema = z.record(z.string(), z.record(z.string(), z.union([z.string(), z.number()])))
 export type Inventory = z.infer<typeof inventorySchema>
 
 /** Locates a physical backup in a pgBackRest repository, and names the WAL and backups that it depends on. */
@@ -89,7 +95,7 @@ export const referenceSchema = z.looseObject({
 export type EngineBackupReference = z.infer<typeof referenceSchema>
 
 /** A loss of data that the shrink guard detected. */
-export const shrinkSchema = z.object({
+const shrinkSchema = z.object({
   /** The first recovery point that showed the loss, and its `createdAt`. */
   id: z.string(),
   at: isoTime,
@@ -123,9 +129,7 @@ export const omissionSchema = z.object({
 export type Omission = z.infer<typeof omissionSchema>
 
 /** The record that describes a recovery point. A recovery point exists once its manifest is published. */
-export const manifestSchema = z.looseObject({
-  format: z.literal('holdfast/v1'),
-  type: z.literal('manifest'),
+export const manifestSchema = defineRecord('manifest', {
   source: z.string(),
   id: z.string(),
   driver: z.string(),
@@ -168,7 +172,6 @@ export const manifestSchema = z.looseObject({
   imported: z.object({ from: z.string(), origin: z.string() }).optional(),
   workflowId: z.string(),
   runId: z.string(),
-  signature: signatureSchema.optional(),
 })
 /** The record that describes a recovery point: its artifacts, consistency point and dependencies (`parents`). */
 export type Manifest = z.infer<typeof manifestSchema>
@@ -186,9 +189,7 @@ export const checkResultSchema = z.object({ name: z.string(), ok: z.boolean(), e
 export type VerificationCheck = z.infer<typeof checkResultSchema>
 
 /** The record of one verification of a recovery point. */
-export const verificationRecordSchema = z.looseObject({
-  format: z.literal('holdfast/v1'),
-  type: z.literal('verification'),
+export const verificationRecordSchema = defineRecord('verification', {
   source: z.string(),
   id: z.string(),
   depth: z.enum(VERIFICATION_DEPTHS),
@@ -202,15 +203,12 @@ export const verificationRecordSchema = z.looseObject({
   checks: z.array(checkResultSchema),
   workflowId: z.string(),
   runId: z.string(),
-  signature: signatureSchema.optional(),
 })
 /** The record of one verification of a recovery point. */
 export type VerificationRecord = z.infer<typeof verificationRecordSchema>
 
 /** A record that protects a recovery point from deletion, or releases it. */
-export const holdSchema = z.looseObject({
-  format: z.literal('holdfast/v1'),
-  type: z.literal('hold'),
+export const holdSchema = defineRecord('hold', {
   source: z.string(),
   id: z.string(),
   /** False releases all earlier holds. */
@@ -220,14 +218,11 @@ export const holdSchema = z.looseObject({
   actor: z.string(),
   reason: z.string(),
   at: isoTime,
-  signature: signatureSchema.optional(),
 })
 export type Hold = z.infer<typeof holdSchema>
 
 /** The record of a key rotation: new age headers for the artifacts of a recovery point. */
-export const keyRotationRecordSchema = z.looseObject({
-  format: z.literal('holdfast/v1'),
-  type: z.literal('keys'),
+export const keyRotationRecordSchema = defineRecord('keys', {
   source: z.string(),
   id: z.string(),
   at: isoTime,
@@ -236,14 +231,11 @@ export const keyRotationRecordSchema = z.looseObject({
   headers: z.array(z.object({ key: z.string(), header: z.string() })),
   workflowId: z.string(),
   runId: z.string(),
-  signature: signatureSchema.optional(),
 })
 export type KeyRotationRecord = z.infer<typeof keyRotationRecordSchema>
 
 /** An entry of the audit log. The entries of each writer are numbered and form a hash chain. */
-export const auditRecordSchema = z.looseObject({
-  format: z.literal('holdfast/v1'),
-  type: z.literal('audit'),
+export const auditRecordSchema = defineRecord('audit', {
   writer: z.string(),
   number: z.number().int().positive(),
   /** BLAKE3 of the previous record. Absent in the first record. */
@@ -255,7 +247,6 @@ export const auditRecordSchema = z.looseObject({
   runId: z.string(),
   outcome: z.string(),
   report: z.unknown(),
-  signature: signatureSchema.optional(),
 })
 export type AuditRecord = z.infer<typeof auditRecordSchema>
 
@@ -263,7 +254,7 @@ export type AuditRecord = z.infer<typeof auditRecordSchema>
 export interface PointSummary {
   source: string
   id: string
-  kind: PointKindName
+  kind: PointKind
   driver: string
   createdAt: string
   completedAt: string
@@ -299,4 +290,3 @@ export interface PointSummary {
   /** IDs of the keys that signed its manifest, verifications and holds. */
   signers?: string[]
 }
-type PointKindName = (typeof POINT_KINDS)[number]

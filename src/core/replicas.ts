@@ -7,11 +7,11 @@ import { planRetention, type RetentionRules } from './retention.ts'
 import { findArchiveClass } from './storage-classes.ts'
 
 export interface ReplicationRules {
-  kinds?: readonly PointKind[] | undefined
+  kinds?: readonly PointKind[]
   /** Replicate only this many of the newest recovery points. */
-  newest?: number | undefined
+  newest?: number
   /** IDs of archived recovery points that were retrieved and are readable. */
-  retrieved?: ReadonlySet<string> | undefined
+  retrieved?: ReadonlySet<string>
   /** The retention rules of the replica repository. Recovery points that they would prune immediately are not replicated. */
   rules: RetentionRules
   /** Maximum number of recovery points for this run. */
@@ -45,19 +45,19 @@ export function selectPointsToReplicate(
   options: ReplicationRules,
   now: Date,
 ): ReplicationSelection {
-  const wanted = primary
-    .filter(({ kind }) => isCopiedKind(kind, options.kinds))
+  const candidates = primary
+    .filter(({ kind }) => isReplicatedKind(kind, options.kinds))
     .sort(newestFirst)
     .map((point) => ({ point, why: describeVerificationFailure(point, primary) ?? describeArchived(point, primary, options.retrieved) }))
-  const usable = wanted.flatMap(({ point, why }) => (why === undefined ? [point] : []))
+  const usable = candidates.flatMap(({ point, why }) => (why === undefined ? [point] : []))
   const missing = selectRetainedMissing(usable.slice(0, options.newest), replica, options.rules, now)
   const damaged = usable.filter(({ id }) => replica.some((copy) => copy.id === id && isDamaged(copy)))
   const points = [
     ...damaged.map(({ id }) => ({ id, again: true as const })),
     ...withParents(missing, primary, replica).map((id) => ({ id })),
   ]
-  const kept = selectRetainedMissing(limitToNewest(wanted, usable, options.newest), replica, options.rules, now)
-  const skipped = wanted.flatMap(({ point, why }) => (why !== undefined && kept.includes(point) ? [{ id: point.id, why }] : []))
+  const kept = selectRetainedMissing(limitToNewest(candidates, usable, options.newest), replica, options.rules, now)
+  const skipped = candidates.flatMap(({ point, why }) => (why !== undefined && kept.includes(point) ? [{ id: point.id, why }] : []))
   return {
     points: points.slice(0, options.most),
     skipped: skipped.slice(0, MAX_LISTED_SKIPS),
@@ -66,7 +66,7 @@ export function selectPointsToReplicate(
   }
 }
 
-const isCopiedKind = (kind: PointKind, kinds: ReplicationRules['kinds']) => (kinds ? kinds.includes(kind) : kind !== 'pre_restore')
+const isReplicatedKind = (kind: PointKind, kinds: ReplicationRules['kinds']) => (kinds ? kinds.includes(kind) : kind !== 'pre_restore')
 
 /**
  * The time (ISO 8601) since which a replica has lacked a recovery point that is newer than its own newest one.
@@ -77,24 +77,24 @@ export function findReplicaLagStart(
   replica: readonly PointSummary[],
   kinds: ReplicationRules['kinds'],
 ): string | undefined {
-  const newestCopy = findNewestPoint(replica)
-  if (!newestCopy) return undefined
-  const newer = primary.filter(({ createdAt }) => Date.parse(createdAt) > Date.parse(newestCopy.createdAt))
-  const pending = newer.filter((point) => isCopiedKind(point.kind, kinds) && describeVerificationFailure(point, primary) === undefined)
+  const newestReplica = findNewestPoint(replica)
+  if (!newestReplica) return undefined
+  const newer = primary.filter(({ createdAt }) => Date.parse(createdAt) > Date.parse(newestReplica.createdAt))
+  const pending = newer.filter((point) => isReplicatedKind(point.kind, kinds) && describeVerificationFailure(point, primary) === undefined)
   const [oldest, next = Number.POSITIVE_INFINITY] = pending.map(({ createdAt }) => Date.parse(createdAt)).sort((a, b) => a - b)
   if (oldest === undefined) return undefined
-  if (!hasPoint(primary, newestCopy.id)) return newestCopy.createdAt
+  if (!hasPoint(primary, newestReplica.id)) return newestReplica.createdAt
   // Retention may have pruned earlier pending recovery points. The first of them was taken about one backup interval after the copy.
-  return new Date(Math.min(oldest, Date.parse(newestCopy.createdAt) + next - oldest)).toISOString()
+  return new Date(Math.min(oldest, Date.parse(newestReplica.createdAt) + next - oldest)).toISOString()
 }
 
 /**
  * Returns the candidates down to the last of the `newest` usable ones. Older ones would not be replicated anyway, so they are not reported
  * as skipped.
  */
-function limitToNewest(wanted: { point: PointSummary }[], usable: PointSummary[], newest: number | undefined): PointSummary[] {
+function limitToNewest(candidates: { point: PointSummary }[], usable: PointSummary[], newest: number | undefined): PointSummary[] {
   const last = newest === undefined ? undefined : usable[newest - 1]
-  const points = wanted.map(({ point }) => point)
+  const points = candidates.map(({ point }) => point)
   return last ? points.slice(0, points.indexOf(last) + 1) : points
 }
 
@@ -114,8 +114,13 @@ const hasPoint = (points: readonly PointSummary[], id: string) => points.some((p
 const isDamaged = ({ verification }: PointSummary) =>
   verification?.ok === false && (verification.depth === 'list' || verification.depth === 'read')
 
-function selectRetainedMissing(wanted: PointSummary[], replica: readonly PointSummary[], rules: RetentionRules, now: Date): PointSummary[] {
-  const missing = wanted.filter(({ id }) => !hasPoint(replica, id))
+function selectRetainedMissing(
+  candidates: PointSummary[],
+  replica: readonly PointSummary[],
+  rules: RetentionRules,
+  now: Date,
+): PointSummary[] {
+  const missing = candidates.filter(({ id }) => !hasPoint(replica, id))
   const { keep } = planRetention([...replica, ...missing], rules, now, { healthy: true })
   return missing.filter(({ id }) => keep.some((kept) => kept.id === id))
 }

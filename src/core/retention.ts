@@ -7,25 +7,25 @@ import { findDeclineReference, findShrinkHold } from './shrink.ts'
 
 /** Count and age rules for keeping recovery points. An absent rule keeps nothing. */
 export interface KeepRules {
-  keepLast?: number | undefined
+  keepLast?: number
   /** Keep all recovery points younger than this duration, such as `30d`. */
-  keepWithin?: string | undefined
-  daily?: number | undefined
-  weekly?: number | undefined
-  monthly?: number | undefined
-  yearly?: number | undefined
+  keepWithin?: string
+  daily?: number
+  weekly?: number
+  monthly?: number
+  yearly?: number
   /** True if `keepLast` is a default and was not configured. */
-  byDefault?: boolean | undefined
+  byDefault?: boolean
 }
 
 /** The effective retention rules of a source in one repository. */
 export interface RetentionRules extends KeepRules {
   /** Rules for single kinds of recovery points. These kinds are counted separately, and the general rules do not apply to them. */
-  kinds?: Partial<Record<PointKind, KeepRules>> | undefined
+  kinds?: Partial<Record<PointKind, KeepRules>>
   /** The recovery window, such as `7d`. It keeps the newest recovery point from before the window, or the oldest if none is that old. */
-  pitrWindow?: string | undefined
+  pitrWindow?: string
   /** If true, keeps the recovery point that the shrink guard needs to detect a gradual loss. */
-  keepDeclineReference?: boolean | undefined
+  keepDeclineReference?: boolean
 }
 
 export interface RetentionPlan {
@@ -104,7 +104,7 @@ function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Dat
   const points = all.filter((point) => !kept.has(point))
   const regular = points.filter((point) => point.kind !== 'pre_restore')
   keep(regular[0], 'newest')
-  keep(regular.find((point) => point.verified) ?? points.find((point) => point.verified), 'last one that is known to be good')
+  keep(regular.find((point) => point.verified) ?? points.find((point) => point.verified), 'newest verified')
   const shrinkHold = findShrinkHold(all)
   keep(shrinkHold, 'held until the shrink of the source is accepted')
   for (const point of points) if (point.held && point !== shrinkHold) keep(point, 'held')
@@ -113,11 +113,11 @@ function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Dat
     for (const point of selectWindowBases(points, rules.pitrWindow, now))
       keep(point, `recovery to any moment of the last ${rules.pitrWindow} needs it`)
   for (const point of points)
-    if (point.kind === 'pre_restore' && isRecentSafetyBackup(point, now))
+    if (point.kind === 'pre_restore' && ageSeconds(point.createdAt, now) <= SAFETY_BACKUP_DAYS * 86_400)
       keep(point, `safety backup of the last ${SAFETY_BACKUP_DAYS} days`)
-  for (const { of, group, rules: own } of groupByRules(regular, rules)) {
-    for (const [point, name] of applyKeepRules(group, own, now)) if (!kept.get(point)?.includes(of + name)) keep(point, of + name)
-  }
+  for (const { label, group, rules: groupRules } of groupByRules(regular, rules))
+    for (const [point, name] of applyKeepRules(group, groupRules, now))
+      if (!kept.get(point)?.includes(label + name)) keep(point, label + name)
   keepDependencies(all, kept, keep)
   return kept
 }
@@ -127,7 +127,7 @@ function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Dat
  * If that recovery point or a dependency failed verification, one without failures is kept as well.
  */
 function selectWindowBases(points: readonly PointSummary[], window: string, now: Date): Set<PointSummary> {
-  const isOlder = (point: PointSummary) => ageSeconds({ createdAt: point.completedAt }, now) >= parseDurationSeconds(window)
+  const isOlder = (point: PointSummary) => ageSeconds(point.completedAt, now) >= parseDurationSeconds(window)
   const isUsable = (point: PointSummary) => describeVerificationFailure(point, points) === undefined
   const older = points.filter((point) => point.kind !== 'pre_restore' && isOlder(point))
   const newest = older.find(({ verification }) => verification?.ok !== false) ?? older[0]
@@ -137,24 +137,24 @@ function selectWindowBases(points: readonly PointSummary[], window: string, now:
 }
 
 /** Makes one group for each kind with its own rules, and one group for all other kinds, so that each rule applies only to its group. */
-function groupByRules(
-  points: PointSummary[],
-  { kinds = {}, ...general }: RetentionRules,
-): { of: string; group: PointSummary[]; rules: KeepRules }[] {
-  const own = Object.entries(kinds).map(([kind, rules]) => ({
-    of: `${kind}: `,
+function groupByRules(points: PointSummary[], { kinds = {}, ...general }: RetentionRules) {
+  const byKind = Object.entries(kinds).map(([kind, rules]) => ({
+    label: `${kind}: `,
     group: points.filter((point) => point.kind === kind),
     rules,
   }))
-  return [{ of: '', group: points.filter(({ kind }) => kinds[kind] === undefined), rules: general }, ...own]
+  return [{ label: '', group: points.filter(({ kind }) => kinds[kind] === undefined), rules: general }, ...byKind]
 }
 
 function* applyKeepRules(points: PointSummary[], rules: KeepRules, now: Date): Iterable<[PointSummary, string]> {
   const { keepWithin } = rules
   if (keepWithin !== undefined)
-    for (const point of points) if (ageSeconds(point, now) <= parseDurationSeconds(keepWithin)) yield [point, `within ${keepWithin}`]
+    for (const point of points)
+      if (ageSeconds(point.createdAt, now) <= parseDurationSeconds(keepWithin)) yield [point, `within ${keepWithin}`]
+  // A recovery point that failed one check may still be the only copy of some data, so it counts like any other.
+  const countedGroups = [points, points.filter(({ verified }) => verified)]
   for (const rule of buildCountRules(rules))
-    for (const counted of listCountedGroups(points)) for (const point of selectNewestPerBucket(counted, rule)) yield [point, rule.name]
+    for (const counted of countedGroups) for (const point of selectNewestPerBucket(counted, rule)) yield [point, rule.name]
 }
 
 function buildCountRules({ keepLast = 0, daily = 0, weekly = 0, monthly = 0, yearly = 0, byDefault }: KeepRules): CountRule[] {
@@ -167,11 +167,6 @@ function buildCountRules({ keepLast = 0, daily = 0, weekly = 0, monthly = 0, yea
   ]
 }
 
-/** A recovery point that failed one check may still be the only copy of some data, so it counts like any other. */
-function listCountedGroups(points: PointSummary[]): PointSummary[][] {
-  return [points, points.filter(({ verified }) => verified)]
-}
-
 /** Returns the newest recovery point in each of the newest `count` buckets. */
 function selectNewestPerBucket(points: PointSummary[], { count, bucketOf }: CountRule): PointSummary[] {
   const newest = new Map<string, PointSummary>()
@@ -179,11 +174,7 @@ function selectNewestPerBucket(points: PointSummary[], { count, bucketOf }: Coun
   return [...newest.values()].slice(0, count)
 }
 
-function keepDependencies(
-  points: PointSummary[],
-  kept: KeepReasons,
-  keep: (point: PointSummary | undefined, reason: string) => void,
-): void {
+function keepDependencies(points: PointSummary[], kept: KeepReasons, keep: (point: PointSummary, reason: string) => void): void {
   const byId = new Map(points.map((point) => [point.id, point]))
   const open = [...kept.keys()]
   for (let point = open.pop(); point; point = open.pop()) {
@@ -201,17 +192,9 @@ function reasonToDelete(point: PointSummary): string {
   return point.verification?.ok === false ? 'its verification failed, and no rule keeps it' : 'no rule keeps it'
 }
 
-function isRecentSafetyBackup(point: PointSummary, now: Date): boolean {
-  return ageSeconds(point, now) <= SAFETY_BACKUP_DAYS * 86_400
-}
+const ageSeconds = (time: string, now: Date): number => (now.getTime() - Date.parse(time)) / 1000
 
-function ageSeconds({ createdAt }: Pick<PointSummary, 'createdAt'>, now: Date): number {
-  return (now.getTime() - Date.parse(createdAt)) / 1000
-}
-
-function utcDay(createdAt: string): string {
-  return new Date(createdAt).toISOString().slice(0, 10)
-}
+const utcDay = (time: string): string => new Date(time).toISOString().slice(0, 10)
 
 function utcWeekStart(createdAt: string): string {
   const at = new Date(createdAt)

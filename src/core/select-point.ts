@@ -52,9 +52,9 @@ export function selectDefaultPoint(points: readonly PointSummary[], now = Number
 
 /** Returns the warnings for restoring a recovery point: a failed verification, or that it is a safety backup. */
 export function listPointWarnings(point: PointSummary, points: readonly PointSummary[]): string[] {
-  const why = describeVerificationFailure(point, points)
+  const failure = describeVerificationFailure(point, points)
   return [
-    ...(why === undefined ? [] : [`${point.id}: ${why}`]),
+    ...(failure === undefined ? [] : [`${point.id}: ${failure}`]),
     ...(point.kind === 'pre_restore' ? [`${point.id} is the safety backup of a restore`] : []),
   ]
 }
@@ -68,8 +68,8 @@ export function describeVerificationFailure(
 ): string | undefined {
   if (verification?.ok === false) return `its verification (${verification.depth}) FAILED`
   if (verified) return undefined
-  const bad = findFailed(parents, points)
-  return bad && `it needs ${bad.id}, whose verification FAILED`
+  const failed = findFailed(parents, points)
+  return failed && `it needs ${failed.id}, whose verification FAILED`
 }
 
 /**

@@ -1,9 +1,7 @@
 /** Recovery sets: the record of sources that were backed up together, their restore order, and checks between them. */
 import { z } from 'zod'
 import { errors } from './errors.ts'
-import { checkResultSchema, type VerificationCheck, type Manifest, signatureSchema } from './records.ts'
-
-const isoTime = z.iso.datetime({ offset: true })
+import { checkResultSchema, type VerificationCheck, type Manifest, defineRecord, isoTime } from './records.ts'
 
 export const setMemberSchema = z.looseObject({
   source: z.string(),
@@ -21,9 +19,7 @@ export const setMemberSchema = z.looseObject({
 export type SetMember = z.infer<typeof setMemberSchema>
 
 /** The record of one backup of a set. */
-export const setRecordSchema = z.looseObject({
-  format: z.literal('holdfast/v1'),
-  type: z.literal('set'),
+export const setRecordSchema = defineRecord('set', {
   set: z.string(),
   id: z.string(),
   /** The time of the barrier. Each member's recovery point contains the data that its source had at this time. */
@@ -36,7 +32,6 @@ export const setRecordSchema = z.looseObject({
   checks: z.array(checkResultSchema),
   workflowId: z.string(),
   runId: z.string(),
-  signature: signatureSchema.optional(),
 })
 export type SetRecord = z.infer<typeof setRecordSchema>
 
@@ -57,7 +52,7 @@ export function sortByDependencies<T extends DependentMember>(members: readonly 
   const open = [...members]
   const done: T[] = []
   while (open.length > 0) {
-    const at = open.findIndex(({ after }) => after.every((name) => done.some((one) => one.name === name)))
+    const at = open.findIndex(({ after }) => after.every((name) => done.some((member) => member.name === name)))
     const [next] = at < 0 ? [] : open.splice(at, 1)
     if (!next) {
       const names = open.map(({ name }) => name)
@@ -82,31 +77,22 @@ export interface SetCheck {
   right: SetCheckOperand
 }
 
-/** Returns a row count or an inventory value from a manifest, or undefined if it is not recorded. */
-export function readOperand(
-  { content, inventory }: Pick<Manifest, 'content' | 'inventory'>,
-  { item, fact }: SetCheckOperand,
-): string | number | undefined {
-  const table = content?.tables[item]
-  return table && fact === 'rows' ? table.rows : inventory?.[item]?.[fact]
-}
-
 /** Evaluates a comparison between two members. `points` has their manifests by source name. The check fails if either value is unknown. */
 export function evaluateSetCheck({ name, left, is, right }: SetCheck, points: ReadonlyMap<string, Manifest>): VerificationCheck {
-  const known = (fact: SetCheckOperand) => {
-    const manifest = points.get(fact.source)
-    return manifest && readOperand(manifest, fact)
+  const read = ({ source, item, fact }: SetCheckOperand) => {
+    const manifest = points.get(source)
+    const table = manifest?.content?.tables[item]
+    return table && fact === 'rows' ? table.rows : manifest?.inventory?.[item]?.[fact]
   }
-  const [a, b] = [known(left), known(right)]
+  const [a, b] = [read(left), read(right)]
   const ok = a !== undefined && b !== undefined && compare(a, b, is)
-  const say = (fact: SetCheckOperand, value: string | number | undefined) =>
+  const describe = (fact: SetCheckOperand, value: string | number | undefined) =>
     `${fact.source} ${fact.item} ${fact.fact} ${value ?? 'not known'}`
-  return { name, ok, expected: `${left.source} ${left.item} ${left.fact} ${is} ${say(right, b)}`, actual: say(left, a) }
+  return { name, ok, expected: `${left.source} ${left.item} ${left.fact} ${is} ${describe(right, b)}`, actual: describe(left, a) }
 }
 
 function compare(a: string | number, b: string | number, is: SetCheck['is']): boolean {
   if (is === '=') return String(a) === String(b)
-  const [left, right] = [Number(a), Number(b)]
-  if (Number.isNaN(left) || Number.isNaN(right)) return false
-  return is === '<=' ? left <= right : left >= right
+  // A value that is not a number becomes NaN, which fails both comparisons.
+  return is === '<=' ? Number(a) <= Number(b) : Number(a) >= Number(b)
 }

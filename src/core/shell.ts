@@ -12,25 +12,18 @@ export interface InPlaceCommandOptions {
   recoveryPoint: string
   /** The fingerprint of the live target. Without it, the command is refused and prints the fingerprint. */
   confirm?: string
-  parts?: readonly string[] | undefined
-  into?: string | undefined
-  mode?: string | undefined
-  to?: string | undefined
-  toSequence?: number | undefined
-  repository?: string | undefined
+  parts?: readonly string[]
+  into?: string
+  mode?: string
+  to?: string
+  toSequence?: number
+  repository?: string
   safetyBackup?: boolean
 }
 
 /** Returns the command for a restore in place. It includes every given option, so that it restores exactly the same data. */
-export function formatInPlaceCommand({
-  source,
-  recoveryPoint,
-  confirm,
-  parts,
-  safetyBackup = true,
-  ...chosen
-}: InPlaceCommandOptions): string {
-  const { into, mode, to, toSequence, repository } = chosen
+export function formatInPlaceCommand(request: InPlaceCommandOptions): string {
+  const { source, recoveryPoint, confirm, parts, into, mode, to, toSequence, repository, safetyBackup = true } = request
   const options = { confirm, part: parts, into, mode, to, 'to-sequence': toSequence, repository }
   const words = Object.entries(options).flatMap(([option, value]) =>
     [value ?? []].flat().map((one) => `--${option} ${quoteShellArg(String(one))}`),

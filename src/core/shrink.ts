@@ -38,8 +38,7 @@ export function checkShrink(
   // A safety backup contains the state that a person is about to replace, often because it was emptied.
   const isChecked = threshold !== undefined && point.kind !== 'pre_restore'
   const shrink = findUnacceptedShrink(points) ?? (isChecked ? detectShrink(point, points, threshold) : undefined)
-  const shrinkAcceptedUpTo = findLastAcceptance(points)
-  return { ...(shrink && { shrink }), ...(shrinkAcceptedUpTo !== undefined && { shrinkAcceptedUpTo }) }
+  return { shrink, shrinkAcceptedUpTo: findLastAcceptance(points) }
 }
 
 /** Returns the oldest unaccepted shrink, if any. `points` are the recovery points of one source, in any order. */
@@ -72,8 +71,8 @@ export function findDeclineReference(points: readonly PointSummary[]): PointSumm
   if (!newest) return undefined
   const shrink = findUnacceptedShrink(points)
   const references = shrink
-    ? earlier.filter((one) => isComparable(one, newest) && Date.parse(one.createdAt) >= Date.parse(shrink.at))
-    : selectReferences(newest, points, findLastAcceptance(points)).filter((one) => ageMs(one, newest) <= MAX_REFERENCE_AGE_MS)
+    ? earlier.filter((other) => isComparable(other, newest) && Date.parse(other.createdAt) >= Date.parse(shrink.at))
+    : selectReferences(newest, points).filter((other) => ageMs(other, newest) <= MAX_REFERENCE_AGE_MS)
   // If the source is empty, every loss is total, and only the amount tells the references apart.
   return listLosses(newest, references)
     .filter(({ fraction }) => fraction > MIN_DECLINE)
@@ -122,9 +121,7 @@ export function chooseForRestore(points: readonly PointSummary[], now: number): 
 }
 
 function detectShrink(point: MeasuredPoint, points: readonly PointSummary[], threshold: number): Shrink | undefined {
-  const losses = listLosses(point, selectReferences(point, points, findLastAcceptance(points))).filter(
-    ({ fraction }) => fraction > threshold,
-  )
+  const losses = listLosses(point, selectReferences(point, points)).filter(({ fraction }) => fraction > threshold)
   const [worst] = losses
   if (!worst) return undefined
   const comparable = losses.filter(({ measure }) => measure === worst.measure)
@@ -151,13 +148,14 @@ function listLosses(point: MeasuredPoint, references: readonly PointSummary[]): 
     .sort((a, b) => b.fraction - a.fraction)
 }
 
-/** Selects the previous backup, the backup from one day earlier, and all between them, newest first. Backups before `since` are ignored. */
-function selectReferences(point: MeasuredPoint, points: readonly PointSummary[], since: string | undefined): PointSummary[] {
+/** Selects the previous backup, the backup from one day earlier, and all between them, newest first. Ignores those before an acceptance. */
+function selectReferences(point: MeasuredPoint, points: readonly PointSummary[]): PointSummary[] {
+  const since = findLastAcceptance(points)
   const earlier = withoutSafetyBackups(points)
-    .filter((one) => one.id !== point.id && isComparable(one, point) && !isFutureDated(one, Date.parse(point.createdAt)))
+    .filter((other) => other.id !== point.id && isComparable(other, point) && !isFutureDated(other, Date.parse(point.createdAt)))
     .filter(({ createdAt }) => since === undefined || Date.parse(createdAt) >= Date.parse(since))
-  const dayAgo = earlier.find((one) => ageMs(one, point) >= DAY_MS && ageMs(one, point) <= MAX_REFERENCE_AGE_MS)
-  return earlier.filter((one, index) => index === 0 || one === dayAgo || ageMs(one, point) < DAY_MS)
+  const dayAgo = earlier.find((other) => ageMs(other, point) >= DAY_MS && ageMs(other, point) <= MAX_REFERENCE_AGE_MS)
+  return earlier.filter((other, index) => index === 0 || other === dayAgo || ageMs(other, point) < DAY_MS)
 }
 
 /** Drivers and engines measure sizes differently. Only the recovery points of pgBackRest have a label. */

@@ -21,7 +21,7 @@ export interface Transition {
   after: string
   storageClass: StorageClass
   /** Limits the rule to these kinds of recovery points. */
-  kinds?: readonly PointKind[] | undefined
+  kinds?: readonly PointKind[]
 }
 
 /** The storage class transitions to perform now, and the postponed transitions. */
@@ -51,14 +51,15 @@ export function planTransitions(
     const { id } = point
     const to = selectTargetClass(point, transitions, now)
     if (to === undefined || !needsTransition(point, to)) continue
-    const why = isArchiveClass(to)
-      ? healthy
-        ? findReasonToStayReadable(point, sorted, archived)
-        : 'a verification of the source failed'
-      : undefined
-    if (why !== undefined) plan.stay.push({ id, why })
-    else plan.move.push({ id, storageClass: to })
-    if (why === undefined && isArchiveClass(to)) archived.add(id)
+    if (isArchiveClass(to)) {
+      const reason = healthy ? findReasonToStayReadable(point, sorted, archived) : 'a verification of the source failed'
+      if (reason !== undefined) {
+        plan.stay.push({ id, why: reason })
+        continue
+      }
+      archived.add(id)
+    }
+    plan.move.push({ id, storageClass: to })
   }
   return plan
 }
@@ -66,7 +67,7 @@ export function planTransitions(
 /** Returns the storage class of the matching rule with the greatest age. */
 function selectTargetClass({ kind, createdAt }: PointSummary, transitions: readonly Transition[], now: Date): StorageClass | undefined {
   const age = (now.getTime() - Date.parse(createdAt)) / 1000
-  return [...transitions]
+  return transitions
     .filter(({ kinds, after }) => (!kinds || kinds.includes(kind)) && age >= parseDurationSeconds(after))
     .sort((a, b) => parseDurationSeconds(a.after) - parseDurationSeconds(b.after))
     .at(-1)?.storageClass
@@ -74,13 +75,13 @@ function selectTargetClass({ kind, createdAt }: PointSummary, transitions: reado
 
 /** True if some artifacts still need to be moved, for example after an interrupted run. Archived artifacts are never moved. */
 const needsTransition = ({ storageClasses = ['STANDARD'] }: PointSummary, to: StorageClass): boolean =>
-  storageClasses.some((one) => one !== to && !isArchiveClass(one))
+  storageClasses.some((current) => current !== to && !isArchiveClass(current))
 
 const isArchived = ({ storageClasses = [] }: PointSummary): boolean => storageClasses.some(isArchiveClass)
 
 function findReasonToStayReadable(point: PointSummary, sorted: readonly PointSummary[], archived: ReadonlySet<string>): string | undefined {
   if (sorted.find(({ kind }) => kind === point.kind) === point) return `it is the newest of kind ${point.kind}`
-  if (sorted.find(({ verified }) => verified) === point) return 'it is the last one that is known to be good'
+  if (sorted.find(({ verified }) => verified) === point) return 'it is the newest verified recovery point'
   const needing = sorted.find(({ id, parents }) => parents.includes(point.id) && !archived.has(id))
   return needing && `${needing.id} needs it`
 }

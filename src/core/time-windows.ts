@@ -1,6 +1,6 @@
 /** Weekly time windows and closed dates, for backup windows and bandwidth limits. */
-import { errors, type HoldfastError } from './errors.ts'
-import { DAYS, expandDayRange, findDay } from './calendar.ts'
+import { errors } from './errors.ts'
+import { DAYS, createOffsetReader, parseDays } from './calendar.ts'
 
 /** A weekly time window. `from` and `to` are minutes after midnight. If `to` is less than `from`, the window ends on the next day. */
 export interface WeeklyWindow {
@@ -34,32 +34,16 @@ const EXAMPLES = '"daily 22:00-06:00", "Mon-Fri 20:00-24:00" or "Sat,Sun 00:00-2
  * @throws CONFIG_INVALID with examples if the text is not a valid window.
  */
 export function parseWeeklyWindow(text: string): WeeklyWindow {
+  const invalid = (reason: string) =>
+    errors.configInvalid(`"${text}" is not a window: ${reason}; write for example ${EXAMPLES}`, { object: text })
   const found = /^(\S+)\s+(\d\d):(\d\d)-(\d\d):(\d\d)$/.exec(text.trim())
-  if (!found) throw invalidWindowError(text, 'it needs days and two times')
+  if (!found) throw invalid('it needs days and two times')
   const [, days = '', ...times] = found
   const [fromHour = 0, fromMinute = 0, toHour = 0, toMinute = 0] = times.map(Number)
   const [from, to] = [fromHour * 60 + fromMinute, toHour * 60 + toMinute]
-  if (fromMinute > 59 || toMinute > 59 || from >= DAY_MINUTES || to > DAY_MINUTES)
-    throw invalidWindowError(text, 'a time must be between 00:00 and 24:00')
-  if (from === to) throw invalidWindowError(text, 'it begins and ends at the same time')
-  return { days: parseDays(days, text), from, to }
-}
-
-function parseDays(words: string, text: string): ReadonlySet<number> {
-  if (words.toLowerCase() === 'daily') return new Set(DAYS.keys())
-  const chosen = new Set<number>()
-  for (const word of words.split(',')) {
-    const [first = -1, last = first, ...more] = word.split('-').map((name) => parseDay(name, text))
-    if (more.length > 0) throw invalidWindowError(text, `"${word}" is not a range of days`)
-    for (const day of expandDayRange(first, last)) chosen.add(day)
-  }
-  return chosen
-}
-
-function parseDay(name: string, text: string): number {
-  const at = findDay(name)
-  if (at === undefined) throw invalidWindowError(text, `"${name}" is not a day`)
-  return at
+  if (fromMinute > 59 || toMinute > 59 || from >= DAY_MINUTES || to > DAY_MINUTES) throw invalid('a time must be between 00:00 and 24:00')
+  if (from === to) throw invalid('it begins and ends at the same time')
+  return { days: days.toLowerCase() === 'daily' ? new Set(DAYS.keys()) : parseDays(days, invalid), from, to }
 }
 
 /**
@@ -108,23 +92,9 @@ export function isInWeeklyWindow({ days, from, to }: WeeklyWindow, day: number, 
 
 /** Returns a function that converts a time to the local date, day of the week and minute of the day in a time zone. */
 export function createLocalClock(timezone: string): (at: Date) => LocalTime {
-  const format = new Intl.DateTimeFormat('en-CA', {
-    timeZone: timezone,
-    hourCycle: 'h23',
-    weekday: 'short',
-    year: 'numeric',
-    month: '2-digit',
-    day: '2-digit',
-    hour: '2-digit',
-    minute: '2-digit',
-  })
+  const offsetAt = createOffsetReader(timezone)
   return (at) => {
-    const parts = Object.fromEntries(format.formatToParts(at).map(({ type, value }) => [type, value]))
-    const day = DAYS.findIndex((name) => name.toLowerCase().startsWith((parts['weekday'] ?? '').toLowerCase()))
-    return { date: `${parts['year']}-${parts['month']}-${parts['day']}`, day, minute: Number(parts['hour']) * 60 + Number(parts['minute']) }
+    const local = new Date(at.getTime() + offsetAt(at.getTime()) * 60_000)
+    return { date: local.toISOString().slice(0, 10), day: local.getUTCDay(), minute: local.getUTCHours() * 60 + local.getUTCMinutes() }
   }
-}
-
-function invalidWindowError(text: string, why: string): HoldfastError {
-  return errors.configInvalid(`"${text}" is not a window: ${why}; write for example ${EXAMPLES}`, { object: text })
 }

@@ -130,20 +130,19 @@ export interface SegmentRange {
 /** Returns the contiguous ranges of archived segments in the timeline's history, oldest first. */
 export function listContiguousRanges(timeline: number, archive: WalArchiveListing): SegmentRange[] {
   const spans = listTimelineSpans(timeline, archive)
-  const held = new Map<number, { segment: WalSegmentId; storedAt: string }>()
+  const byNumber = new Map<number, { segment: WalSegmentId; storedAt: string }>()
   for (const { wal, storedAt } of archive.segments) {
     const segment = parseSegmentName(wal, archive.segmentBytes)
     if (!segment || !spans.some((s) => s.timeline === segment.timeline && s.from <= segment.number && segment.number <= s.to)) continue
-    held.set(segment.number, { segment, storedAt })
+    byNumber.set(segment.number, { segment, storedAt })
   }
-  const runs: SegmentRange[] = []
-  for (const number of [...held.keys()].sort((a, b) => a - b)) {
-    const { segment, storedAt } = held.get(number) as { segment: WalSegmentId; storedAt: string }
-    const open = runs.at(-1)
+  const ranges: SegmentRange[] = []
+  for (const [number, { segment, storedAt }] of [...byNumber].sort(([a], [b]) => a - b)) {
+    const open = ranges.at(-1)
     if (open && open.last.number === number - 1) Object.assign(open, { last: segment, lastStoredAt: storedAt })
-    else runs.push({ first: segment, last: segment, lastStoredAt: storedAt })
+    else ranges.push({ first: segment, last: segment, lastStoredAt: storedAt })
   }
-  return runs
+  return ranges
 }
 
 /** Returns the name of the timeline's highest archived segment, or undefined if it has none. */
@@ -164,15 +163,14 @@ export function listBranchTimelines(archive: WalArchiveListing): number[] {
   }
   const timelines = [...lastOf.keys()].sort((a, b) => a - b)
   const covers = (child: number, parent: number) =>
-    child !== parent &&
-    listTimelineSpans(child, archive).some((stretch) => stretch.timeline === parent && (lastOf.get(parent) ?? -1) <= stretch.to)
+    child !== parent && listTimelineSpans(child, archive).some((span) => span.timeline === parent && (lastOf.get(parent) ?? -1) <= span.to)
   return timelines.filter((parent) => !timelines.some((child) => covers(child, parent)))
 }
 
 /** Returns the LSN at which the histories of two timelines diverge, or undefined if they have no common ancestor. */
 export function findDivergenceLsn(a: number, b: number, histories: WalArchiveListing['histories']): bigint | undefined {
-  const wayTo = (timeline: number) => [...(histories[timeline] ?? []), { timeline, lsn: undefined }]
-  const [left, right] = [wayTo(a), wayTo(b)]
+  const historyOf = (timeline: number) => [...(histories[timeline] ?? []), { timeline, lsn: undefined }]
+  const [left, right] = [historyOf(a), historyOf(b)]
   let index = 0
   while (left[index + 1] && left[index + 1]?.timeline === right[index + 1]?.timeline) index += 1
   if (left[index]?.timeline !== right[index]?.timeline) return undefined

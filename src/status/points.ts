@@ -1,6 +1,6 @@
 /** Lists and reads recovery points across the repository of a source and its replicas, without Temporal. */
 import type { Catalog } from '../repository/catalog/catalog.ts'
-import type { CatalogProblem } from '../repository/catalog/index-cache.ts'
+import type { CatalogProblem } from '../repository/catalog/signed-records.ts'
 import type { PublishedManifest } from '../repository/catalog/manifests.ts'
 import { createListingCache, type ListingCache } from '../repository/catalog/list.ts'
 import { getSourceConfig, listReplicaTargets, listSourceRepositories, type ReplicaSettings, selectRepositories } from '../config/lookup.ts'

@@ -27,9 +27,6 @@ const halting: typeof there = {
     return standsAt === 'upload' ? { ...upload, complete: stand } : upload
   },
 }
-await replicatePoint(
-  { store: here, verifier: createVerifier(publicKeys) },
-  halting,
-  { source, id },
-  { requireCurrent: async () => (standsAt === 'manifest' ? stand() : undefined) },
-)
+await replicatePoint({ store: here, verifier: createVerifier(publicKeys) }, halting, source, id, {
+  requireCurrent: async () => (standsAt === 'manifest' ? stand() : undefined),
+})

@@ -72,7 +72,7 @@ describe('retention keeps', () => {
     const points = [...Array.from({ length: 20 }, (_, days) => point(days)), point(100, verified)]
     expect(plan(points, { keepLast: 3 }).keep.at(-1)).toMatchObject({
       id: points[20]?.id,
-      reasons: expect.arrayContaining(['last one that is known to be good']),
+      reasons: expect.arrayContaining(['newest verified']),
     })
   })
 

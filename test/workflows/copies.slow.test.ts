@@ -214,7 +214,7 @@ describe('a restore', () => {
     const orders = await open('replicas: [dr]')
     const { id, artifacts } = await orders.take(daysAgo(1))
     const [hot, dr] = [await createFolderStore(orders.pathOf('hot')), await createFolderStore(orders.pathOf('dr'))]
-    await replicatePoint({ store: hot, verifier }, dr, { source: 'orders', id })
+    await replicatePoint({ store: hot, verifier }, dr, 'orders', id)
     return { orders, id, key: artifacts[0]?.key ?? '' }
   }
 

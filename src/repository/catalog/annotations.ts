@@ -1,171 +1,122 @@
 /** Reads and writes annotations: the immutable verification, hold and key rotation records that are added to a published recovery point. */
 import type { z } from 'zod'
-import { errors } from '../../core/errors.ts'
 import {
   type Hold,
   holdSchema,
   type KeyRotationRecord,
   keyRotationRecordSchema,
   type Manifest,
-  type VerificationRecord,
   verificationRecordSchema,
 } from '../../core/records.ts'
 import type { RotatedHeaderLookup } from '../stream/rotated-header.ts'
-import { readObject } from '../stores/store.ts'
+import { listObjects, putOnce, type Store } from '../stores/store.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
 import { dataPrefix, holdsPrefix, manifestKey, parsePointKey, rotationsPrefix, timestampedKey, verificationsPrefix } from './layout.ts'
-import { readManifest } from './manifests.ts'
-import { type CatalogContext, misplacedRecordError, readRecord, signRecord } from './signed-records.ts'
+import { readManifest, pointNotFoundError } from './manifests.ts'
+import { type CatalogContext, misplacedRecordError, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
 
-interface Annotation {
-  source: string
-  id: string
-}
-type CatalogReadContext = Pick<CatalogContext, 'store' | 'verifier'>
+type PointRef = Pick<Manifest, 'source' | 'id'>
 
-/** Stores a verification record and returns its key. Idempotent. */
-export function appendVerification(context: CatalogContext, verification: VerificationRecord): Promise<string> {
-  return appendAnnotation(
-    context,
-    verificationRecordSchema,
-    verification,
-    verificationsPrefix(verification.source, verification.id),
-    verification.completedAt,
-  )
-}
+export const verificationRecords = defineAnnotation(verificationRecordSchema, verificationsPrefix, ({ completedAt }) => completedAt)
+/** A record with `held: false` releases earlier holds. */
+export const holdRecords = defineAnnotation(holdSchema, holdsPrefix, ({ at }) => at)
+/** A key rotation lets its recipients decrypt the recovery point too. */
+export const keyRotationRecords = defineAnnotation(keyRotationRecordSchema, rotationsPrefix, ({ at }) => at)
 
-/** Stores a hold record and returns its key. A record with `held: false` releases earlier holds. */
-export function addHold(context: CatalogContext, hold: Hold): Promise<string> {
-  return appendAnnotation(context, holdSchema, hold, holdsPrefix(hold.source, hold.id), hold.at)
-}
-
-/** Stores a key rotation record, which lets its recipients decrypt the recovery point too. */
-export function addKeyRotation(context: CatalogContext, note: KeyRotationRecord): Promise<string> {
-  return appendAnnotation(context, keyRotationRecordSchema, note, rotationsPrefix(note.source, note.id), note.at)
-}
-
-/** Returns the verifications of a recovery point, oldest first. Throws if a record was altered, moved or signed with an unknown key. */
-export async function listVerifications(context: CatalogReadContext, source: string, id: string): Promise<VerificationRecord[]> {
-  return mapConcurrently(await listObjectKeys(context, verificationsPrefix(source, id)), (key) =>
-    readVerification(context, source, id, key),
-  )
-}
-
-export async function listHolds(context: CatalogReadContext, source: string, id: string): Promise<Hold[]> {
-  return mapConcurrently(await listObjectKeys(context, holdsPrefix(source, id)), (key) => readHold(context, source, id, key))
-}
-
-export async function listKeyRotations(context: CatalogReadContext, source: string, id: string): Promise<KeyRotationRecord[]> {
-  return mapConcurrently(await listObjectKeys(context, rotationsPrefix(source, id)), (key) => readKeyRotation(context, source, id, key))
-}
-
-export async function readVerification(context: CatalogReadContext, source: string, id: string, key: string): Promise<VerificationRecord> {
-  const verification = await readAnnotation(context, verificationRecordSchema, key, { source, id })
-  return requireMatchingTimestamp(key, verificationsPrefix(source, id), verification.completedAt, verification)
-}
-
-export async function readHold(context: CatalogReadContext, source: string, id: string, key: string): Promise<Hold> {
-  const hold = await readAnnotation(context, holdSchema, key, { source, id })
-  return requireMatchingTimestamp(key, holdsPrefix(source, id), hold.at, hold)
-}
-
-async function readKeyRotation(context: CatalogReadContext, source: string, id: string, key: string): Promise<KeyRotationRecord> {
-  const note = await readAnnotation(context, keyRotationRecordSchema, key, { source, id })
-  return requireMatchingTimestamp(key, rotationsPrefix(source, id), note.at, note)
-}
-
-async function readAnnotation<T extends Annotation>(
-  context: CatalogReadContext,
+/** Returns the operations on one kind of annotation. `timeOf` selects the timestamp that a record's key is named after. */
+function defineAnnotation<T extends PointRef>(
   schema: z.ZodType<T>,
-  key: string,
-  { source, id }: Annotation,
-): Promise<T> {
-  const { record } = await readRecord(context, schema, key)
-  if (record.source !== source || record.id !== id) throw misplacedRecordError(key, `it is about ${record.source} ${record.id}`)
-  return record
+  prefixOf: (source: string, id: string) => string,
+  timeOf: (record: T) => string,
+) {
+  async function read(context: CatalogReadContext, source: string, id: string, key: string): Promise<T> {
+    const { record } = await readRecord(context, schema, key)
+    requireAnnotationKey(key, { source, id, prefix: prefixOf(source, id) }, record, timeOf(record))
+    return record
+  }
+  return {
+    read,
+
+    /** Returns the records of a recovery point, oldest first. Throws if a record was altered, moved or signed with an unknown key. */
+    async list(context: CatalogReadContext, source: string, id: string): Promise<T[]> {
+      return mapConcurrently(await listObjects(context.store, prefixOf(source, id)), ({ key }) => read(context, source, id, key))
+    },
+
+    /** Stores a record and returns its key. Idempotent. Throws NOT_FOUND if the recovery point is not published. */
+    async append(context: CatalogContext, record: T): Promise<string> {
+      const { source, id } = record
+      const prefix = prefixOf(source, id)
+      if (!(await context.store.head(manifestKey(source, id)))) throw pointNotFoundError(source, id)
+      return putAnnotation(context.store, prefix, timeOf(record), signRecord(context, schema, record).bytes)
+    },
+  }
 }
 
 /**
- * Throws INTEGRITY unless the key matches the signed timestamp. Otherwise, an old release copied to a newer key could lift a later hold.
+ * Throws INTEGRITY unless the key matches the recovery point and the timestamp `at` of the signed record. Otherwise, an old release that
+ * is copied to a newer key could lift a later hold.
  */
-function requireMatchingTimestamp<T>(key: string, prefix: string, at: string, note: T): T {
-  const stem = timestampedKey(prefix, at).replace(/\.json$/, '')
-  if (key === `${stem}.json` || key.startsWith(`${stem}-`)) return note
-  throw misplacedRecordError(key, `it is from ${at}`)
+export function requireAnnotationKey(key: string, expected: PointRef & { prefix: string }, { source, id }: PointRef, at: string): void {
+  if (source !== expected.source || id !== expected.id) throw misplacedRecordError(key, `it is about ${source} ${id}`)
+  const stem = Number.isNaN(Date.parse(at)) ? undefined : timestampedKey(expected.prefix, at).replace(/\.json$/, '')
+  if (stem === undefined || !(key === `${stem}.json` || key.startsWith(`${stem}-`))) throw misplacedRecordError(key, `it is from ${at}`)
 }
 
-async function appendAnnotation<T extends object & Annotation>(
-  context: CatalogContext,
-  schema: z.ZodType<T>,
-  note: T,
-  prefix: string,
-  at: string,
-): Promise<string> {
-  const { store } = context
-  if (!(await store.head(manifestKey(note.source, note.id)))) {
-    throw errors.notFound(`${note.source} has no recovery point ${note.id}`, {
-      object: note.id,
-      next: `holdfast point list ${note.source}`,
-    })
-  }
-  const { bytes } = signRecord(context, schema, note)
+/** Writes an annotation under the first free key for its timestamp, and returns that key. Idempotent. */
+export async function putAnnotation(store: Store, prefix: string, at: string, bytes: Buffer): Promise<string> {
   for (let attempt = 1; ; attempt++) {
     const key = timestampedKey(prefix, at, attempt)
-    if ((await store.put(key, bytes, { ifAbsent: true })) === 'created' || (await readObject(store, key)).equals(bytes)) return key
+    if (await putOnce(store, key, bytes)) return key
   }
 }
 
-async function listObjectKeys(context: CatalogReadContext, prefix: string): Promise<string[]> {
-  const keys: string[] = []
-  for await (const { key } of context.store.list(prefix)) keys.push(key)
-  return keys
-}
-
-type HeadersByKey = ReadonlyMap<string, string>
+/** Returns true if a person has put the recovery point on hold. `holds` are its records, oldest first. */
+export const hasManualHold = (holds: readonly Hold[]): boolean => holds.findLast(({ acceptsShrink }) => !acceptsShrink)?.held ?? false
 
 /**
  * Creates a lookup for the rotated age headers of artifacts. It reads the annotations of the recovery point that owns the object, lazily
  * and at most once.
  */
 export function createRotatedHeaderLookup(context: CatalogReadContext): RotatedHeaderLookup {
-  const points = new Map<string, Promise<(() => Promise<HeadersByKey>)[]>>()
+  const loadersByPrefix = new Map<string, ReturnType<typeof listHeaderLoaders>>()
   return async ({ key }) => {
     const point = parsePointKey(key)
     if (!point) return []
     const prefix = rotationsPrefix(point.source, point.id)
-    const notes = points.get(prefix) ?? listHeaderLoaders(context, point, prefix)
-    points.set(prefix, notes)
-    return (await notes).map((read) => async () => (await read()).get(key))
+    const loaders = loadersByPrefix.get(prefix) ?? listHeaderLoaders(context, point)
+    loadersByPrefix.set(prefix, loaders)
+    return (await loaders).map((load) => async () => (await load()).get(key))
   }
 }
 
-async function listHeaderLoaders(context: CatalogReadContext, { source, id }: { source: string; id: string }, prefix: string) {
-  const keys = (await listObjectKeys(context, prefix)).reverse()
-  return keys.map((key) => {
-    let found: Promise<HeadersByKey> | undefined
-    return () => (found ??= readKeyRotation(context, source, id, key).then(indexHeaders))
+/** Returns one function per key rotation, newest first, that loads its headers by object key. */
+async function listHeaderLoaders(context: CatalogReadContext, { source, id }: PointRef) {
+  const rotations = await listObjects(context.store, rotationsPrefix(source, id))
+  return rotations.reverse().map(({ key }) => {
+    let headers: Promise<ReadonlyMap<string, string>> | undefined
+    return () => (headers ??= keyRotationRecords.read(context, source, id, key).then(indexHeaders))
   })
 }
 
-const indexHeaders = ({ headers }: KeyRotationRecord): HeadersByKey => new Map(headers.map(({ key, header }) => [key, header]))
+const indexHeaders = ({ headers }: KeyRotationRecord) => new Map(headers.map(({ key, header }) => [key, header]))
 
 /** Returns the recipients that can decrypt a recovery point's own objects: the original recipients and all that key rotations added. */
 export function listPointRecipients(
   { encryption }: Pick<Manifest, 'encryption'>,
-  notes: readonly Pick<KeyRotationRecord, 'recipients'>[],
+  rotations: readonly Pick<KeyRotationRecord, 'recipients'>[],
 ): string[] {
-  return [...new Set([...encryption.recipients, ...notes.flatMap(({ recipients }) => recipients)])]
+  return [...new Set([...encryption.recipients, ...rotations.flatMap(({ recipients }) => recipients)])]
 }
 
 /** Returns the recipients that can decrypt every artifact, including those shared with parents. Empty if nothing is encrypted. */
 export async function findCommonRecipients(context: CatalogReadContext, manifest: Manifest): Promise<string[]> {
   const encrypted = manifest.artifacts.filter(({ encryption }) => encryption === 'age')
   const owners = [...new Set(encrypted.flatMap(({ key }) => parsePointKey(key)?.id ?? []))]
-  const each = await mapConcurrently(owners, async (id) => {
-    const of = id === manifest.id ? manifest : (await readManifest(context, manifest.source, id)).manifest
-    return listPointRecipients(of, await listKeyRotations(context, manifest.source, id))
+  const lists = await mapConcurrently(owners, async (id) => {
+    const owner = id === manifest.id ? manifest : (await readManifest(context, manifest.source, id)).manifest
+    return listPointRecipients(owner, await keyRotationRecords.list(context, manifest.source, id))
   })
-  return each.length === 0 ? [] : each.reduce((some, others) => some.filter((one) => others.includes(one)))
+  return lists.length === 0 ? [] : lists.reduce((common, list) => common.filter((recipient) => list.includes(recipient)))
 }
 
 /** Returns the encrypted artifacts stored under this recovery point, excluding those shared with its parents. */

@@ -3,13 +3,12 @@
  *
  * The manifest is deleted first, so an interruption never leaves a listed recovery point that cannot be restored.
  */
-import { errors } from '../../core/errors.ts'
-import { type ObjectInfo, readObject } from '../stores/store.ts'
-import type { CatalogProblem } from './index-cache.ts'
-import { manifestKey, parsePointKey, type PointKey, pointPrefix } from './layout.ts'
-import { listHolds } from './annotations.ts'
-import { type CatalogContext, isNotFoundError } from './signed-records.ts'
-import { hasManualHold, listCatalog } from './list.ts'
+import { errors, type HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
+import { readObject, abortPendingUploads, type Store } from '../stores/store.ts'
+import { manifestKey, parsePointKey, type PointKey, pointPrefix, isManifest, listPointObjects, type PointObject } from './layout.ts'
+import { hasManualHold, holdRecords } from './annotations.ts'
+import type { CatalogContext } from './signed-records.ts'
+import { listCatalog } from './list.ts'
 
 export interface DeletionResult {
   deleted: string[]
@@ -26,39 +25,30 @@ const DELETION_ORDER: PointKey['kind'][] = ['manifest', 'reservation', 'other', 
  * @throws NOT_FOUND if it is reserved but unpublished. Use `discardUnpublished` in that case.
  */
 export async function deletePoint(context: CatalogContext, source: string, id: string): Promise<DeletionResult> {
-  const objects = await listPointObjects(context, source, id)
-  const published = objects.some(({ kind }) => kind === 'manifest')
+  const { store } = context
+  const objects = await listPointObjects(store, pointPrefix(source, id))
+  const published = objects.some(isManifest)
   if (!published && objects.some(({ kind }) => kind === 'reservation')) {
     throw errors.notFound(`Cannot delete ${source} ${id}: it was never published, and a run may still be writing it`, {
       object: id,
       next: `holdfast point list ${source}`,
     })
   }
-  if (published && hasManualHold(await listHolds(context, source, id))) {
-    throw errors.pointProtected(`Cannot delete ${source} ${id}: it is on hold`, {
-      object: id,
-      next: `holdfast point hold ${source} ${id} --release --reason "…"`,
-    })
-  }
+  if (published && hasManualHold(await holdRecords.list(context, source, id))) throw pointHeldError(source, id)
   await requireNoDependents(context, source, id)
-  if (!published) return deletePointObjects(context, objects)
+  if (!published) return deletePointObjects(store, objects)
   const key = manifestKey(source, id)
-  const bytes = await readObject(context.store, key)
-  const manifest = await deletePointObjects(
-    context,
-    objects.filter(({ kind }) => kind === 'manifest'),
-  )
+  const bytes = await readObject(store, key)
+  const manifest = await deletePointObjects(store, objects.filter(isManifest))
   if (manifest.locked.length > 0) return manifest
   // A dependent recovery point may be published concurrently. The publisher checks the objects after writing its manifest, and this code
   // checks for such a manifest before deleting the objects.
   await requireNoDependents(context, source, id).catch(async (error: unknown) => {
-    await context.store.put(key, bytes, { ifAbsent: true })
+    await store.put(key, bytes, { ifAbsent: true })
     throw error
   })
-  const rest = await deletePointObjects(
-    context,
-    objects.filter(({ kind }) => kind !== 'manifest'),
-  )
+  const others = objects.filter((object) => !isManifest(object))
+  const rest = await deletePointObjects(store, others)
   return { deleted: [...manifest.deleted, ...rest.deleted], locked: rest.locked }
 }
 
@@ -66,21 +56,22 @@ export async function deletePoint(context: CatalogContext, source: string, id: s
  * Deletes the uploads, objects and reservation of a backup that was not published. Does nothing if it already has a manifest. A manifest
  * that a stale attempt publishes during the deletion is deleted too, because its objects are gone.
  */
-export async function discardUnpublished(context: Pick<CatalogContext, 'store'>, source: string, id: string): Promise<DeletionResult> {
-  const objects = await listPointObjects(context, source, id)
-  if (objects.some(({ kind }) => kind === 'manifest')) return { deleted: [], locked: [] }
-  for await (const pending of context.store.pendingUploads(pointPrefix(source, id))) await context.store.abortUpload(pending)
-  const removed = await deletePointObjects(context, objects)
-  const late = await listPointObjects(context, source, id)
-  if (!late.some(({ kind }) => kind === 'manifest')) return removed
-  const again = await deletePointObjects(context, late)
+export async function discardUnpublished({ store }: CatalogContext, source: string, id: string): Promise<DeletionResult> {
+  const prefix = pointPrefix(source, id)
+  const objects = await listPointObjects(store, prefix)
+  if (objects.some(isManifest)) return { deleted: [], locked: [] }
+  await abortPendingUploads(store, prefix)
+  const removed = await deletePointObjects(store, objects)
+  const late = await listPointObjects(store, prefix)
+  if (!late.some(isManifest)) return removed
+  const again = await deletePointObjects(store, late)
   return { deleted: [...removed.deleted, ...again.deleted], locked: [...new Set([...removed.locked, ...again.locked])] }
 }
 
 /** Deletes the objects, starting with the manifest. Stops if the manifest is locked. */
-export async function deletePointObjects({ store }: Pick<CatalogContext, 'store'>, objects: PointObject[]): Promise<DeletionResult> {
+export async function deletePointObjects(store: Store, objects: PointObject[]): Promise<DeletionResult> {
   const removed: DeletionResult = { deleted: [], locked: [] }
-  const inOrder = [...objects].sort((a, b) => DELETION_ORDER.indexOf(a.kind) - DELETION_ORDER.indexOf(b.kind))
+  const inOrder = objects.toSorted((a, b) => DELETION_ORDER.indexOf(a.kind) - DELETION_ORDER.indexOf(b.kind))
   for (const { key, kind } of inOrder) {
     const outcome = await store.delete(key)
     if (outcome === 'deleted') removed.deleted.push(key)
@@ -90,38 +81,19 @@ export async function deletePointObjects({ store }: Pick<CatalogContext, 'store'
   return removed
 }
 
-export type PointObject = ObjectInfo & { kind: PointKey['kind'] }
-
-export async function listPointObjects({ store }: Pick<CatalogContext, 'store'>, source: string, id: string): Promise<PointObject[]> {
-  const objects: PointObject[] = []
-  for await (const info of store.list(pointPrefix(source, id))) objects.push({ ...info, kind: parsePointKey(info.key)?.kind ?? 'other' })
-  return objects
-}
-
 /** Returns the IDs of the published recovery points that have this one as a parent. */
 export async function findDependentPoints(context: CatalogContext, source: string, id: string): Promise<string[]> {
   const { points, problems } = await listCatalog(context, source)
-  const needing = points.filter(({ parents }) => parents.includes(id)).map((point) => point.id)
-  return [...needing, ...(await findUntrustedDependents(context, problems, id))]
-}
-
-/**
- * Returns the IDs of untrusted manifests that name `id` as a parent. They become valid again if a removed public key is put back. Reading
- * them unverified is safe, because the result can only prevent a deletion.
- */
-async function findUntrustedDependents({ store }: CatalogContext, problems: readonly CatalogProblem[], id: string): Promise<string[]> {
-  const claiming: string[] = []
+  const dependents = points.filter(({ parents }) => parents.includes(id)).map((point) => point.id)
+  // An untrusted manifest becomes valid again if a removed public key is put back. Reading it unverified is safe, because the result can
+  // only prevent a deletion.
   for (const { key } of problems) {
-    const place = parsePointKey(key)
-    if (place?.kind === 'manifest' && parseParents(await readObject(store, key).catch(emptyIfMissing)).includes(id)) claiming.push(place.id)
+    const parsed = parsePointKey(key)
+    if (parsed?.kind !== 'manifest') continue
+    const bytes = await readObject(context.store, key).catch(ignoreErrorCodes('NOT_FOUND'))
+    if (bytes && parseParents(bytes).includes(id)) dependents.push(parsed.id)
   }
-  return claiming
-}
-
-/** Treats an object that was deleted after the listing as empty. */
-function emptyIfMissing(error: unknown): Buffer {
-  if (isNotFoundError(error)) return Buffer.alloc(0)
-  throw error
+  return dependents
 }
 
 function parseParents(manifest: Buffer): unknown[] {
@@ -135,10 +107,19 @@ function parseParents(manifest: Buffer): unknown[] {
 
 /** Throws POINT_PROTECTED if a published recovery point depends on this one. */
 async function requireNoDependents(context: CatalogContext, source: string, id: string): Promise<void> {
-  const children = await findDependentPoints(context, source, id)
-  if (children.length === 0) return
-  throw errors.pointProtected(`Cannot delete ${id}: ${children.join(', ')} need${children.length === 1 ? 's' : ''} it`, {
-    object: id,
-    next: `delete ${children.join(', ')} first`,
-  })
+  const dependents = await findDependentPoints(context, source, id)
+  if (dependents.length > 0) throw pointNeededError(id, dependents)
+}
+
+/** Creates the POINT_PROTECTED error for a recovery point that the recovery points with the IDs `dependents` need. */
+export function pointNeededError(id: string, dependents: readonly string[]): HoldfastError {
+  const names = dependents.join(', ')
+  const message = `Cannot delete ${id}: ${names} need${dependents.length === 1 ? 's' : ''} it`
+  return errors.pointProtected(message, { object: id, next: `delete ${names} first` })
+}
+
+/** Creates the POINT_PROTECTED error for a recovery point that is on hold. */
+export function pointHeldError(source: string, id: string): HoldfastError {
+  const next = `holdfast point hold ${source} ${id} --release --reason "…"`
+  return errors.pointProtected(`Cannot delete ${id}: it is on hold`, { object: id, next })
 }

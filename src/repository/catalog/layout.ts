@@ -1,16 +1,17 @@
-/** Builds and parses the object keys of a repository, as specified in FORMAT.md. */
+/** Builds, parses and lists the object keys of a repository, as specified in FORMAT.md. */
 import { errors } from '../../core/errors.ts'
 import { parsePointId, formatKeyTimestamp } from '../../core/ids.ts'
+import { listObjects, type StoreReader, type ObjectInfo } from '../stores/store.ts'
 
 export const CATALOG_ROOT = 'holdfast/v1/'
 /** Top-level folders whose names cannot be used for sources. */
-export const RESERVED_NAMES = ['sets', 'index', 'audit', 'heads'] as const
+const RESERVED_NAMES = ['sets', 'index', 'audit', 'heads']
 
 const NAME_PATTERN = /^[a-z0-9][a-z0-9_-]{0,62}$/
 const NUMBER_WIDTH = 12
 
 export function sourcePrefix(source: string): string {
-  if (!NAME_PATTERN.test(source) || RESERVED_NAMES.includes(source as 'sets')) {
+  if (!NAME_PATTERN.test(source) || RESERVED_NAMES.includes(source)) {
     throw errors.inputInvalid(
       `"${source}" cannot be the name of a source: use lower case letters, digits, "-" and "_", and none of ${RESERVED_NAMES.join(', ')}`,
       { object: source },
@@ -50,10 +51,10 @@ export const auditHeadsPrefix = (writer: string): string => `${CATALOG_ROOT}head
 /** Pads the number with zeros so that keys sort in numeric order. */
 export const numberedKey = (prefix: string, number: number): string => `${prefix}${String(number).padStart(NUMBER_WIDTH, '0')}.json`
 
-/** Returns the number in a key built by `numberedKey`, or undefined for any other key. */
-export function parseKeyNumber(prefix: string, key: string): number | undefined {
-  const found = /^(\d{12})\.json$/.exec(key.slice(prefix.length))
-  return found ? Number(found[1]) : undefined
+/** Lists the numbers of the keys that `numberedKey` built, in ascending order. Ignores all other keys. */
+export async function listKeyNumbers(store: StoreReader, prefix: string): Promise<number[]> {
+  const names = (await listObjects(store, prefix)).map(({ key }) => key.slice(prefix.length))
+  return names.filter((name) => /^\d{12}\.json$/.test(name)).map((name) => Number.parseInt(name, 10))
 }
 
 export interface PointKey {
@@ -65,22 +66,35 @@ export interface PointKey {
 /** Returns the recovery point that a key belongs to and the kind of object, or undefined if the key is outside all recovery points. */
 export function parsePointKey(key: string): PointKey | undefined {
   if (!key.startsWith(CATALOG_ROOT)) return undefined
-  const [source = '', id = '', folder = '', ...rest] = key.slice(CATALOG_ROOT.length).split('/')
-  if (RESERVED_NAMES.includes(source as 'sets') || !NAME_PATTERN.test(source) || !parsePointId(id)) return undefined
-  return { source, id, kind: classifyEntry(folder, rest.length > 0) }
+  const [source = '', id = '', entry = '', ...rest] = key.slice(CATALOG_ROOT.length).split('/')
+  if (RESERVED_NAMES.includes(source) || !NAME_PATTERN.test(source) || !parsePointId(id)) return undefined
+  return { source, id, kind: KIND_BY_ENTRY.get(rest.length > 0 ? `${entry}/` : entry) ?? 'other' }
 }
 
-const KIND_BY_FOLDER: Readonly<Record<string, PointKey['kind']>> = {
-  data: 'data',
-  verifications: 'verification',
-  holds: 'hold',
-  keys: 'keys',
+const KIND_BY_ENTRY = new Map<string, PointKey['kind']>([
+  ['manifest.json', 'manifest'],
+  ['reserved.json', 'reservation'],
+  ['data/', 'data'],
+  ['verifications/', 'verification'],
+  ['holds/', 'hold'],
+  ['keys/', 'keys'],
+])
+
+/** A stored object that belongs to a recovery point. */
+export type PointObject = ObjectInfo & PointKey
+
+/** Lists the objects below the prefix that belong to a recovery point, in key order. Only those that match `filter` are kept in memory. */
+export async function listPointObjects(store: StoreReader, prefix: string, filter?: (object: PointObject) => boolean) {
+  const objects: PointObject[] = []
+  for await (const info of store.list(prefix)) {
+    const parsed = parsePointKey(info.key)
+    const object = parsed && { ...info, ...parsed }
+    if (object && (!filter || filter(object))) objects.push(object)
+  }
+  return objects
 }
 
-function classifyEntry(folder: string, isFolder: boolean): PointKey['kind'] {
-  if (!isFolder) return folder === 'manifest.json' ? 'manifest' : folder === 'reserved.json' ? 'reservation' : 'other'
-  return KIND_BY_FOLDER[folder] ?? 'other'
-}
+export const isManifest = ({ kind }: PointKey): boolean => kind === 'manifest'
 
 function requireWriterName(writer: string): string {
   if (NAME_PATTERN.test(writer)) return writer

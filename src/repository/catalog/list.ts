@@ -1,15 +1,14 @@
 /** Lists and summarizes recovery points from one store listing, using the index to avoid reading unchanged records. */
-import { isIntegrityError } from '../../core/errors.ts'
 import { clearsFailure, getDepthRank, type VerificationOutcome } from '../../core/select-point.ts'
-import type { Hold, Manifest, PointSummary, VerificationRecord } from '../../core/records.ts'
+import type { Hold, Manifest, Omission, PointSummary, VerificationRecord } from '../../core/records.ts'
 import { findShrinkHold } from '../../core/shrink.ts'
-import type { ObjectInfo, StoreReader } from '../stores/store.ts'
+import { type StoreReader, compareKeys } from '../stores/store.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
-import { type IndexGeneration, type IndexEntry, type CatalogProblem, readGeneration, writeGeneration } from './index-cache.ts'
-import { parsePointKey, CATALOG_ROOT, sourcePrefix } from './layout.ts'
+import { type IndexGeneration, type IndexEntry, readGeneration, writeGeneration } from './index-cache.ts'
+import { parsePointKey, CATALOG_ROOT, sourcePrefix, type PointObject } from './layout.ts'
 import { readManifest } from './manifests.ts'
-import { readHold, readVerification } from './annotations.ts'
-import { type CatalogContext, isNotFoundError, misplacedRecordError, writeIfPossible } from './signed-records.ts'
+import { hasManualHold, holdRecords, verificationRecords } from './annotations.ts'
+import { type CatalogContext, misplacedRecordError, writeIfPossible, type CatalogProblem, readOrReport } from './signed-records.ts'
 import { blake3Hex } from './signing.ts'
 
 /** The recovery points of a repository, and the invalid records found while listing them. */
@@ -30,14 +29,14 @@ export interface ListingCache {
 export const createListingCache = (): ListingCache => ({ points: new Map() })
 
 interface ListedPoint {
-  source: string
-  id: string
+  /** `<source>/<id>`. */
   name: string
-  manifest: ObjectInfo
-  verifications: ObjectInfo[]
-  holds: ObjectInfo[]
-  /** Storage classes of the artifacts. The empty string stands for the default class. */
-  classes: Set<string>
+  /** Changes whenever a record of the recovery point changes. */
+  fingerprint: string
+  manifest: PointObject
+  verifications: PointObject[]
+  holds: PointObject[]
+  storageClasses: PointSummary['storageClasses']
 }
 interface PointReadResult {
   name: string
@@ -50,124 +49,97 @@ interface PointReadResult {
 const MAX_INDEX_DRIFT = 16
 
 /** Lists the recovery points of one source, or of all sources. Also updates the index if the context has a signer. */
-export async function listCatalog(
-  context: CatalogContext,
-  source?: string,
-  cache: ListingCache = createListingCache(),
-): Promise<CatalogListing> {
+export async function listCatalog(context: CatalogContext, source?: string, cache = createListingCache()): Promise<CatalogListing> {
   const generation = await readGeneration(context, cache.generation)
-  const known = new Map(generation.entries.map((entry) => [formatPointName(entry.summary), entry]))
-  const found = await findPoints(context.store, source)
-  const before: IndexEntry[] = []
-  const others: { point: ListedPoint; fingerprint: string }[] = []
-  for (const point of found) {
-    const entry = known.get(point.name)
-    const fingerprint = fingerprintPoint(point)
+  const entries = new Map(generation.entries.map((entry) => [formatPointName(entry.summary), entry]))
+  const listed = await findPoints(context.store, source)
+  const indexed: IndexEntry[] = []
+  const unindexed: ListedPoint[] = []
+  for (const point of listed) {
+    const entry = entries.get(point.name)
     // Ignore a cached summary if one of its signing keys is no longer trusted, even if the index itself is valid.
-    if (entry?.fingerprint === fingerprint && entry.summary.signers?.every((keyId) => context.verifier.trusts(keyId))) before.push(entry)
-    else others.push({ point, fingerprint })
+    const isTrusted = entry?.summary.signers?.every((keyId) => context.verifier.trusts(keyId))
+    if (isTrusted && entry?.fingerprint === point.fingerprint) indexed.push(entry)
+    else unindexed.push(point)
   }
-  const read = await mapConcurrently(others, async ({ point, fingerprint }) => {
-    const last = cache.points.get(point.name)
-    return last?.fingerprint === fingerprint ? last : readPoint(context, point, fingerprint)
+  const results = await mapConcurrently(unindexed, async (point) => {
+    const cached = cache.points.get(point.name)
+    return cached?.fingerprint === point.fingerprint ? cached : readPoint(context, point)
   })
-  cache.generation = (await updateIndex(context, { generation, source, before, read })) ?? generation
-  cache.points = new Map(read.map((one) => [one.name, one]))
 
-  const classes = new Map(found.map((point) => [point.name, point.classes]))
-  return {
-    points: toSortedSummaries([...before, ...read.flatMap(({ entry }) => entry ?? [])]).map((point) =>
-      withStorageClasses(point, classes.get(formatPointName(point))),
-    ),
-    problems: [...generation.problems, ...read.flatMap(({ problems }) => problems)],
-  }
+  const otherSources = source === undefined ? [] : generation.entries.filter(({ summary }) => summary.source !== source)
+  const valid = [...otherSources, ...indexed]
+  cache.generation = (await updateIndex(context, generation, valid, selectIndexableEntries(results))) ?? generation
+  cache.points = new Map(results.map((result) => [result.name, result]))
+
+  const classesByName = new Map(listed.map(({ name, storageClasses }) => [name, storageClasses]))
+  const points = toSortedSummaries([...indexed, ...results.flatMap(({ entry }) => entry ?? [])]).map((point) => {
+    const storageClasses = classesByName.get(formatPointName(point))
+    return storageClasses ? { ...point, storageClasses } : point
+  })
+  return { points, problems: [...generation.problems, ...results.flatMap(({ problems }) => problems)] }
 }
 
-interface IndexUpdate {
-  generation: IndexGeneration
-  source: string | undefined
-  /** Entries of the current generation that are still valid. */
-  before: IndexEntry[]
-  read: PointReadResult[]
-}
-
-/** Writes a new index generation if too many entries of the current one are missing or outdated. */
-async function updateIndex(
-  context: CatalogContext,
-  { generation, source, before, read }: IndexUpdate,
-): Promise<IndexGeneration | undefined> {
-  const others = source === undefined ? [] : generation.entries.filter(({ summary }) => summary.source !== source)
-  const clean = selectIndexableEntries(read)
-  const gone = generation.entries.length - others.length - before.length
-  if (!context.signer || clean.length + gone <= MAX_INDEX_DRIFT) return undefined
+/** Writes a new generation if too many entries are missing (`added`) or outdated (not in `valid`). */
+async function updateIndex(context: CatalogContext, current: IndexGeneration, valid: IndexEntry[], added: IndexEntry[]) {
+  const outdated = current.entries.length - valid.length
+  if (!context.signer || added.length + outdated <= MAX_INDEX_DRIFT) return undefined
   // The index is only a cache: the listing is complete without it.
-  return (await writeIfPossible(() => writeGeneration(context, generation.number + 1, [...others, ...before, ...clean]))).written
+  return (await writeIfPossible(() => writeGeneration(context, current.number + 1, [...valid, ...added]))).written
 }
 
 /** Lists all recovery points without using the index, and writes the result as a new generation. */
 export async function rebuildIndex(context: CatalogContext): Promise<CatalogListing> {
   const { number } = await readGeneration(context)
-  const read = await mapConcurrently(await findPoints(context.store), (point) => readPoint(context, point, fingerprintPoint(point)))
-  await writeGeneration(context, number + 1, selectIndexableEntries(read))
-  return { points: toSortedSummaries(read.flatMap(({ entry }) => entry ?? [])), problems: read.flatMap(({ problems }) => problems) }
+  const results = await mapConcurrently(await findPoints(context.store), (point) => readPoint(context, point))
+  await writeGeneration(context, number + 1, selectIndexableEntries(results))
+  return { points: toSortedSummaries(results.flatMap(({ entry }) => entry ?? [])), problems: results.flatMap(({ problems }) => problems) }
 }
 
+/** Increment this whenever `summarizePoint` changes its output. That invalidates the summaries in existing indexes. */
+const SUMMARY_VERSION = 4
+
 async function findPoints(store: StoreReader, source?: string): Promise<ListedPoint[]> {
-  const folders = new Map<string, Omit<ListedPoint, 'manifest'> & { manifest?: ObjectInfo }>()
+  const folders = new Map<string, { records: PointObject[]; classes: Set<string | undefined> }>()
+  // The listing is streamed, because a repository can have millions of data objects.
   for await (const info of store.list(source === undefined ? CATALOG_ROOT : sourcePrefix(source))) {
-    const place = parsePointKey(info.key)
-    if (!place) continue
-    const name = formatPointName(place)
-    const folder = folders.get(name) ?? {
-      source: place.source,
-      id: place.id,
-      name,
-      verifications: [],
-      holds: [],
-      classes: new Set<string>(),
-    }
+    const parsed = parsePointKey(info.key)
+    if (!parsed) continue
+    const name = formatPointName(parsed)
+    const folder = folders.get(name) ?? { records: [], classes: new Set() }
     folders.set(name, folder)
-    if (place.kind === 'data') folder.classes.add(info.storageClass ?? '')
-    if (place.kind === 'manifest') folder.manifest = info
-    if (place.kind === 'verification') folder.verifications.push(info)
-    if (place.kind === 'hold') folder.holds.push(info)
+    if (parsed.kind === 'data') folder.classes.add(info.storageClass)
+    else folder.records.push({ ...info, ...parsed })
   }
-  return [...folders.values()].filter((folder): folder is ListedPoint => folder.manifest !== undefined)
+  return [...folders].flatMap(([name, { records, classes }]) => {
+    const { manifest: [manifest] = [], verification: verifications = [], hold: holds = [] } = Object.groupBy(records, ({ kind }) => kind)
+    if (!manifest) return []
+    const lines = [manifest, ...verifications, ...holds].map(({ key, size, modified }) => `${key} ${size} ${modified.getTime()}`)
+    const fingerprint = blake3Hex(Buffer.from([...lines, `rules ${SUMMARY_VERSION}`].join('\n'))).slice(0, 32)
+    const storageClasses = [...classes].some(Boolean) ? [...classes].map((storageClass) => storageClass ?? 'STANDARD').sort() : undefined
+    return [{ name, fingerprint, manifest, verifications, holds, storageClasses }]
+  })
 }
 
 /**
  * Reads the records of a recovery point and reports invalid ones. An invalid manifest yields no entry; an invalid verification or hold is
  * ignored.
  */
-async function readPoint(context: CatalogContext, found: ListedPoint, fingerprint: string): Promise<PointReadResult> {
-  const { source, id, name } = found
+async function readPoint(context: CatalogContext, { name, fingerprint, ...objects }: ListedPoint): Promise<PointReadResult> {
+  const { source, id } = objects.manifest
   const problems: CatalogProblem[] = []
-  const trusted = async <T>(key: string, read: () => Promise<T>): Promise<T[]> => {
-    try {
-      return [await read()]
-    } catch (error) {
-      if (isNotFoundError(error)) return []
-      if (!isIntegrityError(error)) throw error
-      problems.push({ key, code: error.code, message: error.message })
-      return []
-    }
-  }
-  const [published] = await trusted(found.manifest.key, () => readManifest(context, source, id))
+  const readValid = async <T>(records: PointObject[], read: (key: string) => Promise<T>) =>
+    (await mapConcurrently(records, ({ key }) => readOrReport(problems, key, () => read(key)))).filter((record) => record !== undefined)
+
+  const [published] = await readValid([objects.manifest], () => readManifest(context, source, id))
   if (!published) return { name, fingerprint, problems }
-  const verifications = await mapConcurrently(found.verifications, ({ key }) =>
-    trusted(key, async () => {
-      const verification = await readVerification(context, source, id, key)
-      if (verification.manifestDigest !== published.digest) throw misplacedRecordError(key, 'it belongs to another manifest')
-      return verification
-    }),
-  )
-  const holds = await mapConcurrently(found.holds, ({ key }) => trusted(key, () => readHold(context, source, id, key)))
-  return {
-    name,
-    fingerprint,
-    problems,
-    entry: { fingerprint, summary: summarizePoint(published.manifest, verifications.flat(), holds.flat()) },
-  }
+  const verifications = await readValid(objects.verifications, async (key) => {
+    const verification = await verificationRecords.read(context, source, id, key)
+    if (verification.manifestDigest !== published.digest) throw misplacedRecordError(key, 'it belongs to another manifest')
+    return verification
+  })
+  const holds = await readValid(objects.holds, (key) => holdRecords.read(context, source, id, key))
+  return { name, fingerprint, problems, entry: { fingerprint, summary: summarizePoint(published.manifest, verifications, holds) } }
 }
 
 /** Returns the entries that had no problems. The others stay out of the index so that every listing reports them again. */
@@ -175,86 +147,49 @@ function selectIndexableEntries(read: PointReadResult[]): IndexEntry[] {
   return read.flatMap(({ entry, problems }) => (entry && problems.length === 0 ? [entry] : []))
 }
 
-/** Increment this whenever `summarizePoint` changes its output. That invalidates the summaries in existing indexes. */
-const SUMMARY_VERSION = 4
-
-function fingerprintPoint({ manifest, verifications, holds }: ListedPoint): string {
-  const lines = [manifest, ...verifications, ...holds].map(({ key, size, modified }) => `${key} ${size} ${modified.getTime()}`)
-  return blake3Hex(Buffer.from([...lines, `rules ${SUMMARY_VERSION}`].join('\n'))).slice(0, 32)
-}
-
 function toSortedSummaries(entries: IndexEntry[]): PointSummary[] {
-  return markShrinkHolds(entries.map(({ summary }) => summary)).sort((a, b) => (formatPointName(a) < formatPointName(b) ? -1 : 1))
+  const points = entries.map(({ summary }) => summary)
+  // The hold of the shrink guard depends on other recovery points, so it is not stored in the index.
+  const shrinkHolds = new Set([...Map.groupBy(points, ({ source }) => source).values()].map(findShrinkHold))
+  return points
+    .map((point) => (shrinkHolds.has(point) ? { ...point, held: true } : point))
+    .sort((a, b) => compareKeys(formatPointName(a), formatPointName(b)))
 }
 
-/** The hold of the shrink guard depends on other recovery points, so it is not stored in the index. */
-function markShrinkHolds(points: PointSummary[]): PointSummary[] {
-  const held = new Set([...Map.groupBy(points, ({ source }) => source).values()].map(findShrinkHold))
-  return points.map((point) => (held.has(point) ? { ...point, held: true } : point))
-}
-
-function withStorageClasses(point: PointSummary, classes: ReadonlySet<string> = new Set()): PointSummary {
-  if (![...classes].some(Boolean)) return point
-  return { ...point, storageClasses: [...classes].map((one) => one || 'STANDARD').sort() }
-}
-
-function formatPointName({ source, id }: { source: string; id: string }): string {
-  return `${source}/${id}`
-}
-
-/** Returns true if a person has put the recovery point on hold. `holds` are its records, oldest first. */
-export const hasManualHold = (holds: readonly Hold[]): boolean => holds.findLast(({ acceptsShrink }) => !acceptsShrink)?.held ?? false
+const formatPointName = ({ source, id }: { source: string; id: string }): string => `${source}/${id}`
 
 /** Builds the listing entry of a recovery point. `verifications` and `holds` must be sorted oldest first. */
 function summarizePoint(manifest: Manifest, verifications: VerificationRecord[], holds: Hold[]): PointSummary {
-  const {
-    source,
-    id,
-    kind,
-    driver,
-    createdAt,
-    completedAt,
-    sizeBytes,
-    storedBytes,
-    fileCount,
-    tags,
-    description,
-    schemaVersion,
-    parents,
-    reference,
-  } = manifest
-  const verification = combineVerifications(verifications)
-  const { counts, shrink } = manifest
-  const shrinkAcceptedUpTo = holds.some(({ acceptsShrink }) => acceptsShrink) ? createdAt : manifest.shrinkAcceptedUpTo
   const { omissions = [] } = manifest
-  const omitted = omissions.reduce((sum, { count }) => sum + count, 0)
-  const unavailable = omissions.reduce((sum, { cause, count }) => sum + (cause === 'unavailable' ? count : 0), 0)
+  const verification = combineVerifications(verifications)
   return {
-    source,
-    id,
-    kind,
-    driver,
-    createdAt,
-    completedAt,
-    sizeBytes,
-    storedBytes,
-    fileCount,
-    tags,
-    parents,
-    ...(description === undefined ? {} : { description }),
-    ...(schemaVersion === undefined ? {} : { schemaVersion }),
-    ...(reference === undefined ? {} : { label: reference.label }),
-    ...(omitted > 0 && { omitted }),
-    ...(unavailable > 0 && { unavailable }),
-    ...(counts && { counts }),
-    ...(shrink && { shrink }),
-    ...(shrinkAcceptedUpTo !== undefined && { shrinkAcceptedUpTo }),
+    source: manifest.source,
+    id: manifest.id,
+    kind: manifest.kind,
+    driver: manifest.driver,
+    createdAt: manifest.createdAt,
+    completedAt: manifest.completedAt,
+    sizeBytes: manifest.sizeBytes,
+    storedBytes: manifest.storedBytes,
+    fileCount: manifest.fileCount,
+    tags: manifest.tags,
+    parents: manifest.parents,
+    description: manifest.description,
+    schemaVersion: manifest.schemaVersion,
+    label: manifest.reference?.label,
+    omitted: countOmitted(omissions),
+    unavailable: countOmitted(omissions.filter(({ cause }) => cause === 'unavailable')),
+    counts: manifest.counts,
+    shrink: manifest.shrink,
+    shrinkAcceptedUpTo: holds.some(({ acceptsShrink }) => acceptsShrink) ? manifest.createdAt : manifest.shrinkAcceptedUpTo,
     held: hasManualHold(holds),
-    ...(verification === undefined ? {} : { verification }),
+    verification,
     verified: verification?.ok === true && (verification.depth === 'restore' || verification.depth === 'full'),
     signers: [...new Set([manifest, ...verifications, ...holds].flatMap(({ signature }) => signature?.keyId ?? []))].sort(),
   }
 }
+
+const countOmitted = (omissions: Omission[]) => (omissions.length > 0 ? omissions.reduce((sum, { count }) => sum + count, 0) : undefined)
 
 /**
  * Combines the verifications of a recovery point into one result, ignoring those without checks.
@@ -266,18 +201,13 @@ function combineVerifications(verifications: VerificationRecord[]): PointSummary
   const all = verifications
     .filter(({ checks }) => checks.length > 0)
     .map(({ depth, completedAt, ok }) => ({ depth, at: completedAt, ok }))
-    .sort(compareByTime)
-  const unresolved = all.filter((one) => !one.ok && !all.some((later) => clearsFailure(later, one)))
+    .sort((a, b) => Date.parse(a.at) - Date.parse(b.at))
+  const unresolved = all.filter((outcome) => !outcome.ok && !all.some((later) => clearsFailure(later, outcome)))
   const newest = unresolved.at(-1)
   if (newest) return { ...selectDeepest(unresolved), at: newest.at }
   const passed = all.slice(all.findLastIndex(({ ok }) => !ok) + 1)
   return passed.length > 0 ? selectDeepest(passed) : undefined
 }
 
-function selectDeepest(verdicts: VerificationOutcome[]): VerificationOutcome {
-  return verdicts.reduce((best, one) => (getDepthRank(one) >= getDepthRank(best) ? one : best))
-}
-
-function compareByTime(a: VerificationOutcome, b: VerificationOutcome): number {
-  return Date.parse(a.at) - Date.parse(b.at)
-}
+const selectDeepest = (outcomes: VerificationOutcome[]): VerificationOutcome =>
+  outcomes.reduce((deepest, outcome) => (getDepthRank(outcome) >= getDepthRank(deepest) ? outcome : deepest))

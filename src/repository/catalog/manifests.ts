@@ -1,10 +1,10 @@
 /** Publishes and reads manifests. A manifest is written once, after all of its artifacts are confirmed to be in the store. */
-import { errors } from '../../core/errors.ts'
+import { errors, type HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
 import { type Manifest, manifestSchema, type VerificationCheck } from '../../core/records.ts'
-import { readObject, type StoreReader } from '../stores/store.ts'
+import type { StoreReader, Store } from '../stores/store.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
 import { dataPrefix, manifestKey, reservationKey } from './layout.ts'
-import { type CatalogContext, misplacedRecordError, parseSignedRecord, readRecord, signRecord } from './signed-records.ts'
+import { type CatalogContext, misplacedRecordError, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
 
 /** A stored manifest with its object key and the BLAKE3 digest of its stored bytes. */
 export interface PublishedManifest {
@@ -24,62 +24,66 @@ export interface PublishOptions {
 }
 
 /**
- * Makes a recovery point visible. Idempotent within a run.
+ * Makes a recovery point visible and releases its reservation. It is the last step of a backup, and idempotent within a run.
  *
  * @throws INTEGRITY if the stored artifacts do not match the manifest.
  * @throws STORE_CONFLICT if another run's manifest exists at the key.
  */
-export async function publishManifest(
-  context: CatalogContext,
-  manifest: Manifest,
-  { requireCurrent, givenUp }: PublishOptions = {},
-): Promise<PublishedManifest> {
+export async function publishManifest(context: CatalogContext, manifest: Manifest, options?: PublishOptions): Promise<PublishedManifest> {
   const { source, id } = manifest
   const key = manifestKey(source, id)
   checkArtifactKeys(manifest, key)
   const { bytes, digest, signed } = signRecord(context, manifestSchema, manifest)
-  await requireArtifacts(context, manifest, key, RETRY_HINTS.backup)
-  await requireCurrent?.()
-  const outcome = await context.store.put(key, bytes, { ifAbsent: true })
-  if (outcome === 'created') {
-    await withdrawIfIncomplete(context, manifest, key, RETRY_HINTS.backup, givenUp)
-    return releaseReservation(context, { manifest: signed, digest, key })
-  }
-  const found = await findOwnManifest(context, manifest, key)
-  if (found) return releaseReservation(context, found)
-  throw errors.storeConflict(`Cannot write ${key}: another manifest was written there at the same time; it was kept`, { object: key })
+  const isCreated = await writeManifest(context.store, manifest, bytes, { ...options, next: 'start the backup again' })
+  const published = isCreated ? { manifest: signed, digest, key } : await readOwnManifest(context, manifest, key)
+  await context.store.delete(reservationKey(source, id))
+  return published
 }
 
 /**
- * Publishes a replica by writing the manifest bytes that were signed in the original repository. Idempotent. Throws like `publishManifest`.
+ * Writes a signed manifest, and checks its artifacts before and after the write.
+ *
+ * A worker can stall before the write and resume after its backup was discarded. `discardUnpublished` checks for a manifest after deleting
+ * the objects, and this function checks the objects after writing the manifest. In either order, no recovery point without data remains
+ * listed.
+ *
+ * @param options - `next` is the hint for an error.
+ * @returns False if a manifest already exists at the key. It is kept.
+ * @throws INTEGRITY if an artifact is missing or differs. A manifest that was already written is deleted again.
  */
-export async function publishReplica(
-  { store }: Pick<CatalogContext, 'store'>,
-  { manifest, bytes }: { manifest: Manifest; bytes: Buffer },
-  requireCurrent?: PublishOptions['requireCurrent'],
-): Promise<void> {
+export async function writeManifest(store: Store, manifest: Manifest, bytes: Buffer, options: PublishOptions & { next: string }) {
+  const { requireCurrent, givenUp, next } = options
   const key = manifestKey(manifest.source, manifest.id)
-  await requireArtifacts({ store }, manifest, key, RETRY_HINTS.copy)
+  const mismatches = await describeMismatches(store, manifest)
+  if (mismatches) {
+    const message = `Cannot publish ${key}: the objects in the repository are not those that it names: ${mismatches}`
+    throw errors.integrity(message, { object: key, next })
+  }
   await requireCurrent?.()
-  if ((await store.put(key, bytes, { ifAbsent: true })) === 'created')
-    await withdrawIfIncomplete({ store }, manifest, key, RETRY_HINTS.copy)
-  else if (!(await readObject(store, key)).equals(bytes))
-    throw errors.storeConflict(`Cannot write ${key} to ${store.name}: a different manifest is there; it was kept`, { object: key })
+  if ((await store.put(key, bytes, { ifAbsent: true })) === 'exists') return false
+
+  const loss = (await describeMismatches(store, manifest)) || (await describeLostReservation(store, manifest, givenUp))
+  if (!loss) return true
+  const isLocked = (await store.delete(key)) === 'locked'
+  const state = isLocked ? 'it is locked and could not be withdrawn' : 'it was withdrawn'
+  throw errors.integrity(`the objects of ${key} were removed while it was published, and ${state}: ${loss}`, {
+    object: key,
+    next: isLocked ? `do not restore ${manifest.id}; delete it when its lock has ended` : next,
+  })
 }
 
-const RETRY_HINTS = { backup: 'start the backup again', copy: 'start the copy again' }
-
 /** Reads a manifest and validates its signature, schema and location. Verification records refer to the returned `digest`. */
-export async function readManifest(
-  context: Pick<CatalogContext, 'store' | 'verifier'>,
-  source: string,
-  id: string,
-): Promise<PublishedManifest> {
+export async function readManifest(context: CatalogReadContext, source: string, id: string): Promise<PublishedManifest> {
   const key = manifestKey(source, id)
   const { record, digest } = await readRecord(context, manifestSchema, key)
   if (record.source !== source || record.id !== id) throw misplacedRecordError(key, `it is the manifest of ${record.source} ${record.id}`)
   checkArtifactKeys(record, key)
   return { manifest: record, digest, key }
+}
+
+/** Creates the NOT_FOUND error for a recovery point that has no manifest. */
+export function pointNotFoundError(source: string, id: string, cause?: unknown): HoldfastError {
+  return errors.notFound(`${source} has no recovery point ${id}`, { object: id, next: `holdfast point list ${source}`, cause })
 }
 
 /** Throws INTEGRITY if a part is listed twice, or if an artifact lies outside this recovery point and its declared parents. */
@@ -98,78 +102,30 @@ function checkArtifactKeys({ source, id, artifacts, parents }: Manifest, key: st
  * Returns the manifest that an earlier attempt of this run published before its worker died. Timestamps may differ, but artifacts must
  * match.
  */
-async function findOwnManifest(context: CatalogContext, manifest: Manifest, key: string): Promise<PublishedManifest | undefined> {
-  if (!(await context.store.head(key))) return undefined
-  const { record, digest } = parseSignedRecord(context.verifier, manifestSchema, key, await readObject(context.store, key))
-  const same =
-    record.workflowId === manifest.workflowId &&
-    record.runId === manifest.runId &&
-    fingerprintArtifacts(record) === fingerprintArtifacts(manifest)
-  if (!same) {
-    throw errors.storeConflict(
-      `Cannot write ${key}: it holds the manifest of another run (${record.workflowId}, ${record.runId}); it was kept`,
-      { object: key },
-    )
-  }
-  return { manifest: record, digest, key }
+async function readOwnManifest(context: CatalogContext, manifest: Manifest, key: string): Promise<PublishedManifest> {
+  const conflict = (reason: string) => errors.storeConflict(`Cannot write ${key}: ${reason}; it was kept`, { object: key })
+  const existing = await readRecord(context, manifestSchema, key).catch(ignoreErrorCodes('NOT_FOUND'))
+  if (!existing) throw conflict('another manifest was written there at the same time')
+  const { record, digest } = existing
+  if (fingerprintRun(record) === fingerprintRun(manifest)) return { manifest: record, digest, key }
+  throw conflict(`it holds the manifest of another run (${record.workflowId}, ${record.runId})`)
 }
 
-function fingerprintArtifacts({ artifacts, reference }: Manifest): string {
-  return JSON.stringify([artifacts.map(({ key, blake3 }) => [key, blake3]), reference?.label, reference?.manifestDigest])
-}
-
-type StoreContext = Pick<CatalogContext, 'store'>
-
-async function requireArtifacts(context: StoreContext, manifest: Manifest, key: string, next: string): Promise<void> {
-  const list = await describeMismatches(context, manifest)
-  if (list === '') return
-  throw errors.integrity(`Cannot publish ${key}: the objects in the repository are not those that it names: ${list}`, { object: key, next })
-}
-
-/**
- * Deletes a just-published manifest and throws INTEGRITY if its objects are missing.
- *
- * A worker can stall before the write and resume after its backup was discarded. `discardUnpublished` checks for a manifest after deleting
- * the objects, and this function checks the objects after writing the manifest. In either order, no recovery point without data remains
- * listed.
- */
-async function withdrawIfIncomplete(
-  context: StoreContext,
-  manifest: Manifest,
-  key: string,
-  retryHint: string,
-  givenUp?: PublishOptions['givenUp'],
-): Promise<void> {
-  const list = (await describeMismatches(context, manifest)) || (await describeLostReservation(context, manifest, givenUp))
-  if (list === '') return
-  const outcome = await context.store.delete(key)
-  const now = outcome === 'locked' ? 'it is locked and could not be withdrawn' : 'it was withdrawn'
-  throw errors.integrity(`the objects of ${key} were removed while it was published, and ${now}: ${list}`, {
-    object: key,
-    next: outcome === 'locked' ? `do not restore ${manifest.id}; delete it when its lock has ended` : retryHint,
-  })
+function fingerprintRun({ workflowId, runId, artifacts, reference }: Manifest): string {
+  return JSON.stringify([workflowId, runId, artifacts.map(({ key, blake3 }) => [key, blake3]), reference?.label, reference?.manifestDigest])
 }
 
 /** Detects a discarded backup that has no artifacts because an engine stores its data. Returns a description, or an empty string. */
-async function describeLostReservation(
-  { store }: StoreContext,
-  { source, id, artifacts }: Manifest,
-  givenUp: PublishOptions['givenUp'],
-): Promise<string> {
+async function describeLostReservation(store: Store, { source, id, artifacts }: Manifest, givenUp: PublishOptions['givenUp']) {
   const reservation = reservationKey(source, id)
   if (artifacts.length > 0 || (await store.head(reservation)) || !(await givenUp?.())) return ''
   return `${reservation} is missing, and its run is stale`
 }
 
 /** Describes the stored objects that differ from the manifest. Returns an empty string if all match. */
-async function describeMismatches({ store }: StoreContext, manifest: Manifest): Promise<string> {
+async function describeMismatches(store: Store, manifest: Manifest): Promise<string> {
   const wrong = (await checkStoredObjects(store, manifest)).filter(({ ok }) => !ok)
   return wrong.map(({ name, expected, actual }) => `${name}: ${actual} instead of ${expected}`).join('; ')
-}
-
-async function releaseReservation(context: CatalogContext, published: PublishedManifest): Promise<PublishedManifest> {
-  await context.store.delete(reservationKey(published.manifest.source, published.manifest.id))
-  return published
 }
 
 /** Returns one check per artifact without downloading it. Compares the size, and the CRC32 if both the manifest and the store have one. */

@@ -1,15 +1,9 @@
 /** Deletes orphans: objects and incomplete uploads left behind by failed backups, stale attempts and interrupted deletions. */
-import { manifestKey, parsePointKey, pointPrefix, reservationKey, sourcePrefix } from './layout.ts'
+import { manifestKey, parsePointKey, pointPrefix, reservationKey, sourcePrefix, isManifest, listPointObjects } from './layout.ts'
 import { readManifest } from './manifests.ts'
 import type { CatalogContext } from './signed-records.ts'
-import {
-  deletePointObjects,
-  type DeletionResult,
-  discardUnpublished,
-  findDependentPoints,
-  listPointObjects,
-  type PointObject,
-} from './delete.ts'
+import { deletePointObjects, type DeletionResult, discardUnpublished, findDependentPoints } from './delete.ts'
+import { abortPendingUploads } from '../stores/store.ts'
 
 export interface SweepOptions {
   /** Newer leftovers are kept, because they may belong to a run that the caller does not know about. */
@@ -29,33 +23,22 @@ export async function sweepOrphans(context: CatalogContext, source: string, { ol
   const swept: SweepResult = { deleted: [], locked: [], abortedUploads: [] }
 
   for await (const { key, id, started } of store.pendingUploads(sourcePrefix(source))) {
-    const place = parsePointKey(key)
-    if (!place || busy.has(place.id) || started >= olderThan) continue
+    const parsed = parsePointKey(key)
+    if (!parsed || busy.has(parsed.id) || started >= olderThan) continue
     await store.abortUpload({ key, id })
     swept.abortedUploads.push({ key, id })
   }
-  for (const [id, objects] of await listUnpublishedObjects(context, source)) {
-    if (busy.has(id) || objects.some(({ modified }) => modified >= olderThan)) continue
+  for (const [id, objects] of Map.groupBy(await listPointObjects(store, sourcePrefix(source)), ({ id }) => id)) {
+    if (objects.some(isManifest) || busy.has(id) || objects.some(({ modified }) => modified >= olderThan)) continue
     // A run that the caller does not know about may have published the manifest since the listing.
     if (await store.head(manifestKey(source, id))) continue
     // An interrupted deletion may have left objects that a newer recovery point depends on.
     if ((await findDependentPoints(context, source, id)).length > 0) continue
-    const removed = await deletePointObjects(context, objects)
+    const removed = await deletePointObjects(store, objects)
     swept.deleted.push(...removed.deleted)
     swept.locked.push(...removed.locked)
   }
   return swept
-}
-
-async function listUnpublishedObjects({ store }: Pick<CatalogContext, 'store'>, source: string): Promise<Map<string, PointObject[]>> {
-  const folders = new Map<string, PointObject[]>()
-  for await (const info of store.list(sourcePrefix(source))) {
-    const place = parsePointKey(info.key)
-    if (!place) continue
-    folders.set(place.id, [...(folders.get(place.id) ?? []), { ...info, kind: place.kind }])
-  }
-  for (const [id, objects] of folders) if (objects.some(({ kind }) => kind === 'manifest')) folders.delete(id)
-  return folders
 }
 
 /**
@@ -65,20 +48,14 @@ async function listUnpublishedObjects({ store }: Pick<CatalogContext, 'store'>, 
  * A stale attempt can keep writing long after its run has ended. Therefore, both the run (after publishing) and each attempt (after its
  * last write) call this function, and the later call cleans up.
  */
-export async function deleteAttemptLeftovers(
-  context: Pick<CatalogContext, 'store' | 'verifier'>,
-  source: string,
-  id: string,
-): Promise<DeletionResult> {
+export async function deleteAttemptLeftovers(context: CatalogContext, source: string, id: string): Promise<DeletionResult> {
   const { store } = context
   if (await store.head(reservationKey(source, id))) return { deleted: [], locked: [] }
-  const objects = await listPointObjects(context, source, id)
-  if (!objects.some(({ kind }) => kind === 'manifest')) return discardUnpublished(context, source, id)
+  const objects = await listPointObjects(store, pointPrefix(source, id))
+  if (!objects.some(isManifest)) return discardUnpublished(context, source, id)
   const { manifest } = await readManifest(context, source, id)
-  const named = new Set(manifest.artifacts.map(({ key }) => key))
-  for await (const pending of store.pendingUploads(pointPrefix(source, id))) await store.abortUpload(pending)
-  return deletePointObjects(
-    context,
-    objects.filter(({ key, kind }) => (kind === 'data' || kind === 'other') && !named.has(key)),
-  )
+  const listed = new Set(manifest.artifacts.map(({ key }) => key))
+  await abortPendingUploads(store, pointPrefix(source, id))
+  const leftovers = objects.filter(({ key, kind }) => (kind === 'data' || kind === 'other') && !listed.has(key))
+  return deletePointObjects(store, leftovers)
 }

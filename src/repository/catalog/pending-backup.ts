@@ -1,12 +1,12 @@
 /** Stores the temporary state of a running backup: the reservation of its ID, and the staged result that awaits publication. */
-import { blake3 } from '@napi-rs/blake-hash'
-import { errors } from '../../core/errors.ts'
+import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { type PointKind, formatPointId } from '../../core/ids.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { BackupOutput } from '../../drivers/job.ts'
 import { readObject, type Store } from '../stores/store.ts'
 import { pointPrefix, reservationKey } from './layout.ts'
-import { type CatalogContext, isNotFoundError } from './signed-records.ts'
+import { type CatalogContext, requireSigner } from './signed-records.ts'
+import { blake3Hex } from './signing.ts'
 
 const MAX_IDS_PER_SECOND = 100
 
@@ -14,27 +14,15 @@ const MAX_IDS_PER_SECOND = 100
  * Reserves an unused recovery point ID for the time `at`, so that backups started in the same second get different IDs. A retry by the same
  * owner gets the same ID.
  */
-export async function reserveId(
-  { store }: Pick<CatalogContext, 'store'>,
-  source: string,
-  kind: PointKind,
-  at: Date,
-  owner?: string,
-): Promise<string> {
+export async function reserveId(context: CatalogContext, source: string, kind: PointKind, at: Date, owner?: string): Promise<string> {
+  // A backup that cannot sign its manifest fails here, before it reads the source.
+  requireSigner(context)
+  const { store } = context
   for (let attempt = 1; attempt <= MAX_IDS_PER_SECOND; attempt++) {
     const id = formatPointId(at, kind, attempt)
     const key = reservationKey(source, id)
-    const mark = Buffer.from(
-      JSON.stringify({
-        format: 'holdfast/v1',
-        type: 'reservation',
-        source,
-        id,
-        at: at.toISOString(),
-        ...(owner === undefined ? {} : { owner }),
-      }),
-    )
-    if ((await store.put(key, mark, { ifAbsent: true })) === 'exists') {
+    const marker = Buffer.from(JSON.stringify({ format: 'holdfast/v1', type: 'reservation', source, id, at: at.toISOString(), owner }))
+    if ((await store.put(key, marker, { ifAbsent: true })) === 'exists') {
       if (owner !== undefined && (await readReservationOwner(store, key)) === owner) return id
       continue
     }
@@ -48,18 +36,14 @@ export async function reserveId(
 }
 
 /** Returns true if other objects exist under the ID. Published and partly deleted recovery points have no reservation. */
-async function isIdInUse(store: CatalogContext['store'], prefix: string, reservation: string): Promise<boolean> {
+async function isIdInUse(store: Store, prefix: string, reservation: string): Promise<boolean> {
   for await (const { key } of store.list(prefix)) if (key !== reservation) return true
   return false
 }
 
-async function readReservationOwner(store: CatalogContext['store'], key: string): Promise<unknown> {
-  try {
-    return (JSON.parse(String(await readObject(store, key))) as { owner?: unknown }).owner
-  } catch (error) {
-    if (isNotFoundError(error)) return undefined
-    throw error
-  }
+async function readReservationOwner(store: Store, key: string): Promise<unknown> {
+  const marker = await readObject(store, key).catch(ignoreErrorCodes('NOT_FOUND'))
+  return marker && (JSON.parse(marker.toString()) as { owner?: unknown }).owner
 }
 
 /** A driver's backup result. It waits in the repository until publication, so that the workflow history carries only a reference to it. */
@@ -71,17 +55,15 @@ export type StagedBackup = BackupOutput & {
   imported?: Manifest['imported']
 }
 
-export const stagedKey = (source: string, id: string, attempt: number): string => `holdfast/v1/${source}/${id}/capture.${attempt}.json`
+type BackupAttempt = { source: string; id: string; attempt: number }
+
+const stagedKey = ({ source, id, attempt }: BackupAttempt): string => `${pointPrefix(source, id)}capture.${attempt}.json`
 
 /** Stores the result of a backup attempt. Returns the digest that `readStagedBackup` checks, so that a tampered result is never signed. */
-export async function writeStagedBackup(
-  store: Store,
-  ref: { source: string; id: string; attempt: number },
-  captured: StagedBackup,
-): Promise<string> {
-  const bytes = Buffer.from(JSON.stringify(captured))
-  await store.put(stagedKey(ref.source, ref.id, ref.attempt), bytes, { ifAbsent: false })
-  return blake3(bytes).toString('hex')
+export async function writeStagedBackup(store: Store, ref: BackupAttempt, staged: StagedBackup): Promise<string> {
+  const bytes = Buffer.from(JSON.stringify(staged))
+  await store.put(stagedKey(ref), bytes, { ifAbsent: false })
+  return blake3Hex(bytes)
 }
 
 /**
@@ -90,18 +72,15 @@ export async function writeStagedBackup(
  * @throws NOT_FOUND if the attempt did not finish or its result was deleted.
  * @throws INTEGRITY if the content does not match the digest.
  */
-export async function readStagedBackup(
-  store: Store,
-  ref: { source: string; id: string; attempt: number; digest: string },
-): Promise<StagedBackup> {
-  const key = stagedKey(ref.source, ref.id, ref.attempt)
+export async function readStagedBackup(store: Store, ref: BackupAttempt & { digest: string }): Promise<StagedBackup> {
+  const key = stagedKey(ref)
   if (!(await store.head(key)))
     throw errors.notFound(`Cannot publish ${ref.id}: what was captured is no longer in the repository`, {
       object: key,
       next: 'start the backup again',
     })
   const bytes = await readObject(store, key)
-  if (blake3(bytes).toString('hex') !== ref.digest)
+  if (blake3Hex(bytes) !== ref.digest)
     throw errors.integrity(`${key} was changed after it was captured`, {
       object: key,
       next: 'find out who else writes to the repository, then start the backup again',

@@ -2,7 +2,9 @@
 import { errors } from '../../core/errors.ts'
 import { type SetRecord, setRecordSchema } from '../../core/sets.ts'
 import { CATALOG_ROOT } from './layout.ts'
-import { type CatalogContext, misplacedRecordError, readRecord, signRecord } from './signed-records.ts'
+import { type CatalogContext, misplacedRecordError, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
+import { listObjects } from '../stores/store.ts'
+import { mapConcurrently } from '../../process/concurrency.ts'
 
 export const SETS_PREFIX = `${CATALOG_ROOT}sets/`
 const SET_ID_PATTERN = /^\d{8}_\d{6}_[a-z0-9][a-z0-9_-]*$/
@@ -21,22 +23,22 @@ export async function publishSet(context: CatalogContext, record: SetRecord): Pr
   const key = setRecordKey(record.id)
   const { bytes } = signRecord(context, setRecordSchema, record)
   if ((await context.store.put(key, bytes, { ifAbsent: true })) === 'created') return
-  if ((await readSet(context, record.id)).runId === record.runId) return
+  if ((await readSet(context, key)).record.runId === record.runId) return
   throw errors.storeConflict(`Cannot write ${key}: another recovery set began in the same second`, { object: key, next: 'start it again' })
 }
 
-/** Reads a recovery set record. Throws NOT_FOUND, SIGNATURE_INVALID or INTEGRITY. */
-export async function readSet(context: Pick<CatalogContext, 'store' | 'verifier'>, id: string): Promise<SetRecord> {
-  const key = setRecordKey(id)
-  const { record } = await readRecord(context, setRecordSchema, key)
-  if (record.id !== id) throw misplacedRecordError(key, `it is the record of ${record.id}`)
-  return record
+/** Reads the recovery set record at a key, with its stored bytes. Throws NOT_FOUND, SIGNATURE_INVALID or INTEGRITY. */
+export async function readSet(context: CatalogReadContext, key: string): Promise<{ record: SetRecord; bytes: Buffer }> {
+  const { record, bytes } = await readRecord(context, setRecordSchema, key)
+  if (key !== `${SETS_PREFIX}${record.id}.json`) throw misplacedRecordError(key, `it is the record of ${record.id}`)
+  return { record, bytes }
 }
 
 /** Lists recovery sets, newest first, optionally filtered by set name. */
-export async function listSets(context: Pick<CatalogContext, 'store' | 'verifier'>, set?: string): Promise<SetRecord[]> {
-  const ids: string[] = []
-  for await (const { key } of context.store.list(SETS_PREFIX)) ids.push(key.slice(SETS_PREFIX.length).replace(/\.json$/, ''))
-  const records = await Promise.all(ids.sort().map((id) => readSet(context, id)))
+export async function listSets(context: CatalogReadContext, set?: string): Promise<SetRecord[]> {
+  const records = await mapConcurrently(
+    await listObjects(context.store, SETS_PREFIX),
+    async ({ key }) => (await readSet(context, key)).record,
+  )
   return records.filter((record) => set === undefined || record.set === set).reverse()
 }

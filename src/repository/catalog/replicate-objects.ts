@@ -1,17 +1,17 @@
 /** Copies stored objects unchanged between repositories and checks them against the manifest in transit. */
-import { errors, HoldfastError } from '../../core/errors.ts'
+import { errors, hasErrorCode } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
 import type { Progress } from '../../core/progress.ts'
 import { type BandwidthLimiter, uploadStream } from '../stream/upload.ts'
 import { downloadArtifact, requireStoredObject } from '../stream/download.ts'
-import type { StoreReader, Store } from '../stores/store.ts'
+import type { ObjectInfo, StoreReader, Store } from '../stores/store.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
 
 /** Options for replicating objects. */
 export interface ReplicateObjectsOptions {
   signal?: AbortSignal
   /** Bandwidth limit of the destination repository. */
-  bandwidth?: BandwidthLimiter | undefined
+  bandwidth?: BandwidthLimiter
   onProgress?(progress: Progress): void
   /**
    * If true, reads objects that already exist at the destination. A damaged object can have the right size, and even the right stored
@@ -55,11 +55,9 @@ export async function replicateObjects(
     done += artifact.storedBytes
     reportProgress(0)
   }
-  await mapConcurrently(
-    artifacts.filter(({ storedBytes }) => storedBytes <= SMALL_OBJECT_BYTES),
-    send,
-  )
-  for (const artifact of artifacts.filter(({ storedBytes }) => storedBytes > SMALL_OBJECT_BYTES)) await send(artifact)
+  const { small = [], large = [] } = Object.groupBy(artifacts, ({ storedBytes }) => (storedBytes <= SMALL_OBJECT_BYTES ? 'small' : 'large'))
+  await mapConcurrently(small, send)
+  for (const artifact of large) await send(artifact)
   return sent
 }
 
@@ -71,14 +69,14 @@ async function replicateObject(
   to: Store,
   artifact: Artifact,
   options: ObjectOptions,
-  attemptsLeft = 2,
+  canRetry = true,
 ): Promise<boolean> {
   const { signal, bandwidth, onStored } = options
   if (await keepIfIntact(to, artifact, options)) return false
   await requireStoredObject(from, artifact)
-  const { stream } = downloadArtifact(from, artifact, { ...(signal && { signal }) })
+  const { stream } = downloadArtifact(from, artifact, { signal })
   try {
-    const { storeCrc32 } = await uploadStream(to, artifact.key, stream, { ...(signal && { signal }), bandwidth, onStored })
+    const { storeCrc32 } = await uploadStream(to, artifact.key, stream, { signal, bandwidth, onStored })
     const { storeChecksum } = artifact
     if (storeChecksum && storeCrc32 && storeChecksum.value !== storeCrc32)
       throw errors.integrity(
@@ -88,8 +86,7 @@ async function replicateObject(
     return true
   } catch (error) {
     // A stale attempt has uploaded the object in the meantime.
-    if (attemptsLeft > 1 && error instanceof HoldfastError && error.code === 'STORE_CONFLICT')
-      return replicateObject(from, to, artifact, options, attemptsLeft - 1)
+    if (canRetry && hasErrorCode(error, 'STORE_CONFLICT')) return replicateObject(from, to, artifact, options, false)
     throw error
   }
 }
@@ -109,21 +106,17 @@ async function keepIfIntact(to: Store, artifact: Artifact, options: ReplicateObj
   })
 }
 
-async function matchesArtifact(
-  to: Store,
-  artifact: Artifact,
-  found: { size: number; crc32?: string },
-  { signal, again = false, isPublished }: ReplicateObjectsOptions,
-): Promise<boolean> {
+async function matchesArtifact(to: Store, artifact: Artifact, found: ObjectInfo, options: ReplicateObjectsOptions): Promise<boolean> {
+  const { signal, again, isPublished } = options
   if (found.size !== artifact.storedBytes) return false
   const canCompareCrc = found.crc32 !== undefined && artifact.storeChecksum !== undefined
   if (canCompareCrc && found.crc32 !== artifact.storeChecksum?.value) return false
   if (!again && (canCompareCrc || isPublished?.(artifact.key))) return true
   try {
-    for await (const chunk of downloadArtifact(to, artifact, { ...(signal && { signal }) }).stream) void chunk
+    for await (const chunk of downloadArtifact(to, artifact, { signal }).stream) void chunk
     return true
   } catch (error) {
-    if (error instanceof HoldfastError && error.code === 'INTEGRITY') return false
+    if (hasErrorCode(error, 'INTEGRITY')) return false
     throw error
   }
 }

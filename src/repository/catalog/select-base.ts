@@ -44,9 +44,9 @@ export async function selectBasePoint(catalog: Catalog, store: StoreReader, back
   const found = new Map(await mapConcurrently(base.artifacts, async ({ key }) => [key, await store.head(key)] as const))
   const damage = (await checkStoredObjects({ head: async (key) => found.get(key) }, base)).find(({ ok }) => !ok)
   if (damage) {
-    const why = `${damage.name}: ${damage.actual} instead of ${damage.expected}`
+    const reason = `${damage.name}: ${damage.actual} instead of ${damage.expected}`
     return {
-      warning: `everything was stored again, because ${base.id} is damaged (${why}). Check it: holdfast verify ${source} ${base.id}`,
+      warning: `everything was stored again, because ${base.id} is damaged (${reason}). Check it: holdfast verify ${source} ${base.id}`,
     }
   }
   const objects = [...found.values()]

@@ -1,21 +1,23 @@
 /** Serializes signed JSON records, and validates their signature and schema when they are read. */
 import type { z } from 'zod'
-import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf, hasErrorCode, isIntegrityError } from '../../core/errors.ts'
 import { readObject, type StoreReader, type Store } from '../stores/store.ts'
 import { blake3Hex, canonicalBytes, type Signer, type Verifier } from './signing.ts'
 
+/** The store and keys of a repository. */
 export interface CatalogContext {
   store: Store
   /** If absent, every operation that signs a record throws. */
-  signer?: Signer | undefined
+  signer?: Signer
   /** Why the configured signing key could not be loaded. Thrown by every write that needs a signature. */
-  signerError?: HoldfastError | undefined
+  signerError?: HoldfastError
   verifier: Verifier
 }
 
-export interface VerifiedRecord<T> {
-  record: T
-  digest: string
+/** The part of a `CatalogContext` that is needed to read records. */
+export interface CatalogReadContext {
+  store: StoreReader
+  verifier: Verifier
 }
 
 /** Returns the signer. Throws KEY_MISSING if there is none, or CONFIG_INVALID if the configured key is unusable. */
@@ -31,13 +33,9 @@ export function requireSigner({ signer, signerError }: CatalogContext): Signer {
  * @returns The bytes to store, their BLAKE3 digest and the signed record.
  * @throws KEY_MISSING if this worker has no signing key.
  */
-export function signRecord<T extends object>(
-  context: CatalogContext,
-  schema: z.ZodType<T>,
-  record: T,
-): { bytes: Buffer; digest: string; signed: T } {
+export function signRecord<T extends object>(context: CatalogContext, schema: z.ZodType<T>, record: T) {
   // Validate the JSON form that readers will see, so that a bad record fails now and not during a restore.
-  const signed = requireSigner(context).sign(schema.parse(JSON.parse(JSON.stringify(record))) as T & object)
+  const signed: T = requireSigner(context).sign(schema.parse(JSON.parse(JSON.stringify(record))))
   const bytes = canonicalBytes(signed)
   return { bytes, digest: blake3Hex(bytes), signed }
 }
@@ -60,18 +58,15 @@ export async function writeIfPossible<T>(write: () => Promise<T>): Promise<{ wri
 /**
  * Reads a record and validates its signature and schema.
  *
+ * @returns The record, and the stored bytes with their BLAKE3 digest.
  * @throws NOT_FOUND, SIGNATURE_INVALID or INTEGRITY.
  */
-export async function readRecord<T>(
-  context: { store: StoreReader; verifier: Verifier },
-  schema: z.ZodType<T>,
-  key: string,
-): Promise<VerifiedRecord<T>> {
-  return parseSignedRecord(context.verifier, schema, key, await readObject(context.store, key))
+export async function readRecord<T>({ store, verifier }: CatalogReadContext, schema: z.ZodType<T>, key: string) {
+  return parseSignedRecord(verifier, schema, key, await readObject(store, key))
 }
 
 /** Like `readRecord`, for bytes that were already read. `key` is used in error messages. */
-export function parseSignedRecord<T>(verifier: Verifier, schema: z.ZodType<T>, key: string, bytes: Buffer): VerifiedRecord<T> {
+export function parseSignedRecord<T>(verifier: Verifier, schema: z.ZodType<T>, key: string, bytes: Buffer) {
   const json = parseJsonObject(key, bytes)
   verifier.verify(json, key)
   const parsed = schema.safeParse(json)
@@ -82,15 +77,34 @@ export function parseSignedRecord<T>(verifier: Verifier, schema: z.ZodType<T>, k
       next: 'use the version of Holdfast that wrote it',
     })
   }
-  return { record: parsed.data, digest: blake3Hex(bytes) }
+  return { record: parsed.data, bytes, digest: blake3Hex(bytes) }
 }
 
-/** Returns true for a NOT_FOUND error, for example if an object was deleted after it was listed. */
-export const isNotFoundError = (error: unknown): error is HoldfastError => error instanceof HoldfastError && error.code === 'NOT_FOUND'
+/** A record that could not be used, with its object key and error code. */
+export interface CatalogProblem {
+  key: string
+  code: string
+  message: string
+}
+
+/**
+ * Runs `read` for a listed record, and adds an invalid record to `problems` instead of throwing.
+ *
+ * @returns Undefined if the record is invalid, or if it was deleted after the listing.
+ */
+export async function readOrReport<T>(problems: CatalogProblem[], key: string, read: () => Promise<T>): Promise<T | undefined> {
+  try {
+    return await read()
+  } catch (error) {
+    if (isIntegrityError(error)) problems.push({ key, code: error.code, message: error.message })
+    else if (!hasErrorCode(error, 'NOT_FOUND')) throw error
+    return undefined
+  }
+}
 
 /** Creates the INTEGRITY error for a record whose content does not match its key. */
-export function misplacedRecordError(key: string, why: string): HoldfastError {
-  return errors.integrity(`${key} is in the wrong place: ${why}`, { object: key })
+export function misplacedRecordError(key: string, reason: string): HoldfastError {
+  return errors.integrity(`${key} is in the wrong place: ${reason}`, { object: key })
 }
 
 function parseJsonObject(key: string, bytes: Buffer): object {

@@ -1,12 +1,5 @@
 /** Computes the canonical JSON, digests and Ed25519 signatures of records. A signature covers every field except `signature`. */
-import {
-  createPrivateKey,
-  createPublicKey,
-  generateKeyPairSync,
-  type KeyObject,
-  sign as signBytes,
-  verify as verifyBytes,
-} from 'node:crypto'
+import { createPrivateKey, createPublicKey, generateKeyPairSync, type KeyObject, sign, verify } from 'node:crypto'
 import { blake3 } from '@napi-rs/blake-hash'
 import canonicalize from 'canonicalize'
 import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
@@ -35,13 +28,13 @@ const SPKI_PREFIX = Buffer.from('302a300506032b6570032100', 'hex')
  *
  * @throws CONFIG_INVALID unless the key is an Ed25519 key in PKCS#8 PEM format.
  */
-export function createSigner({ keyId, privateKeyPem, file }: { keyId: string; privateKeyPem: string; file?: string }): Signer {
+export function createSigner({ keyId, privateKeyPem, file }: KeyLabel & { privateKeyPem: string }): Signer {
   const key = parsePrivateKey(privateKeyPem, { keyId, file })
   return {
     keyId,
     sign(record) {
       const unsigned = withoutSignature(record)
-      const value = signBytes(null, canonicalBytes(unsigned), key).toString('base64')
+      const value = sign(null, canonicalBytes(unsigned), key).toString('base64')
       return { ...unsigned, signature: { keyId, algorithm: 'ed25519', value } } as never
     },
   }
@@ -65,7 +58,7 @@ export function createVerifier(publicKeys: Record<string, string>): Verifier {
       if (!key)
         throw invalidSignatureError(object, `it is signed with the key "${keyId}", which is not among the public keys that were given`)
       const unsigned = withoutSignature(record)
-      const isSigned = (bytes: Buffer) => verifyBytes(null, bytes, key, Buffer.from(value, 'base64'))
+      const isSigned = (bytes: Buffer) => verify(null, bytes, key, Buffer.from(value, 'base64'))
       // Fast path: a record parsed from canonical JSON is already in canonical order, and canonicalizing it again takes 20 times as long.
       if (!isSigned(Buffer.from(JSON.stringify(unsigned))) && !isSigned(canonicalBytes(unsigned)))
         throw invalidSignatureError(object, `it was changed after it was signed with the key "${keyId}", or another key signed it`)
@@ -96,36 +89,33 @@ function exportPublicKey(privateKey: KeyObject): string {
 /** Identifies a key in error messages. */
 interface KeyLabel {
   keyId: string
-  file?: string | undefined
+  file?: string
 }
 
 function parsePrivateKey(pem: string, { keyId, file }: KeyLabel): KeyObject {
-  const what = `the private signing key "${keyId}"${file === undefined ? '' : ` in ${file}`} is not an ed25519 key in PKCS#8 PEM format`
+  const problem = `the private signing key "${keyId}"${file === undefined ? '' : ` in ${file}`} is not an ed25519 key in PKCS#8 PEM format`
   const next = 'use the right file, or create a new key: holdfast keys generate <file> --id <name>'
   try {
     const key = createPrivateKey(pem)
     if (key.asymmetricKeyType === 'ed25519') return key
   } catch (error) {
-    throw unusableKeyError(keyId, `${what}: ${messageOf(error)}`, next)
+    throw errors.configInvalid(`${problem}: ${messageOf(error)}`, { object: keyId, next })
   }
-  throw unusableKeyError(keyId, `${what}: it has another type`, next)
+  throw errors.configInvalid(`${problem}: it has another type`, { object: keyId, next })
 }
 
 function parsePublicKey(keyId: string, raw: string): KeyObject {
   const bytes = Buffer.from(raw, 'base64')
   if (bytes.length !== 32) {
     const message = `the public signing key "${keyId}" is not an ed25519 key in base64: it has ${bytes.length} bytes instead of 32`
-    throw unusableKeyError(keyId, message, 'copy it from signing.publicKeys of the worker that signs: 44 characters, the last of them "="')
+    const next = 'copy it from signing.publicKeys of the worker that signs: 44 characters, the last of them "="'
+    throw errors.configInvalid(message, { object: keyId, next })
   }
   return createPublicKey({ key: Buffer.concat([SPKI_PREFIX, bytes]), format: 'der', type: 'spki' })
 }
 
-function unusableKeyError(keyId: string, message: string, next: string): HoldfastError {
-  return errors.configInvalid(message, { object: keyId, next })
-}
-
-function invalidSignatureError(object: string, why: string): HoldfastError {
-  return errors.signatureInvalid(`Cannot trust ${object}: ${why}`, { object })
+function invalidSignatureError(object: string, reason: string): HoldfastError {
+  return errors.signatureInvalid(`Cannot trust ${object}: ${reason}`, { object })
 }
 
 function withoutSignature(record: object): object {

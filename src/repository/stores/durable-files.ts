@@ -1,15 +1,11 @@
 /** Writes, renames and removes small local files so that the change survives a machine crash. */
-import { open, readFile, rename, rm } from 'node:fs/promises'
+import { open, readFile, rename, rm, writeFile } from 'node:fs/promises'
 import { dirname } from 'node:path'
 
 /** Calls fsync on a directory, which makes its created, renamed and removed entries durable. */
 export async function syncFolder(path: string): Promise<void> {
   const folder = await open(path, 'r')
-  try {
-    await folder.sync()
-  } finally {
-    await folder.close()
-  }
+  await folder.sync().finally(() => folder.close())
 }
 
 /**
@@ -17,13 +13,7 @@ export async function syncFolder(path: string): Promise<void> {
  * file exists.
  */
 export async function writeSynced(path: string, body: Buffer | string, mode: number, flags: 'w' | 'wx' = 'w'): Promise<void> {
-  const file = await open(path, flags, mode)
-  try {
-    await file.writeFile(body)
-    await file.sync()
-  } finally {
-    await file.close()
-  }
+  await writeFile(path, body, { mode, flag: flags, flush: true })
 }
 
 /** Replaces a file atomically and durably, through the temporary file `<path>.new`. */

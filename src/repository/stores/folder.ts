@@ -8,7 +8,7 @@ import { randomBytes } from 'node:crypto'
 import { createReadStream } from 'node:fs'
 import { link, mkdir, open, readdir, readFile, rename, rm, rmdir, stat, writeFile } from 'node:fs/promises'
 import { dirname, join, resolve } from 'node:path'
-import { ERRORS, type ErrorCode, HoldfastError, messageOf } from '../../core/errors.ts'
+import { type ErrorCode, HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { syncFolder, writeSynced } from './durable-files.ts'
 import {
@@ -24,70 +24,48 @@ import {
   uploadNotFoundError,
   validateObjectKey,
 } from './store.ts'
+import { ifMissing } from './missing-files.ts'
 
 /** Opens the store. The directory must exist, so that an unmounted disk is not silently replaced by a new, empty repository. */
 export async function createFolderStore(path: string): Promise<Store> {
   const root = resolve(path)
   const name = `folder:${root}`
-  await stat(root).catch((error: unknown) => {
-    throw toFolderStoreError(
-      error,
-      'open',
-      root,
-      'mount the disk that holds it. To create a new repository: holdfast repository init <name>',
-    )
-  })
-  const publisher = createFilePublisher(root)
-  const uploads = createFolderUploads(root, name, publisher)
+  const mountHint = 'mount the disk that holds it. To create a new repository: holdfast repository init <name>'
+  await stat(root).catch(failedTo('open', root, mountHint))
   const pathOf = (key: string) => {
     validateObjectKey(key)
     return join(root, key)
   }
 
-  const head: Store['head'] = async (key) => {
-    try {
-      const found = await stat(pathOf(key))
-      return found.isFile() ? { key, size: found.size, modified: found.mtime } : undefined
-    } catch (error) {
-      if (hasErrnoCode(error, 'ENOENT', 'ENOTDIR')) return undefined
-      throw toFolderStoreError(error, 'read', key)
-    }
-  }
-
   return {
     name,
     minPartBytes: 1,
-    head,
-    list: (prefix) => listFiles(root, prefix),
+    list: (prefix) => walkFolder(root, prefix.slice(0, prefix.lastIndexOf('/') + 1), prefix),
+
+    async head(key) {
+      const stats = await stat(pathOf(key)).catch(ifMissing(undefined)).catch(failedTo('read', key))
+      return stats?.isFile() ? { key, size: stats.size, modified: stats.mtime } : undefined
+    },
 
     async get(key, { signal, start = 0 } = {}) {
-      const file = await open(pathOf(key)).catch((error: unknown) => {
-        throw hasErrnoCode(error, 'ENOENT', 'ENOTDIR') ? objectNotFoundError(name, key, error) : toFolderStoreError(error, 'read', key)
-      })
+      const file = await open(pathOf(key)).catch(ifMissing(undefined)).catch(failedTo('read', key))
+      if (!file) throw objectNotFoundError(name, key)
       if ((await file.stat()).isFile()) return createReadStream('', { fd: file, start, signal, highWaterMark: 256 * 1024 })
       await file.close()
       throw objectNotFoundError(name, key)
     },
 
-    async put(key, body, { ifAbsent }) {
-      const target = pathOf(key)
-      return publisher.write(target, body, { ifAbsent }).catch((error: unknown) => {
-        throw toFolderStoreError(error, 'write', key)
-      })
-    },
-
-    startUpload: async (key) => uploads.start(key, pathOf(key)),
-    pendingUploads: (prefix) => uploads.pending(prefix),
-    abortUpload: ({ id }) => uploads.abort(id),
+    put: async (key, body, { ifAbsent }) => putFile(root, pathOf(key), body, ifAbsent).catch(failedTo('write', key)),
+    startUpload: async (key) => startUpload(root, name, key, pathOf(key)),
+    pendingUploads: (prefix) => listPendingUploads(root, prefix),
+    abortUpload: ({ id }) => abortUpload(root, id),
 
     async delete(key) {
       const target = pathOf(key)
-      try {
-        await rm(target)
-      } catch (error) {
-        if (hasErrnoCode(error, 'ENOENT', 'ENOTDIR')) return 'absent'
-        throw toFolderStoreError(error, 'delete', key)
-      }
+      const isDeleted = await rm(target)
+        .then(() => true, ifMissing(false))
+        .catch(failedTo('delete', key))
+      if (!isDeleted) return 'absent'
       await removeEmptyParents(root, dirname(target))
       return 'deleted'
     },
@@ -122,6 +100,7 @@ const CODE_BY_ERRNO: Record<string, ErrorCode> = {
   EMLINK: 'STORE_UNSUPPORTED',
 }
 
+/** True for a system error with one of these codes, such as `ENOENT`. */
 export function hasErrnoCode(error: unknown, ...codes: string[]): boolean {
   return error instanceof Error && 'code' in error && codes.includes(String(error.code))
 }
@@ -129,25 +108,20 @@ export function hasErrnoCode(error: unknown, ...codes: string[]): boolean {
 /** Converts a file system error to a `HoldfastError` with a store error code. Returns a `HoldfastError` or `AbortError` unchanged. */
 export function toFolderStoreError(error: unknown, action: string, object: string, next?: string): unknown {
   if (error instanceof HoldfastError || (error instanceof Error && error.name === 'AbortError')) return error
-  const found = Object.keys(CODE_BY_ERRNO).find((name) => hasErrnoCode(error, name))
-  const code = found ? (CODE_BY_ERRNO[found] as ErrorCode) : 'STORE_UNREACHABLE'
-  return new HoldfastError(code, `Cannot ${action} ${object}: ${messageOf(error)}`, {
-    object,
-    cause: error,
-    next: next ?? ERRORS[code].next,
-  })
+  const code = CODE_BY_ERRNO[(error as NodeJS.ErrnoException).code ?? ''] ?? 'STORE_UNREACHABLE'
+  return new HoldfastError(code, `Cannot ${action} ${object}: ${messageOf(error)}`, { object, next, cause: error })
+}
+
+/** Returns a rejection handler that throws the result of `toFolderStoreError`. */
+const failedTo = (action: string, object: string, next?: string) => (error: unknown) => {
+  throw toFolderStoreError(error, action, object, next)
 }
 
 /** A directory with more entries is listed with `find`, which needs a tenth of the CPU time that Node needs. */
 const FIND_THRESHOLD = 64
 const MAX_FIND_OUTPUT_BYTES = 256 * 1024 * 1024
 
-/** Lists the files whose keys start with `prefix`, in key order like S3. */
-function listFiles(root: string, prefix: string): AsyncIterable<ObjectInfo> {
-  const below = prefix.slice(0, prefix.lastIndexOf('/') + 1)
-  return walkFolder(root, below, prefix)
-}
-
+/** Lists the files in the folder `below` whose keys start with `prefix`, in key order like S3. */
 async function* walkFolder(root: string, below: string, prefix: string): AsyncIterable<ObjectInfo> {
   const children = await readSortedEntries(root, below)
   const found = children.length > FIND_THRESHOLD ? await findFiles(root, below) : undefined
@@ -161,25 +135,17 @@ async function* walkFolder(root: string, below: string, prefix: string): AsyncIt
       yield* walkFolder(root, key, prefix)
       continue
     }
-    const info = await stat(join(root, key)).catch((error: unknown) => {
-      if (hasErrnoCode(error, 'ENOENT')) return undefined
-      throw toFolderStoreError(error, 'list', key)
-    })
+    const info = await stat(join(root, key)).catch(ifMissing(undefined)).catch(failedTo('list', key))
     if (info) yield { key, size: info.size, modified: info.mtime }
   }
 }
 
 async function readSortedEntries(root: string, below: string): Promise<{ key: string; folder: boolean }[]> {
-  try {
-    const found = await readdir(join(root, below), { withFileTypes: true })
-    return found
-      .filter((entry) => (entry.isDirectory() || entry.isFile()) && !(below === '' && entry.name === STAGING_DIR))
-      .map((entry) => ({ key: `${below}${entry.name}${entry.isDirectory() ? '/' : ''}`, folder: entry.isDirectory() }))
-      .sort((a, b) => compareKeys(a.key, b.key))
-  } catch (error) {
-    if (hasErrnoCode(error, 'ENOENT', 'ENOTDIR')) return []
-    throw toFolderStoreError(error, 'list', below)
-  }
+  const entries = await readdir(join(root, below), { withFileTypes: true }).catch(ifMissing([])).catch(failedTo('list', below))
+  return entries
+    .filter((entry) => (entry.isDirectory() || entry.isFile()) && !(below === '' && entry.name === STAGING_DIR))
+    .map((entry) => ({ key: `${below}${entry.name}${entry.isDirectory() ? '/' : ''}`, folder: entry.isDirectory() }))
+    .sort((a, b) => compareKeys(a.key, b.key))
 }
 
 /** Lists files with GNU `find`. Returns undefined if `find` is unavailable or fails, so that the caller falls back to a directory walk. */
@@ -203,71 +169,43 @@ function parseFindLine(line: string): ObjectInfo {
   return { key: line.slice(afterTime + './ '.length), size: Number(line.slice(0, afterSize)), modified }
 }
 
-/** Moves complete files to their final path atomically and durably. With `ifAbsent`, an existing file is kept. */
-export interface FilePublisher {
-  /** Writes the bytes to a staging file and publishes that file. */
-  write(target: string, body: Buffer, options: { ifAbsent: boolean }): Promise<'created' | 'exists'>
-  /** Publishes a file that is already synced. With `ifAbsent`, it uses a hard link, so the staging path remains. */
-  place(file: string, target: string, options: { ifAbsent: boolean }): Promise<'created' | 'exists'>
-  /** Removes staging files older than a day, which crashed writers left behind. */
-  sweep(): Promise<void>
-}
-
 /** The staging directory in the root. It cannot collide with an object, because keys cannot start with a dot. */
 const STAGING_DIR = '.uploads'
 const STAGING_FILE_PREFIX = 'put-'
 const STALE_MS = 24 * 3600 * 1000
 
-function createFilePublisher(root: string): FilePublisher {
-  const stagingDir = join(root, STAGING_DIR)
-
-  const place: FilePublisher['place'] = async (file, target, options) => {
-    for (;;) {
-      // Throws if the repository was removed. Otherwise, `publishFile` would create its directory again.
-      await stat(file)
-      try {
-        return await publishFile(root, file, target, options)
-      } catch (error) {
-        // A concurrent delete may have removed the empty parent directory. Retry in that case.
-        if (!hasErrnoCode(error, 'ENOENT')) throw error
-      }
-    }
+/** Writes the bytes to a staging file and publishes that file. */
+async function putFile(root: string, target: string, body: Buffer, ifAbsent: boolean): Promise<'created' | 'exists'> {
+  await mkdir(join(root, STAGING_DIR), { recursive: true })
+  const file = join(root, STAGING_DIR, `${STAGING_FILE_PREFIX}${randomBytes(8).toString('hex')}`)
+  try {
+    await writeSynced(file, body, 0o640)
+    return await publishFile(root, file, target, ifAbsent)
+  } finally {
+    await rm(file, { force: true })
   }
-
-  const write: FilePublisher['write'] = async (target, body, options) => {
-    await mkdir(stagingDir, { recursive: true })
-    const file = join(stagingDir, `${STAGING_FILE_PREFIX}${randomBytes(8).toString('hex')}`)
-    try {
-      await writeSynced(file, body, 0o640)
-      return await place(file, target, options)
-    } finally {
-      await rm(file, { force: true })
-    }
-  }
-
-  const sweep = async () => {
-    for (const name of await readdir(stagingDir).catch(() => [])) {
-      if (!name.startsWith(STAGING_FILE_PREFIX)) continue
-      const found = await stat(join(stagingDir, name)).catch(() => undefined)
-      if (found && Date.now() - found.mtimeMs > STALE_MS) await rm(join(stagingDir, name), { force: true })
-    }
-  }
-
-  return { write, place, sweep }
 }
 
-async function publishFile(root: string, file: string, target: string, { ifAbsent }: { ifAbsent: boolean }): Promise<'created' | 'exists'> {
-  await createSyncedFolders(root, dirname(target))
-  try {
-    await (ifAbsent ? link(file, target) : rename(file, target))
-  } catch (error) {
-    if (ifAbsent && hasErrnoCode(error, 'EEXIST')) return 'exists'
-    throw error
+/**
+ * Gives a synced staging file its final path, atomically and durably. With `ifAbsent`, it uses a hard link, so an existing target is kept
+ * and the staging path remains.
+ */
+async function publishFile(root: string, file: string, target: string, ifAbsent: boolean): Promise<'created' | 'exists'> {
+  for (;;) {
+    // Throws if the repository was removed. Otherwise, its directory would be created again.
+    await stat(file)
+    try {
+      await createSyncedFolders(root, dirname(target))
+      await (ifAbsent ? link(file, target) : rename(file, target))
+      break
+    } catch (error) {
+      if (ifAbsent && hasErrnoCode(error, 'EEXIST') && (error as NodeJS.ErrnoException).syscall === 'link') return 'exists'
+      // A concurrent delete may have removed the empty parent directory. Retry in that case.
+      if (!hasErrnoCode(error, 'ENOENT')) throw error
+    }
   }
-  // ENOENT means that the published file was already deleted again, which is not a write failure.
-  await syncFolder(dirname(target)).catch((error: unknown) => {
-    if (!hasErrnoCode(error, 'ENOENT')) throw error
-  })
+  // If the directory is missing, the published file was already deleted again, which is not a write failure.
+  await syncFolder(dirname(target)).catch(ifMissing(undefined))
   return 'created'
 }
 
@@ -283,45 +221,24 @@ async function createSyncedFolders(root: string, dir: string): Promise<void> {
 const UPLOAD_METADATA_FILE = 'upload.json'
 const UPLOAD_ID_PATTERN = /^[0-9]{13}-[0-9a-f]{16}$/
 
-/** Multipart uploads. Parts are staged as files, then concatenated and linked to the object's path. */
-export interface FolderUploads {
-  start(key: string, target: string): Promise<MultipartUpload>
-  pending(prefix: string): AsyncIterable<PendingUpload>
-  abort(id: string): Promise<void>
+async function abortUpload(root: string, id: string): Promise<void> {
+  if (UPLOAD_ID_PATTERN.test(id)) await rm(join(root, STAGING_DIR, id), { recursive: true, force: true })
 }
 
-function createFolderUploads(root: string, store: string, publisher: FilePublisher): FolderUploads {
+/** Also removes staging files older than a day, which crashed writers left behind. */
+async function* listPendingUploads(root: string, prefix: string): AsyncIterable<PendingUpload> {
   const stagingDir = join(root, STAGING_DIR)
-  const abort = async (id: string) => {
-    if (UPLOAD_ID_PATTERN.test(id)) await rm(join(stagingDir, id), { recursive: true, force: true })
+  const names = await readdir(stagingDir).catch((error: unknown) => {
+    if (hasErrnoCode(error, 'ENOENT')) return []
+    throw toFolderStoreError(error, 'list uploads of', prefix)
+  })
+  for (const name of names.filter((entry) => entry.startsWith(STAGING_FILE_PREFIX))) {
+    const stats = await stat(join(stagingDir, name)).catch(() => undefined)
+    if (stats && Date.now() - stats.mtimeMs > STALE_MS) await rm(join(stagingDir, name), { force: true })
   }
-  return {
-    abort,
-
-    async start(key, target) {
-      const id = `${Date.now()}-${randomBytes(8).toString('hex')}`
-      const dir = join(stagingDir, id)
-      try {
-        await mkdir(dir, { recursive: true })
-        await writeSynced(join(dir, UPLOAD_METADATA_FILE), Buffer.from(JSON.stringify({ key, started: new Date().toISOString() })), 0o640)
-      } catch (error) {
-        throw toFolderStoreError(error, 'start an upload of', key)
-      }
-      return createUpload({ key, id, dir, target, store, placer: publisher, abort })
-    },
-
-    async *pending(prefix) {
-      await publisher.sweep()
-      const names = await readdir(stagingDir).catch((error: unknown) => {
-        if (hasErrnoCode(error, 'ENOENT')) return []
-        throw toFolderStoreError(error, 'list uploads of', prefix)
-      })
-      const found = await Promise.all(
-        names.filter((name) => UPLOAD_ID_PATTERN.test(name)).map((id) => readPendingUpload(join(stagingDir, id), id)),
-      )
-      yield* found.flatMap((upload) => (upload?.key.startsWith(prefix) ? [upload] : [])).sort((a, b) => compareKeys(a.key, b.key))
-    },
-  }
+  const ids = names.filter((name) => UPLOAD_ID_PATTERN.test(name))
+  const uploads = await Promise.all(ids.map((id) => readPendingUpload(join(stagingDir, id), id)))
+  yield* uploads.flatMap((upload) => (upload?.key.startsWith(prefix) ? [upload] : [])).sort((a, b) => compareKeys(a.key, b.key))
 }
 
 async function readPendingUpload(dir: string, id: string): Promise<PendingUpload | undefined> {
@@ -335,17 +252,16 @@ async function readPendingUpload(dir: string, id: string): Promise<PendingUpload
   return found && { key: '', id, started: found.mtime }
 }
 
-interface UploadContext {
-  key: string
-  id: string
-  dir: string
-  target: string
-  store: string
-  placer: FilePublisher
-  abort(id: string): Promise<void>
-}
-
-function createUpload({ key, id, dir, target, store, placer, abort }: UploadContext): MultipartUpload {
+/** Starts a multipart upload. Parts are staged as files, then concatenated and linked to the object's path. */
+async function startUpload(root: string, store: string, key: string, target: string): Promise<MultipartUpload> {
+  const id = `${Date.now()}-${randomBytes(8).toString('hex')}`
+  const dir = join(root, STAGING_DIR, id)
+  try {
+    await mkdir(dir, { recursive: true })
+    await writeSynced(join(dir, UPLOAD_METADATA_FILE), JSON.stringify({ key, started: new Date().toISOString() }), 0o640)
+  } catch (error) {
+    throw toFolderStoreError(error, 'start an upload of', key)
+  }
   const parts = new Set<number>()
   const partFile = (number: number) => join(dir, `part-${number}`)
   const whole = join(dir, 'whole')
@@ -374,16 +290,16 @@ function createUpload({ key, id, dir, target, store, placer, abort }: UploadCont
       try {
         joined ??= await joinParts([...parts].sort((a, b) => a - b).map(partFile), whole)
         if (joined.size !== sent.size || joined.crc32 !== sent.crc32) throw uploadMismatchError(key, joined, sent)
-        if ((await placer.place(whole, target, { ifAbsent: true })) === 'exists') throw objectExistsError(key)
+        if ((await publishFile(root, whole, target, true)) === 'exists') throw objectExistsError(key)
         const { size, mtime } = await stat(target)
-        await abort(id)
+        await abortUpload(root, id)
         return { key, size, modified: mtime }
       } catch (error) {
         throw failed(error, 'complete')
       }
     },
 
-    abort: () => abort(id),
+    abort: () => abortUpload(root, id),
   }
 }
 
@@ -400,10 +316,6 @@ async function joinParts(files: string[], whole: string): Promise<{ size: number
     await rm(file)
   }
   const handle = await open(whole, 'r')
-  try {
-    await handle.sync()
-  } finally {
-    await handle.close()
-  }
+  await handle.sync().finally(() => handle.close())
   return measureStream(createReadStream(whole))
 }

@@ -4,7 +4,7 @@ import { chmod, mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { RepositoryConfig } from '../../config/schema.ts'
 import { resolveSecret } from '../../config/secrets.ts'
-import { errors, HoldfastError } from '../../core/errors.ts'
+import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { syncFolder, writeSynced } from './durable-files.ts'
 import { createFolderStore, hasErrnoCode, toFolderStoreError } from './folder.ts'
 import { encodeRepositoryId, guardWrites, readRepositoryId, REPOSITORY_ID_KEY } from './repository-id.ts'
@@ -34,11 +34,7 @@ async function openBackend(config: RepositoryConfig): Promise<Store> {
   return createS3Store({ ...config, credentials: await resolveS3Credentials(config) })
 }
 
-async function resolveS3Credentials({
-  bucket,
-  accessKeyId,
-  secretAccessKey,
-}: Extract<RepositoryConfig, { type: 's3' }>): Promise<{ accessKeyId: string; secretAccessKey: string } | undefined> {
+async function resolveS3Credentials({ bucket, accessKeyId, secretAccessKey }: Extract<RepositoryConfig, { type: 's3' }>) {
   if (!accessKeyId && !secretAccessKey) return undefined
   if (!accessKeyId || !secretAccessKey) {
     throw errors.configInvalid(`the repository with the bucket ${bucket} has only one of accessKeyId and secretAccessKey`, {
@@ -70,10 +66,7 @@ export async function initRepository(config: RepositoryConfig, id: string = rand
 
 /** Returns the ID stored in the repository, or undefined if the ID or the folder is missing. */
 export async function findRepositoryId(config: RepositoryConfig): Promise<string | undefined> {
-  const store = await openUnguardedStore(config).catch((error: unknown) => {
-    if (error instanceof HoldfastError && error.code === 'NOT_FOUND') return undefined
-    throw error
-  })
+  const store = await openUnguardedStore(config).catch(ignoreErrorCodes('NOT_FOUND'))
   return store && readRepositoryId(store).finally(() => store.close())
 }
 

@@ -1,8 +1,8 @@
 /** Tests the store behavior that Holdfast relies on, for `holdfast doctor`. */
 import { randomBytes } from 'node:crypto'
-import { type ErrorCode, HoldfastError, messageOf } from '../../core/errors.ts'
+import { type ErrorCode, messageOf, hasErrorCode, ignoreErrorCodes } from '../../core/errors.ts'
 import type { HealthCheckResult } from '../../drivers/job.ts'
-import { computeCrc32, readObject, type Store } from './store.ts'
+import { computeCrc32, readObject, type Store, abortPendingUploads, listObjects } from './store.ts'
 
 interface Probe {
   name: string
@@ -114,7 +114,7 @@ export async function probeStore(store: Store): Promise<HealthCheckResult[]> {
   const checks: HealthCheckResult[] = []
   for (const [number, { name, next, run }] of PROBES.entries()) {
     const outcome = await run(store, `${folder}/${number}`).catch(errorToOutcome)
-    checks.push({ name: `store: ${name}`, ...outcome, ...(outcome.ok ? {} : { next: outcome.next ?? next }) })
+    checks.push({ name: `store: ${name}`, ...outcome, next: outcome.ok ? undefined : (outcome.next ?? next) })
   }
   await deleteProbeObjects(store, folder).catch((error: unknown) =>
     checks.push({ name: 'store: tidy up', ok: false, detail: messageOf(error), next: `delete what is below ${folder}` }),
@@ -123,25 +123,13 @@ export async function probeStore(store: Store): Promise<HealthCheckResult[]> {
 }
 
 function errorToOutcome(error: unknown): ProbeOutcome {
-  const isUnsupported = error instanceof HoldfastError && error.code === 'STORE_UNSUPPORTED'
-  return { ...fail(messageOf(error)), ...(isUnsupported && { next: error.next }) }
+  return { ...fail(messageOf(error)), next: hasErrorCode(error, 'STORE_UNSUPPORTED') ? error.next : undefined }
 }
 
 /** Returns true if `work` fails with the given code and false if it succeeds. Rethrows other errors. */
-async function isRefused(work: Promise<unknown>, code: ErrorCode): Promise<boolean> {
-  try {
-    await work
-    return false
-  } catch (error) {
-    if (error instanceof HoldfastError && error.code === code) return true
-    throw error
-  }
-}
+const isRefused = async (work: Promise<Buffer>, code: ErrorCode) => (await work.catch(ignoreErrorCodes(code))) === undefined
 
-async function isListed(store: Store, key: string): Promise<boolean> {
-  for await (const found of store.list(key)) if (found.key === key) return true
-  return false
-}
+const isListed = async (store: Store, key: string) => (await listObjects(store, key)).some((object) => object.key === key)
 
 /** Uploads two small random parts and returns their bytes. Aborts the upload on failure. */
 async function uploadTwoParts(store: Store, key: string, crc32?: string): Promise<Buffer> {
@@ -160,5 +148,5 @@ async function uploadTwoParts(store: Store, key: string, crc32?: string): Promis
 
 async function deleteProbeObjects(store: Store, folder: string): Promise<void> {
   for await (const { key } of store.list(`${folder}/`)) await store.delete(key)
-  for await (const pending of store.pendingUploads(`${folder}/`)) await store.abortUpload(pending)
+  await abortPendingUploads(store, `${folder}/`)
 }

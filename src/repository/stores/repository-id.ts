@@ -4,7 +4,7 @@
  * Writers compare the two, so that an empty mount point, another disk or a mistyped bucket is never mistaken for the repository. Readers
  * ignore the ID.
  */
-import { errors, HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
 import { type StoreReader, readObject, type Store, type MultipartUpload } from './store.ts'
 
 /** The key is at the top level, so that writing it creates no directory that another user could not write to. */
@@ -30,10 +30,7 @@ export const encodeRepositoryId = (id: string): Buffer =>
  * @throws REPOSITORY_MISMATCH if the object exists but contains no ID.
  */
 export async function readRepositoryId(store: StoreReader & Pick<Store, 'name'>): Promise<string | undefined> {
-  const bytes = await readObject(store, REPOSITORY_ID_KEY).catch((error: unknown) => {
-    if (error instanceof HoldfastError && error.code === 'NOT_FOUND') return undefined
-    throw error
-  })
+  const bytes = await readObject(store, REPOSITORY_ID_KEY).catch(ignoreErrorCodes('NOT_FOUND'))
   if (bytes === undefined) return undefined
   const id = /"id":\s*"([\w-]+)"/.exec(bytes.toString())?.[1]
   if (id) return id
@@ -81,13 +78,13 @@ export function guardWrites(store: Store, expected: ExpectedRepository): Store {
       yield* store.pendingUploads(prefix)
     },
     // A retrieval from an archive storage class is part of a restore, so `retrieve` is not guarded.
-    ...(classes && { classes: { ...classes, moveTo: (...args) => change(() => classes.moveTo(...args)) } }),
+    classes: classes && { ...classes, moveTo: (...args) => change(() => classes.moveTo(...args)) },
   }
 }
 
 function repositoryMismatchError(location: string, { name, id }: ExpectedRepository, found: string | undefined): HoldfastError {
-  const refuse = (why: string, next: string) =>
-    errors.repositoryMismatch(`Cannot write to the repository ${name}: ${why}`, { object: name, next })
+  const refuse = (reason: string, next: string) =>
+    errors.repositoryMismatch(`Cannot write to the repository ${name}: ${reason}`, { object: name, next })
   const checkLocation = `mount its disk, or correct repositories.${name}`
   const attach = `holdfast repository attach ${name}`
   if (id === undefined && found === undefined)

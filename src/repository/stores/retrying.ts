@@ -1,101 +1,78 @@
 /** Wraps a store with retries for transient errors, including the case that an attempt succeeded but its response was lost. */
 import { Readable } from 'node:stream'
-import { HoldfastError } from '../../core/errors.ts'
+import { hasErrorCode } from '../../core/errors.ts'
 import { allowSilence, watchRequest } from '../../process/watchdog.ts'
-import { measureStream, type MultipartUpload, type ObjectInfo, readObject, type StorageClassOperations, type Store } from './store.ts'
-import { type BackoffFactory, createBackoffFactory, type BackoffOptions } from './backoff.ts'
+import { measureStream, type MultipartUpload, type ObjectInfo, readObject, type Store } from './store.ts'
+import { type BackoffFactory, createBackoffFactory, type BackoffOptions, type Backoff } from './backoff.ts'
 
 /** Extra time allowed for completing an upload, at 10 MB/s. A store may read the whole object again without reporting progress. */
 const COMPLETE_BYTES_PER_MS = 10_000
 
 export function createRetryingStore(store: Store, retryOptions: BackoffOptions = {}): Store {
   const startBackoff = createBackoffFactory(store.name, retryOptions)
+  const retry: Retry = async (operation, request, signal) => {
+    const backoff = startBackoff(operation, signal)
+    for (let attempt = 1; ; attempt++) {
+      try {
+        return await watchRequest({ label: `the repository to ${operation}` }, request(attempt))
+      } catch (error) {
+        await backoff.failed(error)
+      }
+    }
+  }
+  const { classes } = store
 
   return {
     name: store.name,
     minPartBytes: store.minPartBytes,
-    list: (prefix) =>
-      retryListing(
-        startBackoff,
-        `list ${prefix}`,
-        () => store.list(prefix),
-        ({ key }) => key,
-      ),
-    pendingUploads: (prefix) =>
-      retryListing(
-        startBackoff,
-        `list the uploads of ${prefix}`,
-        () => store.pendingUploads(prefix),
-        ({ id }) => id,
-      ),
-    head: (key) => retryRequest(startBackoff, `check ${key}`, () => store.head(key)),
-    get: (key, get) => getWithResume(store, startBackoff, key, get),
+    list: (prefix) => retryListing(startBackoff, `list ${prefix}`, () => store.list(prefix), 'key'),
+    pendingUploads: (prefix) => retryListing(startBackoff, `list the uploads of ${prefix}`, () => store.pendingUploads(prefix), 'id'),
+    head: (key) => retry(`check ${key}`, () => store.head(key)),
 
-    put: (key, body, put) =>
-      retryRequest(startBackoff, `write ${key}`, async (number) => {
-        const outcome = await store.put(key, body, put)
-        return outcome === 'exists' && number > 1 && (await readObject(store, key)).equals(body) ? 'created' : outcome
-      }),
-
-    async startUpload(key) {
-      return withUploadRetries(
-        store,
-        startBackoff,
-        await retryRequest(startBackoff, `start an upload of ${key}`, () => store.startUpload(key)),
-      )
+    async get(key, { signal, start = 0 } = {}) {
+      const open = (offset: number) => store.get(key, { signal, start: start + offset })
+      const first = await retry(`read ${key}`, () => open(0), signal)
+      return resumeOnFailure(first, open, startBackoff(`read ${key}`, signal), signal)
     },
 
-    abortUpload: (upload) => retryRequest(startBackoff, `abort the upload of ${upload.key}`, () => store.abortUpload(upload)),
-
-    delete: (key) =>
-      retryRequest(startBackoff, `delete ${key}`, async (number) => {
-        const outcome = await store.delete(key)
-        return outcome === 'absent' && number > 1 ? 'deleted' : outcome
+    put: (key, body, options) =>
+      retry(`write ${key}`, async (attempt) => {
+        const outcome = await store.put(key, body, options)
+        return outcome === 'exists' && attempt > 1 && (await readObject(store, key)).equals(body) ? 'created' : outcome
       }),
 
-    ...(store.classes && { classes: withStorageClassRetries(store.classes, startBackoff) }),
+    startUpload: async (key) => withUploadRetries(store, retry, await retry(`start an upload of ${key}`, () => store.startUpload(key))),
+    abortUpload: (upload) => retry(`abort the upload of ${upload.key}`, () => store.abortUpload(upload)),
+
+    delete: (key) =>
+      retry(`delete ${key}`, async (attempt) => {
+        const outcome = await store.delete(key)
+        return outcome === 'absent' && attempt > 1 ? 'deleted' : outcome
+      }),
+
+    classes: classes && {
+      // Copies a large object in many requests, each of which has its own timeout.
+      moveTo: (key, storageClass, signal) =>
+        retry(`move ${key} to ${storageClass}`, () => allowSilence(classes.moveTo(key, storageClass, signal)), signal),
+      retrieve: (key, request) => retry(`retrieve ${key}`, () => classes.retrieve(key, request)),
+    },
     close: () => store.close(),
   }
 }
 
-const withStorageClassRetries = (classes: StorageClassOperations, startBackoff: BackoffFactory): StorageClassOperations => ({
-  // Copies a large object in many requests, each of which has its own timeout.
-  moveTo: (key, storageClass, signal) =>
-    retryRequest(startBackoff, `move ${key} to ${storageClass}`, () => allowSilence(classes.moveTo(key, storageClass, signal)), signal),
-  retrieve: (key, how) => retryRequest(startBackoff, `retrieve ${key}`, () => classes.retrieve(key, how)),
-})
-
-async function retryRequest<T>(
-  startBackoff: BackoffFactory,
-  what: string,
-  call: (number: number) => Promise<T>,
-  signal?: AbortSignal,
-): Promise<T> {
-  const backoff = startBackoff(what, signal)
-  for (let number = 1; ; number++) {
-    try {
-      return await watchRequest({ label: `the repository to ${what}` }, call(number))
-    } catch (error) {
-      await backoff.failed(error)
-    }
-  }
-}
+/** Repeats a request with backoff. `operation` describes it in the final error, and attempts are numbered from 1. */
+type Retry = <T>(operation: string, request: (attempt: number) => Promise<T>, signal?: AbortSignal) => Promise<T>
 
 /** Restarts a listing after a failure and skips the items that it has already yielded. */
-async function* retryListing<T>(
-  startBackoff: BackoffFactory,
-  what: string,
-  open: () => AsyncIterable<T>,
-  nameOf: (item: T) => string,
-): AsyncIterable<T> {
-  const backoff = startBackoff(what)
-  const yielded = new Set<string>()
+async function* retryListing<T>(startBackoff: BackoffFactory, operation: string, open: () => AsyncIterable<T>, idField: keyof T) {
+  const backoff = startBackoff(operation)
+  const yielded = new Set<unknown>()
   for (;;) {
     try {
       for await (const item of open()) {
-        if (yielded.has(nameOf(item))) continue
+        if (yielded.has(item[idField])) continue
         backoff.progressed()
-        yielded.add(nameOf(item))
+        yielded.add(item[idField])
         yield item
       }
       return
@@ -105,26 +82,20 @@ async function* retryListing<T>(
   }
 }
 
-/** Opens a download that resumes from the current offset after a lost connection. */
-async function getWithResume(
-  store: Store,
-  startBackoff: BackoffFactory,
-  key: string,
-  { signal, start = 0 }: { signal?: AbortSignal; start?: number } = {},
-): Promise<Readable> {
-  let current = await retryRequest(startBackoff, `read ${key}`, () => store.get(key, { signal, start }), signal)
+/** Wraps a download so that it resumes after a lost connection. `reopen` gets the number of bytes that were already received. */
+function resumeOnFailure(first: Readable, reopen: (offset: number) => Promise<Readable>, backoff: Backoff, signal?: AbortSignal): Readable {
+  let current = first
   // Consumers still receive errors. This handler keeps an early error, such as an abort, from crashing the process.
   current.on('error', () => {})
-  let at = start
+  let offset = 0
 
   async function* bytes(): AsyncIterable<Buffer> {
-    const backoff = startBackoff(`read ${key}`, signal)
     for (let lost = false; ; lost = true) {
       try {
-        if (lost) current = await store.get(key, { signal, start: at })
+        if (lost) current = await reopen(offset)
         for await (const chunk of current as AsyncIterable<Buffer>) {
           backoff.progressed()
-          at += chunk.length
+          offset += chunk.length
           yield chunk
         }
         return
@@ -140,30 +111,26 @@ async function getWithResume(
   return stream
 }
 
-function withUploadRetries(store: Store, startBackoff: BackoffFactory, upload: MultipartUpload): MultipartUpload {
+function withUploadRetries(store: Store, retry: Retry, upload: MultipartUpload): MultipartUpload {
   const { key, id } = upload
   return {
     key,
     id,
-    part: (number, body, signal) =>
-      retryRequest(startBackoff, `write part ${number} of ${key}`, () => upload.part(number, body, signal), signal),
+    part: (number, body, signal) => retry(`write part ${number} of ${key}`, () => upload.part(number, body, signal), signal),
     complete: (whole) =>
-      retryRequest(startBackoff, `complete the upload of ${key}`, async (number) => {
+      retry(`complete the upload of ${key}`, async (attempt) => {
         try {
           return await allowSilence(upload.complete(whole), whole.size / COMPLETE_BYTES_PER_MS)
         } catch (error) {
-          const own = number > 1 && isAlreadyCompletedError(error) ? await findCompletedUpload(store, key, whole) : undefined
-          if (own) return own
+          // A retry gets these errors if an earlier attempt succeeded but its response was lost.
+          const mayBeCompleted = attempt > 1 && hasErrorCode(error, 'STORE_CONFLICT', 'NOT_FOUND')
+          const completed = mayBeCompleted && (await findCompletedUpload(store, key, whole))
+          if (completed) return completed
           throw error
         }
       }),
-    abort: () => retryRequest(startBackoff, `abort the upload of ${key}`, () => upload.abort()),
+    abort: () => retry(`abort the upload of ${key}`, () => upload.abort()),
   }
-}
-
-/** Returns true for the errors that a repeated `complete` gets if the first call succeeded but its response was lost. */
-function isAlreadyCompletedError(error: unknown): boolean {
-  return error instanceof HoldfastError && (error.code === 'STORE_CONFLICT' || error.code === 'NOT_FOUND')
 }
 
 async function findCompletedUpload(store: Store, key: string, whole: { size: number; crc32: string }): Promise<ObjectInfo | undefined> {

@@ -4,29 +4,18 @@ import { mkdtemp, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { SshRepositoryConfig } from '../../config/schema.ts'
-import { errors, type ErrorCode, HoldfastError, messageOf } from '../../core/errors.ts'
-import { type Chain, startChain } from '../../process/chain.ts'
+import { errors, type ErrorCode, HoldfastError, hasErrorCode } from '../../core/errors.ts'
+import { startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
 import { type Daemon, run, startDaemon } from '../../process/run.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { until } from '../../process/wait.ts'
 import { withoutWatchdog } from '../../process/watchdog.ts'
-import { SCRIPT_EXIT_CODES } from './ssh-scripts.ts'
+import { EXIT_CODES } from './ssh-scripts.ts'
 
-export interface SshConnection {
-  /** Runs a script with the root and `args` as arguments. The codes in `SCRIPT_EXIT_CODES` are returned, except `noRoot`, which throws. */
-  call(script: string, args: readonly string[], options?: { body?: Buffer; signal?: AbortSignal | undefined }): Promise<ScriptResult>
-  /** Like `call`, but streams the output instead of buffering it. */
-  open(script: string, args: readonly string[]): Promise<Chain>
-  /** Converts the failure of a script to a store error. */
-  problem(error: unknown, action: string, key: string): unknown
-  close(): void
-}
+export type SshConnection = ReturnType<typeof createSshConnection>
 
-export interface ScriptResult {
-  exitCode: number
-  stdout: string
-}
+type ScriptInput = { body?: Buffer; signal?: AbortSignal }
 
 interface ControlMaster {
   socket: string
@@ -37,7 +26,8 @@ interface ControlMaster {
 const MAX_CONCURRENT_CALLS = 6
 const CONNECT_SECONDS = 15
 
-export function createSshConnection(config: SshRepositoryConfig, name: string): SshConnection {
+/** Creates the connection of the store `name`. Every script gets the repository's root as its first argument, followed by `args`. */
+export function createSshConnection(config: SshRepositoryConfig, name: string) {
   const limit = createLimiter(MAX_CONCURRENT_CALLS)
   let master: Promise<ControlMaster> | undefined
 
@@ -55,21 +45,39 @@ export function createSshConnection(config: SshRepositoryConfig, name: string): 
   const command = async (script: string, args: readonly string[], stdin?: Buffer): Promise<Command> => {
     const { socket } = await connected()
     const remoteCommand = ['sh', '-c', script, 'holdfast', config.path, ...args].map(quoteShellArg).join(' ')
-    return { program: 'ssh', args: [...buildSshArgs(config), '-S', socket, '--', config.host, remoteCommand], ...(stdin && { stdin }) }
+    return { program: 'ssh', args: [...buildSshArgs(config), '-S', socket, '--', config.host, remoteCommand], stdin }
+  }
+
+  const toStoreError = (error: unknown, action: string, key: string): unknown => {
+    if (!hasErrorCode(error, 'PROCESS_FAILED')) return error
+    const { exitCode, stderr } = error.details as { exitCode?: number; stderr?: string }
+    if (exitCode === EXIT_CODES.noRoot) return missingRootError(config, name)
+    const reason = stderr || error.message
+    if (exitCode === 255) return connectionError(name, reason, error)
+    const code = CODE_BY_STDERR.find(([pattern]) => pattern.test(reason))?.[1] ?? 'STORE_UNREACHABLE'
+    return new HoldfastError(code, `Cannot ${action} ${key} in ${name}: ${reason}`, { object: key, cause: error })
   }
 
   return {
-    call: (script, args, { body, signal } = {}) =>
-      limit(async () => {
-        const { exitCode, stdout } = await run(await command(script, args, body), {
-          accept: [0, ...Object.values(SCRIPT_EXIT_CODES)],
-          signal,
-        })
-        if (exitCode === SCRIPT_EXIT_CODES.noRoot) throw missingRootError(config, name)
-        return { exitCode, stdout }
-      }),
-    open: async (script, args) => startChain([await command(script, args)]),
-    problem: (error, action, key) => toSshStoreError(error, { config, name, action, key }),
+    name,
+    /**
+     * Runs a script. `action` and `key` describe it in an error. The codes in `EXIT_CODES` are returned, except `noRoot`, which
+     * throws.
+     */
+    call(action: string, key: string, script: string, args: readonly string[], { body, signal }: ScriptInput = {}) {
+      return limit(async () => {
+        try {
+          const result = await run(await command(script, args, body), { accept: [0, ...Object.values(EXIT_CODES)], signal })
+          if (result.exitCode === EXIT_CODES.noRoot) throw missingRootError(config, name)
+          return result
+        } catch (error) {
+          throw toStoreError(error, action, key)
+        }
+      })
+    },
+    /** Starts a script and streams its output. The caller converts failures with `toStoreError`. */
+    open: async (script: string, args: readonly string[]) => startChain([await command(script, args)]),
+    toStoreError,
     close() {
       void master?.then(({ stop }) => stop()).catch(() => {})
     },
@@ -117,7 +125,7 @@ async function openMaster(config: SshRepositoryConfig, name: string, onLost: () 
   } catch (error) {
     await daemon?.stop()
     await forget()
-    throw error instanceof HoldfastError && error.code === 'PROCESS_TIMEOUT' ? connectionError(name, 'it does not answer', error) : error
+    throw hasErrorCode(error, 'PROCESS_TIMEOUT') ? connectionError(name, 'it does not answer', error) : error
   }
 }
 
@@ -129,7 +137,9 @@ function connectionError(name: string, reason: string, cause?: unknown): Holdfas
   return new HoldfastError(denied ? 'STORE_DENIED' : 'STORE_UNREACHABLE', `Cannot connect to ${name}: ${reason}`, {
     object: name,
     cause,
-    ...(denied && { next: 'add the key of the host to knownHostsFile, and the public key of identityFile to authorized_keys on the host' }),
+    next: denied
+      ? 'add the key of the host to knownHostsFile, and the public key of identityFile to authorized_keys on the host'
+      : undefined,
   })
 }
 
@@ -141,13 +151,6 @@ function missingRootError({ path, host }: SshRepositoryConfig, name: string): Ho
   })
 }
 
-interface SshErrorContext {
-  config: SshRepositoryConfig
-  name: string
-  action: string
-  key: string
-}
-
 const CODE_BY_STDERR: [RegExp, ErrorCode][] = [
   [/No space left|Disk quota exceeded/i, 'SPACE_SHORT'],
   [/Permission denied|Read-only file system|Operation not permitted/i, 'STORE_DENIED'],
@@ -155,16 +158,6 @@ const CODE_BY_STDERR: [RegExp, ErrorCode][] = [
   // A path is used both as a file and as a directory.
   [/Not a directory|File exists|Is a directory|cannot overwrite/i, 'STORE_CONFLICT'],
 ]
-
-function toSshStoreError(error: unknown, { config, name, action, key }: SshErrorContext): unknown {
-  if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_FAILED') return error
-  const { exitCode, stderr } = error.details as { exitCode?: number; stderr?: string }
-  if (exitCode === SCRIPT_EXIT_CODES.noRoot) return missingRootError(config, name)
-  const reason = stderr || messageOf(error)
-  if (exitCode === 255) return connectionError(name, reason, error)
-  const [, code] = CODE_BY_STDERR.find(([words]) => words.test(reason)) ?? [undefined, 'STORE_UNREACHABLE' as const]
-  return new HoldfastError(code, `Cannot ${action} ${key} in ${name}: ${reason}`, { object: key, cause: error })
-}
 
 /** Returns a function that runs at most `limit` tasks concurrently and queues the others in arrival order. */
 function createLimiter(limit: number): <T>(task: () => Promise<T>) => Promise<T> {

@@ -5,17 +5,17 @@
  */
 
 /** Exit codes of the scripts. ssh itself exits with 255. */
-export const SCRIPT_EXIT_CODES = { noRoot: 40, notThere: 44, unlike: 45, conflict: 46 } as const
+export const EXIT_CODES = { noRoot: 40, notFound: 44, mismatch: 45, conflict: 46 } as const
 
 const STAGING_DIR = '.uploads'
-const PREAMBLE = `set -eu; umask 027; cd -- "$1" || exit ${SCRIPT_EXIT_CODES.noRoot}`
+const PREAMBLE = `set -eu; umask 027; cd -- "$1" || exit ${EXIT_CODES.noRoot}`
 
 /** Fails if a path test was false only because a parent directory is not accessible. */
 const FAIL_IF_DENIED = `case $(LC_ALL=C stat -L -- "./$2" 2>&1) in *': Permission denied') echo "$2: Permission denied" >&2; exit 1 ;; esac`
 
 /** Writes standard input to a file and checks its SHA-256, because a broken connection is indistinguishable from the end of input. */
 const receiveFileScript = (file: string, digest: string) => `cat > ${file}
-echo ${digest}"  "${file} | sha256sum -c --status - || exit ${SCRIPT_EXIT_CODES.unlike}`
+echo ${digest}"  "${file} | sha256sum -c --status - || exit ${EXIT_CODES.mismatch}`
 
 /**
  * Publishes "$file" as "$key". In `keep` mode it uses a hard link, which fails if the key exists. It retries because a concurrent delete
@@ -35,7 +35,7 @@ done
 [ -n "\${placed:-}" ]`
 
 /** Arguments: root, key, SHA-256, `keep` or `replace`, unique suffix. Prints `created` or `exists`. */
-export const PUT_SCRIPT = `${PREAMBLE}
+export const PUT = `${PREAMBLE}
 key=$2; mode=$4; file=${STAGING_DIR}/put-$5
 mkdir -p ${STAGING_DIR}
 trap 'rm -f -- "$file"' EXIT
@@ -45,37 +45,37 @@ ${PUBLISH_FILE}
 echo "$placed"`
 
 /** Arguments: root, key. Prints the size and modification time. */
-export const HEAD_SCRIPT = `${PREAMBLE}
-[ -f "./$2" ] || { ${FAIL_IF_DENIED}; exit ${SCRIPT_EXIT_CODES.notThere}; }
+export const HEAD = `${PREAMBLE}
+[ -f "./$2" ] || { ${FAIL_IF_DENIED}; exit ${EXIT_CODES.notFound}; }
 stat -c '%s %.Y' -- "./$2"`
 
 /** Arguments: root, key, first byte (from 1). Prints a marker byte to confirm that the object exists, followed by its content. */
-export const GET_SCRIPT = `${PREAMBLE}
-[ -f "./$2" ] || { ${FAIL_IF_DENIED}; exit ${SCRIPT_EXIT_CODES.notThere}; }
+export const GET = `${PREAMBLE}
+[ -f "./$2" ] || { ${FAIL_IF_DENIED}; exit ${EXIT_CODES.notFound}; }
 printf +
 tail -c "+$3" -- "./$2"`
 
 /** Arguments: root, directory. Prints the path, size and modification time of each file below the directory. */
-export const LIST_SCRIPT = `${PREAMBLE}
+export const LIST = `${PREAMBLE}
 [ -d "./$2" ] || { ${FAIL_IF_DENIED}; exit 0; }
 find "./$2" -ignore_readdir_race -path ./${STAGING_DIR} -prune -o -type f -printf '%p\\t%s\\t%T@\\n'`
 
 /** Arguments: root, key. Prints `deleted` or `absent`. */
-export const DELETE_SCRIPT = `${PREAMBLE}
+export const DELETE = `${PREAMBLE}
 [ -f "./$2" ] || { ${FAIL_IF_DENIED}; echo absent; exit 0; }
 rm -f -- "./$2"
 case $2 in */*) rmdir -p --ignore-fail-on-non-empty -- "\${2%/*}" || : ;; esac
 echo deleted`
 
 /** Arguments: root, upload ID, key. */
-export const START_UPLOAD_SCRIPT = `${PREAMBLE}
+export const START_UPLOAD = `${PREAMBLE}
 mkdir -p -- "${STAGING_DIR}/$2"
 printf %s "$3" > "${STAGING_DIR}/$2/key.new"
 mv -f -- "${STAGING_DIR}/$2/key.new" "${STAGING_DIR}/$2/key"`
 
 /** Arguments: root, upload ID, part number, SHA-256, unique suffix. */
-export const UPLOAD_PART_SCRIPT = `${PREAMBLE}
-cd -- "${STAGING_DIR}/$2" || exit ${SCRIPT_EXIT_CODES.notThere}
+export const UPLOAD_PART = `${PREAMBLE}
+cd -- "${STAGING_DIR}/$2" || exit ${EXIT_CODES.notFound}
 ${receiveFileScript('"part-$3.$5"', '"$4"')}
 mv -f -- "part-$3.$5" "part-$3"`
 
@@ -85,22 +85,22 @@ mv -f -- "part-$3.$5" "part-$3"`
  * The CRC32 of the concatenated file is taken from a gzip trailer. The parts are kept until the object is published, so the script can be
  * retried.
  */
-export const COMPLETE_UPLOAD_SCRIPT = `${PREAMBLE}
+export const COMPLETE_UPLOAD = `${PREAMBLE}
 up=${STAGING_DIR}/$2; key=$3; size=$4; crc=$5; mode=keep; file=$up/whole
-[ -f "$up/key" ] || exit ${SCRIPT_EXIT_CODES.notThere}
+[ -f "$up/key" ] || exit ${EXIT_CODES.notFound}
 shift 5
 : > "$file"
 for number in "$@"; do cat -- "$up/part-$number" >> "$file"; done
 found=$(stat -c %s -- "$file")
 sum=$(gzip -1 -c -- "$file" | tail -c 8 | head -c 4 | od -An -tx1 | tr -d ' \\n')
-[ "$found $sum" = "$size $crc" ] || { echo "$found $sum"; exit ${SCRIPT_EXIT_CODES.unlike}; }
+[ "$found $sum" = "$size $crc" ] || { echo "$found $sum"; exit ${EXIT_CODES.mismatch}; }
 ${PUBLISH_FILE}
-[ "$placed" = created ] || exit ${SCRIPT_EXIT_CODES.conflict}
+[ "$placed" = created ] || exit ${EXIT_CODES.conflict}
 rm -rf -- "$up"
 stat -c '%s %.Y' -- "./$key"`
 
 /** Argument: root. Prints the ID and key of each upload. Also deletes staging files older than a day, which crashed writers left behind. */
-export const LIST_UPLOADS_SCRIPT = `${PREAMBLE}
+export const LIST_UPLOADS = `${PREAMBLE}
 [ -d ${STAGING_DIR} ] || exit 0
 find ${STAGING_DIR} -ignore_readdir_race -maxdepth 1 -name 'put-*' -mmin +1440 -delete
 for up in ${STAGING_DIR}/*-*; do
@@ -109,5 +109,5 @@ for up in ${STAGING_DIR}/*-*; do
 done`
 
 /** Arguments: root, upload ID. */
-export const ABORT_UPLOAD_SCRIPT = `${PREAMBLE}
+export const ABORT_UPLOAD = `${PREAMBLE}
 rm -rf -- "${STAGING_DIR}/$2"`

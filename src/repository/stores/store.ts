@@ -21,19 +21,18 @@ export interface ObjectInfo {
   retrieve?: 'none' | 'asked' | 'readable'
 }
 
-export interface StoreLister {
-  /** Yields each object whose key starts with the prefix once, in key order. Includes every acknowledged write. */
-  list(prefix: string): AsyncIterable<ObjectInfo>
-}
+export type ReadOptions = { signal?: AbortSignal; start?: number }
 
 /** Read-only access to a store. Prefer it to `Store` in code that does not write. */
-export interface StoreReader extends StoreLister {
+export interface StoreReader {
+  /** Yields each object whose key starts with the prefix once, in key order. Includes every acknowledged write. */
+  list(prefix: string): AsyncIterable<ObjectInfo>
   /** Returns the object's metadata, or undefined if the object is missing. */
   head(key: string): Promise<ObjectInfo | undefined>
   /**
    * Streams the object from the byte offset `start`. Throws NOT_FOUND. A lost connection fails the stream and never causes a short read.
    */
-  get(key: string, options?: { signal?: AbortSignal; start?: number }): Promise<Readable>
+  get(key: string, options?: ReadOptions): Promise<Readable>
 }
 
 /** A multipart upload. The object is invisible until the upload completes. */
@@ -59,21 +58,6 @@ export interface PendingUpload {
   started: Date
 }
 
-export interface StoreWriter {
-  /**
-   * Writes a small object atomically. With `ifAbsent`, an existing object is kept and `exists` is returned. A retry that finds its own
-   * bytes after a lost response returns `created`.
-   */
-  put(key: string, body: Buffer, options: { ifAbsent: boolean }): Promise<'created' | 'exists'>
-  startUpload(key: string): Promise<MultipartUpload>
-  /** The minimum size of every part except the last. */
-  readonly minPartBytes: number
-  pendingUploads(prefix: string): AsyncIterable<PendingUpload>
-  abortUpload(upload: { key: string; id: string }): Promise<void>
-  /** Returns `locked` for an object under object lock and `absent` for a missing object, instead of throwing. */
-  delete(key: string): Promise<'deleted' | 'absent' | 'locked'>
-}
-
 export interface RetrievalRequest {
   /** The store's retrieval tier: Expedited, Standard or Bulk. */
   tier: string
@@ -93,7 +77,19 @@ export interface StorageClassOperations {
 }
 
 /** Read and write access to the objects of one repository. Call `close` to release its connections. */
-export interface Store extends StoreReader, StoreWriter {
+export interface Store extends StoreReader {
+  /**
+   * Writes a small object atomically. With `ifAbsent`, an existing object is kept and `exists` is returned. A retry that finds its own
+   * bytes after a lost response returns `created`.
+   */
+  put(key: string, body: Buffer, options: { ifAbsent: boolean }): Promise<'created' | 'exists'>
+  startUpload(key: string): Promise<MultipartUpload>
+  /** The minimum size of every part except the last. */
+  readonly minPartBytes: number
+  pendingUploads(prefix: string): AsyncIterable<PendingUpload>
+  abortUpload(upload: { key: string; id: string }): Promise<void>
+  /** Returns `locked` for an object under object lock and `absent` for a missing object, instead of throwing. */
+  delete(key: string): Promise<'deleted' | 'absent' | 'locked'>
   /** Present only if the store has storage classes. */
   readonly classes?: StorageClassOperations
   /** A name for messages, without secrets: `s3://bucket/prefix`, `folder:/path` or `memory`. */
@@ -112,21 +108,32 @@ export interface Store extends StoreReader, StoreWriter {
  * @throws NOT_FOUND if the object is missing.
  */
 export async function readObject(store: StoreReader, key: string): Promise<Buffer> {
-  const chunks: Buffer[] = []
-  for await (const chunk of await store.get(key)) chunks.push(chunk as Buffer)
-  return Buffer.concat(chunks)
+  const stream = await store.get(key)
+  return Buffer.concat(await stream.toArray())
 }
 
+/** Returns the objects whose keys start with the prefix, in key order. */
+export const listObjects = (store: StoreReader, prefix: string): Promise<ObjectInfo[]> => Array.fromAsync(store.list(prefix))
+
+/** Writes a small object unless the key exists. Idempotent: returns false only if the key has different content, which is kept. */
+export async function putOnce(store: Store, key: string, body: Buffer): Promise<boolean> {
+  return (await store.put(key, body, { ifAbsent: true })) === 'created' || (await readObject(store, key)).equals(body)
+}
+
+/** Aborts every incomplete multipart upload whose key starts with the prefix. */
+export async function abortPendingUploads(store: Store, prefix: string): Promise<void> {
+  for await (const upload of store.pendingUploads(prefix)) await store.abortUpload(upload)
+}
+
+/** Encodes a CRC32 in the form that stores use: the big-endian value in base64. */
 export function encodeCrc32(value: number): string {
   const bytes = Buffer.alloc(4)
   bytes.writeUInt32BE(value >>> 0)
   return bytes.toString('base64')
 }
 
-/** Returns the CRC32 in the form that stores use: the big-endian value in base64. */
-export function computeCrc32(bytes: Buffer): string {
-  return encodeCrc32(crc32(bytes))
-}
+/** Returns the CRC32 of the bytes, encoded with `encodeCrc32`. */
+export const computeCrc32 = (bytes: Buffer): string => encodeCrc32(crc32(bytes))
 
 /** Consumes a stream and returns its size in bytes and its CRC32. */
 export async function measureStream(stream: Readable): Promise<{ size: number; crc32: string }> {
@@ -156,7 +163,8 @@ export function validateObjectKey(key: string): void {
     })
 }
 
-function findKeyProblem(key: string): string | undefined {
+/** Returns the reason why `validateObjectKey` rejects the key, or undefined if the key is valid. */
+export function findKeyProblem(key: string): string | undefined {
   if (key === '' || key.length > MAX_KEY_LENGTH) return `has ${key.length} characters; 1 to ${MAX_KEY_LENGTH} are possible`
   if (!/^[\x20-\x7e]+$/.test(key) || key.includes('\\')) return 'has characters other than printable ASCII'
   const segments = key.split('/')
@@ -168,7 +176,8 @@ function findKeyProblem(key: string): string | undefined {
 
 /** Compares keys in byte order, as S3 lists them. */
 export function compareKeys(a: string, b: string): number {
-  return a < b ? -1 : a > b ? 1 : 0
+  if (a === b) return 0
+  return a < b ? -1 : 1
 }
 
 export function objectNotFoundError(store: string, key: string, cause?: unknown): HoldfastError {

@@ -13,12 +13,12 @@ import { type BandwidthLimiter, uploadStream } from './upload.ts'
 /** Stores the parts of a backup. The pipeline compresses, encrypts, digests and uploads each part. */
 export interface ArtifactSink {
   /** Stores the output of a chain of programs, but only if all exit with 0. `onStderr` receives their stderr even on success. */
-  store(part: { part: string; role: string; required: boolean; stages: Command[]; onStderr?(text: string): void }): Promise<Artifact>
+  store(part: PartDescription & { stages: Command[]; onStderr?(text: string): void }): Promise<Artifact>
   /** Stores a local file. zstd reads the file directly, so the artifact has no content digest. */
-  storeFile(part: { part: string; role: string; required: boolean; file: string }): Promise<Artifact>
+  storeFile(part: PartDescription & { file: string }): Promise<Artifact>
   /** Stores a stream and records its content digest. If the stream fails, nothing is stored. */
-  storeStream(part: { part: string; role: string; required: boolean; stream: Readable }): Promise<Artifact>
-  storeBytes(part: { part: string; role: string; required: boolean; bytes: Buffer }): Promise<Artifact>
+  storeStream(part: PartDescription & { stream: Readable }): Promise<Artifact>
+  storeBytes(part: PartDescription & { bytes: Buffer }): Promise<Artifact>
 }
 
 export interface SinkOptions {
@@ -51,14 +51,14 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
 
   async function store({ part, role, required, stages, stdin, file, onStderr }: StoreRequest): Promise<Artifact> {
     const key = `${options.prefix}${part}${suffix}`
-    const signal = options.signal ? { signal: options.signal } : {}
-    const chain = startChain([...stages, ...buildEncodeCommands(options, file)], { ...signal, ...(stdin && { stdin }) })
+    const { signal, bandwidth, firstPartBytes } = options
+    const chain = startChain([...stages, ...buildEncodeCommands(options, file)], { signal, stdin })
     try {
       // The stream ends only after every program has exited with status 0, so a killed dump never completes an upload.
       const stored = await uploadStream(options.store, key, chain.stdout, {
-        ...signal,
-        bandwidth: options.bandwidth,
-        ...(options.firstPartBytes ? { firstPartBytes: options.firstPartBytes } : {}),
+        signal,
+        bandwidth,
+        firstPartBytes,
         onStored: (progress) => options.onProgress?.({ phase: part, ...progress }),
       })
       await chain.done
@@ -72,7 +72,7 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
         blake3: stored.blake3,
         compression: 'zstd',
         encryption,
-        ...(stored.storeCrc32 ? { storeChecksum: { algorithm: 'crc32' as const, value: stored.storeCrc32 } } : {}),
+        storeChecksum: stored.storeCrc32 ? { algorithm: 'crc32', value: stored.storeCrc32 } : undefined,
       }
     } catch (error) {
       await chain.stop()

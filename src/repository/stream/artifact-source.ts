@@ -2,12 +2,12 @@
 import { constants } from 'node:fs'
 import { access, rename, rm } from 'node:fs/promises'
 import { Readable } from 'node:stream'
-import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf, hasErrorCode } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
 import { type Chain, startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
 import type { StoreReader } from '../stores/store.ts'
-import { type ArtifactDownload, downloadArtifact, requireStoredObject } from './download.ts'
+import { type ArtifactDownload, downloadArtifact, requireStoredObject, type DownloadOptions } from './download.ts'
 import { type RotatedHeaderLookup, substituteDecryptableHeader, WRONG_KEY_PATTERN } from './rotated-header.ts'
 
 /** Downloads, decrypts and decompresses artifacts. A read fails at its end if the BLAKE3 does not match. */
@@ -20,16 +20,12 @@ export interface ArtifactSource {
 }
 
 /** The store and decryption settings for reading artifacts. */
-export interface ArtifactSourceOptions {
+export interface ArtifactSourceOptions extends DownloadOptions {
   store: StoreReader
   /** Path of the age identity file. Required for encrypted artifacts. */
-  identityFile?: string | undefined
+  identityFile?: string
   /** Finds headers added by key rotation. Without it, only the original recipients can decrypt. */
-  headersOf?: RotatedHeaderLookup | undefined
-  signal?: AbortSignal
-  onBytes?(bytes: number): void
-  /** Maximum number of times that an interrupted download is resumed; 8 by default. */
-  resumes?: number
+  headersOf?: RotatedHeaderLookup
 }
 
 /**
@@ -74,25 +70,19 @@ interface ReadPipeline {
 async function startReadPipeline(options: ArtifactSourceOptions, artifact: Artifact, into: Command[]): Promise<ReadPipeline> {
   const stages = [...(await buildDecodeCommands(options, artifact)), ...into]
   await requireStoredObject(options.store, artifact)
-  const signal = options.signal ? { signal: options.signal } : {}
   const source = downloadArtifact(options.store, artifact, options)
   if (stages.length === 0) return { source, chain: undefined }
   try {
-    return { source, chain: startChain(stages, { stdin: await prepareAgeInput(options, artifact, source.stream), ...signal }) }
+    const { identityFile, headersOf, signal } = options
+    const stdin =
+      artifact.encryption === 'age' && identityFile && headersOf
+        ? await substituteDecryptableHeader(source.stream, await headersOf(artifact), { identityFile, signal })
+        : source.stream
+    return { source, chain: startChain(stages, { stdin, signal }) }
   } catch (error) {
     source.stream.destroy()
     throw error
   }
-}
-
-/** Returns the input for age, with a rotated header substituted if the identity needs it. */
-async function prepareAgeInput(
-  { identityFile, headersOf, signal }: ArtifactSourceOptions,
-  artifact: Artifact,
-  stream: Readable,
-): Promise<Readable> {
-  if (artifact.encryption === 'none' || !identityFile || !headersOf) return stream
-  return substituteDecryptableHeader(stream, await headersOf(artifact), { identityFile, ...(signal && { signal }) })
 }
 
 async function* readPipelineOutput(
@@ -135,14 +125,14 @@ async function diagnoseFailure(
   error: unknown,
 ): Promise<unknown> {
   if (source.problem()) return source.problem()
-  if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_FAILED') return error
+  if (!hasErrorCode(error, 'PROCESS_FAILED')) return error
   if (error.cause instanceof HoldfastError) return error.cause
   const damage = artifact.storedBytes <= MAX_RECHECK_BYTES ? await findCorruption(options, artifact) : undefined
   return damage ?? classifyStageErrors(artifact, error)
 }
 
 async function findCorruption(options: ArtifactSourceOptions, artifact: Artifact): Promise<unknown> {
-  const again = downloadArtifact(options.store, artifact, options.signal ? { signal: options.signal } : {})
+  const again = downloadArtifact(options.store, artifact, { signal: options.signal })
   try {
     for await (const chunk of again.stream) void chunk
     return undefined
@@ -176,12 +166,9 @@ function classifyStageErrors(artifact: Artifact, error: HoldfastError): Holdfast
   // A process that was killed from outside does not indicate corruption.
   if (decodeStages.some(({ ended }) => /was ended by (?!SIGPIPE|SIGTERM)/.test(ended))) return error
   const broken = decodeStages.find(isPrimaryFailure)
-  return broken
-    ? errors.integrity(`Cannot decrypt or unpack ${artifact.key}: ${broken.stderr}`, {
-        ...about,
-        details: { isDamaged: DAMAGED_PAYLOAD.test(broken.stderr) },
-      })
-    : attributeToFailedStage(stages, error)
+  if (!broken) return attributeToFailedStage(stages, error)
+  const details = { isDamaged: DAMAGED_PAYLOAD.test(broken.stderr) }
+  return errors.integrity(`Cannot decrypt or unpack ${artifact.key}: ${broken.stderr}`, { ...about, details })
 }
 
 function isPrimaryFailure({ ended, stderr }: StageExit): boolean {
@@ -228,22 +215,13 @@ export async function checkDecryptable(
   return 'beginning'
 }
 
-export interface ArtifactSizes {
-  storedBytes: number
-  plainBytes: number
-}
-
 /**
  * Downloads, decrypts and decompresses a whole artifact and discards the output, for a verification at depth `read`.
  *
  * @returns The stored and uncompressed sizes in bytes.
  * @throws INTEGRITY, KEY_WRONG, KEY_MISSING or a store error.
  */
-export async function readAndDiscardArtifact(
-  store: ArtifactSourceOptions['store'],
-  artifact: Artifact,
-  options: Omit<ArtifactSourceOptions, 'store'>,
-): Promise<ArtifactSizes> {
+export async function readAndDiscardArtifact(store: StoreReader, artifact: Artifact, options: Omit<ArtifactSourceOptions, 'store'>) {
   const printed = await pipeToCommands({ ...options, store }, artifact, [{ program: 'wc', args: ['-c'] }])
   return { storedBytes: artifact.storedBytes, plainBytes: Number(printed) }
 }

@@ -43,13 +43,13 @@ export function downloadArtifact(store: StoreReader, artifact: Artifact, options
   async function* verified(): AsyncGenerator<Buffer> {
     const hasher = new Blake3Hasher()
     let size = 0
-    let held: Buffer | undefined
+    let withheld: Buffer | undefined
     for await (const chunk of readWithResume(store, artifact, options)) {
       hasher.update(chunk)
       size += chunk.length
       options.onBytes?.(size)
-      if (held) yield held
-      held = chunk
+      if (withheld) yield withheld
+      withheld = chunk
     }
     const digest = hasher.digest('hex')
     if (size !== artifact.storedBytes)
@@ -57,7 +57,7 @@ export function downloadArtifact(store: StoreReader, artifact: Artifact, options
     else if (digest !== artifact.blake3)
       problem = damagedArtifactError(artifact, `${artifact.key} has the BLAKE3 ${digest}, but its manifest says ${artifact.blake3}`)
     if (problem) throw problem
-    if (held) yield held
+    if (withheld) yield withheld
   }
   const stream = Readable.from(verified(), { objectMode: false })
   // Consumers still receive errors. This handler keeps an error from crashing the worker after the consumer has stopped reading.
@@ -68,9 +68,9 @@ export function downloadArtifact(store: StoreReader, artifact: Artifact, options
 /** Yields the object's bytes and resumes from the current offset after a retryable error. */
 async function* readWithResume(store: StoreReader, artifact: Artifact, { signal, resumes = 8 }: DownloadOptions): AsyncGenerator<Buffer> {
   let at = 0
-  for (let broken = 0; ; ) {
+  for (let failures = 0; ; ) {
     try {
-      const stream = await store.get(artifact.key, { start: at, ...(signal ? { signal } : {}) })
+      const stream = await store.get(artifact.key, { start: at, signal })
       for await (const chunk of stream as AsyncIterable<Buffer>) {
         at += chunk.length
         yield chunk
@@ -79,14 +79,14 @@ async function* readWithResume(store: StoreReader, artifact: Artifact, { signal,
     } catch (error) {
       if (signal?.aborted) throw errors.cancelled(`the download of ${artifact.key} was cancelled`, { object: artifact.key, cause: error })
       if (error instanceof HoldfastError && !error.retryable) throw error
-      broken += 1
-      if (broken > resumes) {
+      failures += 1
+      if (failures > resumes) {
         throw errors.storeUnreachable(
-          `the download of ${artifact.key} broke off ${broken} times, last after ${at} of ${artifact.storedBytes} bytes: ${messageOf(error)}`,
+          `the download of ${artifact.key} broke off ${failures} times, last after ${at} of ${artifact.storedBytes} bytes: ${messageOf(error)}`,
           { object: artifact.key, cause: error },
         )
       }
-      await delay(Math.min(100 * 2 ** broken, 5_000), undefined, signal ? { signal } : {})
+      await delay(Math.min(100 * 2 ** failures, 5_000), undefined, { signal })
     }
   }
 }

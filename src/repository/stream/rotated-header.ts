@@ -32,9 +32,9 @@ export async function substituteDecryptableHeader(
   if (rotatedHeaders.length === 0) return stream
   const chunks = (stream as AsyncIterable<Buffer>)[Symbol.asyncIterator]()
   const { header: own, rest } = await takeHeader(chunks)
-  const opens = (header: Buffer) => canDecryptHeader(identityFile, header, signal)
-  const header = own && ((await opens(own)) ? own : ((await findDecryptableHeader(rotatedHeaders, opens)) ?? own))
-  const joined = Readable.from(prependChunks([header ?? Buffer.alloc(0), rest], chunks), { objectMode: false })
+  const canDecrypt = (header: Buffer) => canDecryptHeader(identityFile, header, signal)
+  const rotated = own && !(await canDecrypt(own)) ? await findDecryptableHeader(rotatedHeaders, canDecrypt) : undefined
+  const joined = Readable.from(prependChunks([rotated ?? own ?? Buffer.alloc(0), rest], chunks), { objectMode: false })
   // Consumers still receive errors. This handler keeps an error from crashing the worker after the consumer has stopped reading.
   joined.on('error', () => {})
   return joined
@@ -46,13 +46,13 @@ export async function substituteDecryptableHeader(
  */
 async function findDecryptableHeader(
   rotatedHeaders: Awaited<ReturnType<RotatedHeaderLookup>>,
-  opens: (header: Buffer) => Promise<boolean>,
+  canDecrypt: (header: Buffer) => Promise<boolean>,
 ): Promise<Buffer | undefined> {
   let problem: unknown
   for (const read of rotatedHeaders) {
     try {
       const header = await read()
-      if (header !== undefined && (await opens(Buffer.from(header)))) return Buffer.from(header)
+      if (header !== undefined && (await canDecrypt(Buffer.from(header)))) return Buffer.from(header)
     } catch (error) {
       if (!isIntegrityError(error)) throw error
       problem ??= error
@@ -67,10 +67,7 @@ async function findDecryptableHeader(
  * distinct error.
  */
 async function canDecryptHeader(identityFile: string, header: Buffer, signal: AbortSignal | undefined): Promise<boolean> {
-  const { stderr } = await run(
-    { program: 'age', args: ['-d', '-i', identityFile], stdin: header },
-    { accept: [0, 1], ...(signal && { signal }) },
-  )
+  const { stderr } = await run({ program: 'age', args: ['-d', '-i', identityFile], stdin: header }, { accept: [0, 1], signal })
   return !WRONG_KEY_PATTERN.test(stderr)
 }
 

@@ -60,11 +60,11 @@ export function createSemaphore(limit: number, urgentSlots = 0): Semaphore {
   return {
     async run(body, options = {}) {
       options.signal?.throwIfAborted()
-      const turn = await allowSilence(acquire(options))
+      const task = await allowSilence(acquire(options))
       try {
         return await unlessAbandoned(body())
       } finally {
-        running.splice(running.indexOf(turn), 1)
+        running.splice(running.indexOf(task), 1)
         admit()
       }
     },

@@ -5,22 +5,15 @@ import { crc32 } from 'node:zlib'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { allowSilence } from '../../process/watchdog.ts'
-import type { Store, MultipartUpload } from '../stores/store.ts'
+import { type Store, type MultipartUpload, encodeCrc32 } from '../stores/store.ts'
 
 export interface UploadOptions {
   signal?: AbortSignal
-  bandwidth?: BandwidthLimiter | undefined
+  bandwidth?: BandwidthLimiter
   /** Called with the running totals after each part is stored. */
   onStored?(stored: { bytes: number; parts: number }): void
   /** Size of the first part in bytes; 8 MiB by default. */
   firstPartBytes?: number
-}
-
-export interface UploadResult {
-  size: number
-  blake3: string
-  crc32: string
-  storeCrc32: string | undefined
 }
 
 /**
@@ -30,7 +23,7 @@ export interface UploadResult {
  * @returns The size in bytes, the BLAKE3 digest in hex, the CRC32 in base64, and the store's own CRC32 if it keeps one.
  * @throws STORE_CONFLICT if an object already exists at the key.
  */
-export async function uploadStream(store: Store, key: string, stream: Readable, options: UploadOptions = {}): Promise<UploadResult> {
+export async function uploadStream(store: Store, key: string, stream: Readable, options: UploadOptions = {}) {
   const sender = createPartUploader(store, key, options)
   const hasher = new Blake3Hasher()
   let runningCrc = 0
@@ -43,7 +36,7 @@ export async function uploadStream(store: Store, key: string, stream: Readable, 
       size += chunk.length
       await sender.write(chunk)
     }
-    const whole = { size, crc32: crcToBase64(runningCrc) }
+    const whole = { size, crc32: encodeCrc32(runningCrc) }
     const storeCrc32 = await sender.finish(whole)
     return { ...whole, blake3: hasher.digest('hex'), storeCrc32 }
   } catch (error) {
@@ -55,13 +48,7 @@ export async function uploadStream(store: Store, key: string, stream: Readable, 
   }
 }
 
-interface PartUploader {
-  write(chunk: Buffer): Promise<void>
-  finish(whole: { size: number; crc32: string }): Promise<string | undefined>
-  abort(): Promise<void>
-}
-
-function createPartUploader(store: Store, key: string, options: UploadOptions): PartUploader {
+function createPartUploader(store: Store, key: string, options: UploadOptions) {
   const failed = new AbortController()
   const signal = options.signal ? AbortSignal.any([options.signal, failed.signal]) : failed.signal
   const inFlight = new Set<Promise<void>>()
@@ -109,7 +96,7 @@ function createPartUploader(store: Store, key: string, options: UploadOptions): 
   }
 
   return {
-    async write(chunk) {
+    async write(chunk: Buffer) {
       for (let at = 0; at < chunk.length; ) {
         // Flush a full buffer only when more data follows, so that a stream that fits in one part needs only one request.
         if (buffer && filled === buffer.length) await flush()
@@ -122,7 +109,8 @@ function createPartUploader(store: Store, key: string, options: UploadOptions): 
       if (failure) throw failure
     },
 
-    async finish(whole) {
+    /** Returns the store's own CRC32, if it keeps one. */
+    async finish(whole: { size: number; crc32: string }) {
       if (!upload) return putSinglePart(store, key, buffer?.subarray(0, filled) ?? Buffer.alloc(0), options)
       await flush()
       await Promise.all(inFlight)
@@ -147,12 +135,6 @@ async function putSinglePart(store: Store, key: string, body: Buffer, options: U
   }
   options.onStored?.({ bytes: body.length, parts: 1 })
   return (await store.head(key))?.crc32
-}
-
-function crcToBase64(crc: number): string {
-  const bytes = Buffer.alloc(4)
-  bytes.writeUInt32BE(crc >>> 0)
-  return bytes.toString('base64')
 }
 
 /** A limit on bytes per second that several uploads share. */
@@ -180,7 +162,7 @@ export function createBandwidthLimiter(
       const start = Math.max(nextFreeAt, now())
       nextFreeAt = start + (bytes / bytesPerSecond) * 1000
       const wait = start - now()
-      if (wait > 0) await allowSilence(delay(wait, undefined, signal ? { signal } : {}))
+      if (wait > 0) await allowSilence(delay(wait, undefined, { signal }))
     },
   }
 }

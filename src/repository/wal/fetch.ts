@@ -22,8 +22,12 @@ export async function fetchWal(
 ): Promise<WalRecord | undefined> {
   const record = await findWalRecord(archive, parseWalName(name))
   if (!record) {
-    await requireNonEmptyArchive(archive)
-    return undefined
+    // Only a listing reveals an empty archive, because a missing bucket and a missing object give the same error.
+    if (await hasWalObjects(archive)) return undefined
+    throw errors.notFound(`the archive ${archive.archive} is empty`, {
+      object: archivePrefix(archive.archive),
+      next: 'mount its disk, or correct the bucket, the prefix or the path of the repository',
+    })
   }
   const tempPath = `${destination}${TEMP_FILE_INFIX}${process.pid}-${randomBytes(4).toString('hex')}`
   await removeStaleTempFiles(destination)
@@ -46,24 +50,8 @@ export async function hasWalObjects({ archive, store }: Pick<ReadableWalArchive,
   return false
 }
 
-/**
- * Throws NOT_FOUND if the archive is empty. Only a listing shows this, because a missing bucket and a missing object give the same error.
- */
-async function requireNonEmptyArchive({ archive, store }: FetchableWalArchive): Promise<void> {
-  if (await hasWalObjects({ archive, store })) return
-  throw errors.notFound(`the archive ${archive} is empty`, {
-    object: archivePrefix(archive),
-    next: 'mount its disk, or correct the bucket, the prefix or the path of the repository',
-  })
-}
-
-async function writeVerifiedFile(
-  archive: FetchableWalArchive,
-  { artifact }: WalRecord,
-  path: string,
-  signal: AbortSignal | undefined,
-): Promise<void> {
-  const source = createArtifactSource({ store: archive.store, identityFile: archive.identityFile, ...(signal && { signal }) })
+async function writeVerifiedFile(archive: FetchableWalArchive, { artifact }: WalRecord, path: string, signal?: AbortSignal) {
+  const source = createArtifactSource({ store: archive.store, identityFile: archive.identityFile, signal })
   const hasher = new Blake3Hasher()
   const plain = await source.read(artifact)
   const file = await open(path, 'wx', 0o600)

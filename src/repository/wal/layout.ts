@@ -2,9 +2,9 @@
 import { z } from 'zod'
 import { misplacedRecordError, readRecord } from '../catalog/signed-records.ts'
 import type { Verifier } from '../catalog/signing.ts'
-import { errors, HoldfastError } from '../../core/errors.ts'
+import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { artifactSchema } from '../../core/records.ts'
-import { type StoreReader, validateObjectKey } from '../stores/store.ts'
+import { type StoreReader, findKeyProblem } from '../stores/store.ts'
 
 /** Outside the root of the recovery points, so that listing those does not scan WAL segments. */
 const WAL_ROOT = 'holdfast/wal/v1/'
@@ -35,7 +35,7 @@ const NAME_PATTERNS: [WalKind, RegExp][] = [
  * @throws INPUT_INVALID unless the name is a valid key segment of at most 200 characters.
  */
 export function parseWalName(name: string): WalName {
-  if (name === '' || name.length > MAX_NAME_LENGTH || name.includes('/') || !isValidKey(name)) {
+  if (name.length > MAX_NAME_LENGTH || name.includes('/') || findKeyProblem(name)) {
     throw errors.inputInvalid(`Cannot archive a file named ${JSON.stringify(name)}`, {
       object: name,
       next: `use 1 to ${MAX_NAME_LENGTH} printable ASCII characters without "/" and "\\", and not "." as the first one`,
@@ -43,15 +43,6 @@ export function parseWalName(name: string): WalName {
   }
   const [kind] = NAME_PATTERNS.find(([, form]) => form.test(name)) ?? ['other' as const]
   return kind === 'other' ? { name, kind } : { name, kind, timeline: Number.parseInt(name.slice(0, 8), 16) }
-}
-
-function isValidKey(name: string): boolean {
-  try {
-    validateObjectKey(name)
-    return true
-  } catch {
-    return false
-  }
 }
 
 export const archivePrefix = (archive: string): string => `${WAL_ROOT}${archive}/`
@@ -108,17 +99,15 @@ export interface FetchableWalArchive extends ReadableWalArchive {
  *
  * @throws SIGNATURE_INVALID or INTEGRITY if the record is invalid or belongs to another file.
  */
-export async function findWalRecord({ archive, store, verifier }: ReadableWalArchive, name: WalName): Promise<WalRecord | undefined> {
-  const key = walRecordKey(archive, name)
-  const record = await readRecord({ store, verifier }, walRecordSchema, key).then(
-    (read) => read.record,
-    (error: unknown) => {
-      if (error instanceof HoldfastError && error.code === 'NOT_FOUND') return undefined
-      throw error
-    },
-  )
+export async function findWalRecord(archive: ReadableWalArchive, name: WalName): Promise<WalRecord | undefined> {
+  return (await readWalRecord(archive, name).catch(ignoreErrorCodes('NOT_FOUND')))?.record
+}
+
+/** Like `findWalRecord`, but also returns the stored bytes, and throws NOT_FOUND if the file is not archived. */
+export async function readWalRecord(archive: ReadableWalArchive, name: WalName): Promise<{ record: WalRecord; bytes: Buffer }> {
+  const key = walRecordKey(archive.archive, name)
+  const { record, bytes } = await readRecord(archive, walRecordSchema, key)
   // A valid record that was copied from another name or archive would supply the wrong WAL.
-  if (record && (record.archive !== archive || record.name !== name.name))
-    throw misplacedRecordError(key, `it belongs to ${record.archive} ${record.name}`)
-  return record
+  if (record.archive === archive.archive && record.name === name.name) return { record, bytes }
+  throw misplacedRecordError(key, `it belongs to ${record.archive} ${record.name}`)
 }

@@ -1,6 +1,5 @@
 /** Lists the contents of a WAL archive: its timelines, gaps and damaged records. */
 import { mapConcurrently } from '../../process/concurrency.ts'
-import { type ErrorCode, isIntegrityError } from '../../core/errors.ts'
 import {
   type WalArchiveListing,
   listBranchTimelines,
@@ -8,9 +7,12 @@ import {
   listContiguousRanges,
   segmentName,
   listTimelineSpans,
+  parseSegmentTimeline,
 } from '../../core/wal.ts'
 import { archivePrefix, findWalRecord, parseWalKey, parseWalName, type ReadableWalArchive, walRecordKey } from './layout.ts'
 import { detectSeries, type SegmentSeries } from './name-series.ts'
+import { compareKeys } from '../stores/store.ts'
+import { type CatalogProblem, readOrReport } from '../catalog/signed-records.ts'
 
 export interface TimelineSummary {
   timeline: number
@@ -77,10 +79,8 @@ export async function summarizeWalArchive(
   const readable = held.filter(({ name }) => !lost.has(name))
   const segments = held.filter(isSegment)
   const wal = await readPostgresArchive(archive, held, readable)
-  const { series, unread: unsequenced } = detectSeries(
-    getFileNames(held).filter((name) => parseWalName(name).kind === 'other'),
-    names,
-  )
+  const otherNames = getFileNames(held).filter((name) => parseWalName(name).kind === 'other')
+  const { series, unread } = detectSeries(otherNames, names)
   return {
     segmentBytes: wal.segmentBytes,
     timelines: summarizeTimelines(segments),
@@ -88,9 +88,9 @@ export async function summarizeWalArchive(
     newestAt: findNewestArchiveTime(held),
     others: held.length - segments.length,
     series,
-    unread: unsequenced.length,
+    unread: unread.length,
     unrecorded: unrecorded.length,
-    ...(records && { unreadable }),
+    unreadable: records ? unreadable : undefined,
   }
 }
 
@@ -103,8 +103,11 @@ export async function readPostgresArchive(
   held: readonly ArchivedWalFile[],
   readable = held,
 ): Promise<WalArchiveListing> {
+  // Any segment gives the size, because it is fixed when the cluster is created.
+  const newest = readable.findLast(isSegment)
+  const record = newest && (await findWalRecord(archive, parseWalName(newest.name)))
   return {
-    segmentBytes: await readSegmentSize(archive, readable.filter(isSegment).at(-1)),
+    segmentBytes: record?.artifact.plainBytes ?? DEFAULT_SEGMENT_BYTES,
     segments: held.filter(isSegment).map(({ name, archivedAt }) => ({ wal: name, storedAt: archivedAt.toISOString() })),
     histories: await readTimelineHistories(archive, readable),
   }
@@ -119,17 +122,14 @@ function findNewestArchiveTime(held: readonly ArchivedWalFile[]): string | null 
 }
 
 /** Lists an archive. `held` contains the archived files, and `unrecorded` the files that have data but no record. */
-export async function listWalFiles({
-  archive,
-  store,
-}: Pick<ReadableWalArchive, 'archive' | 'store'>): Promise<{ held: ArchivedWalFile[]; unrecorded: ArchivedWalFile[] }> {
+export async function listWalFiles({ archive, store }: Pick<ReadableWalArchive, 'archive' | 'store'>) {
   const found = new Map<string, ArchivedWalFile & { record?: Date }>()
   for await (const { key, size, modified } of store.list(archivePrefix(archive))) {
-    const place = parseWalKey(archive, key)
-    if (!place) continue
-    const entry = found.get(place.name) ?? { name: place.name, archivedAt: modified, storedBytes: 0, objects: [] }
-    found.set(place.name, entry)
-    if (place.isRecord) entry.record = modified
+    const parsed = parseWalKey(archive, key)
+    if (!parsed) continue
+    const entry = found.get(parsed.name) ?? { name: parsed.name, archivedAt: modified, storedBytes: 0, objects: [] }
+    found.set(parsed.name, entry)
+    if (parsed.isRecord) entry.record = modified
     else {
       entry.storedBytes += size
       entry.objects.push(key)
@@ -143,12 +143,6 @@ export async function listWalFiles({
     else unrecorded.push(file)
   }
   return { held, unrecorded }
-}
-
-/** Reads the segment size from the newest segment. A cluster's segment size is fixed when the cluster is created. */
-async function readSegmentSize(archive: ReadableWalArchive, newest: ArchivedWalFile | undefined): Promise<number> {
-  const record = newest && (await findWalRecord(archive, parseWalName(newest.name)))
-  return record?.artifact.plainBytes ?? DEFAULT_SEGMENT_BYTES
 }
 
 async function readTimelineHistories(
@@ -166,16 +160,14 @@ async function readTimelineHistories(
 
 function summarizeTimelines(segments: ArchivedWalFile[]): TimelineSummary[] {
   const timelines = new Map<number, TimelineSummary>()
-  for (const { name, archivedAt, storedBytes } of [...segments].sort((a, b) => (a.name < b.name ? -1 : 1))) {
-    const { timeline = 0 } = parseWalName(name)
-    const before = timelines.get(timeline) ?? { timeline, segments: 0, first: name, last: name, lastAt: '', storedBytes: 0 }
-    timelines.set(timeline, {
-      ...before,
-      segments: before.segments + 1,
-      last: name,
-      lastAt: archivedAt.toISOString(),
-      storedBytes: before.storedBytes + storedBytes,
-    })
+  for (const { name, archivedAt, storedBytes } of segments.toSorted((a, b) => compareKeys(a.name, b.name))) {
+    const timeline = parseSegmentTimeline(name)
+    const summary = timelines.get(timeline) ?? { timeline, segments: 0, first: name, last: name, lastAt: '', storedBytes: 0 }
+    timelines.set(timeline, summary)
+    summary.segments += 1
+    summary.last = name
+    summary.lastAt = archivedAt.toISOString()
+    summary.storedBytes += storedBytes
   }
   return [...timelines.values()]
 }
@@ -201,33 +193,17 @@ export function findWalGaps(archive: WalArchiveListing): WalGap[] {
 }
 
 /** An archived file that cannot be fetched, because its record is damaged or signed with an unknown key. */
-export interface DamagedWalRecord {
+export interface DamagedWalRecord extends CatalogProblem {
   name: string
-  /** The key of the record. */
-  key: string
-  code: ErrorCode
-  message: string
 }
 
 /** Reads the record of each file and returns the invalid ones. Skips files that were deleted in the meantime, and rethrows store errors. */
-export async function findDamagedRecords(
-  archive: ReadableWalArchive,
-  names: readonly string[],
-  signal?: AbortSignal,
-): Promise<DamagedWalRecord[]> {
-  const found = await mapConcurrently(names, async (name) => {
+export async function findDamagedRecords(archive: ReadableWalArchive, names: string[], signal?: AbortSignal): Promise<DamagedWalRecord[]> {
+  const damaged = await mapConcurrently(names.map(parseWalName), async (file) => {
     signal?.throwIfAborted()
-    return checkWalRecord(archive, name)
+    const problems: CatalogProblem[] = []
+    await readOrReport(problems, walRecordKey(archive.archive, file), () => findWalRecord(archive, file))
+    return problems.map((problem) => ({ name: file.name, ...problem }))
   })
-  return found.filter((one) => one !== undefined)
-}
-
-async function checkWalRecord(archive: ReadableWalArchive, name: string): Promise<DamagedWalRecord | undefined> {
-  try {
-    await findWalRecord(archive, parseWalName(name))
-    return undefined
-  } catch (error) {
-    if (!isIntegrityError(error)) throw error
-    return { name, key: walRecordKey(archive.archive, parseWalName(name)), code: error.code, message: error.message }
-  }
+  return damaged.flat()
 }

@@ -1,6 +1,6 @@
 /** Selects and deletes archived WAL files that are no longer needed. */
 import { errors } from '../../core/errors.ts'
-import type { Store } from '../stores/store.ts'
+import { type Store, compareKeys } from '../stores/store.ts'
 import type { ArchivedWalFile } from './list.ts'
 import { parseWalName, walRecordKey } from './layout.ts'
 
@@ -32,7 +32,7 @@ export function selectWalFilesBefore(files: readonly ArchivedWalFile[], oldest: 
       const at = parseWalPosition(file.name)
       return at && at.timeline <= limit.timeline && at.number < limit.number ? [{ file, ...at }] : []
     })
-    .sort((a, b) => (a.number === b.number ? a.timeline - b.timeline : a.number < b.number ? -1 : 1))
+    .sort((a, b) => compareKeys(a.number, b.number) || a.timeline - b.timeline)
     .map(({ file }) => file)
 }
 

@@ -3,14 +3,15 @@ import { randomBytes } from 'node:crypto'
 import type { Stats } from 'node:fs'
 import { type FileHandle, open } from 'node:fs/promises'
 import { basename } from 'node:path'
+import { text } from 'node:stream/consumers'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { signRecord } from '../catalog/signed-records.ts'
 import type { Signer } from '../catalog/signing.ts'
-import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf, hasErrorCode } from '../../core/errors.ts'
 import { VERSION } from '../../core/version.ts'
 import { parseHistory } from '../../core/wal.ts'
 import { createArtifactSink } from '../stream/artifact-sink.ts'
-import { type ObjectInfo, readObject, type Store } from '../stores/store.ts'
+import { readObject, type Store, abortPendingUploads, listObjects } from '../stores/store.ts'
 import {
   findWalRecord,
   parseWalName,
@@ -56,15 +57,15 @@ export async function pushWal(archive: WritableWalArchive, path: string, signal?
   const name = parseWalName(basename(path))
   // Check the ID first, so that a file found in the wrong repository does not count as archived.
   await archive.store.checkId?.()
-  const file = await openWalFile(path)
+  const file = await open(path).catch((error: unknown) => {
+    const next = 'give the path that the database passes: %p in archive_command of PostgreSQL, relative to its data directory'
+    throw errors.inputInvalid(`Cannot read ${path}: ${messageOf(error)}`, { object: path, next, cause: error })
+  })
   try {
     const size = await validateWalFileSize(file, path, name)
-    const existing = await listFileObjects(archive, name)
-    const record = existing.has(walRecordKey(archive.archive, name)) ? await findWalRecord(archive, name) : undefined
-    const pushed = record
-      ? await requireSameContent(archive, record, file, existing)
-      : await archiveFile({ archive, name, file, path, signal })
-    if (size > MAX_SINGLE_REQUEST_BYTES) await abortPendingUploads(archive, name)
+    const job = { archive, name, file, path, signal }
+    const pushed = (await compareWithArchived(job)) ?? (await archiveFile(job))
+    if (size > MAX_SINGLE_REQUEST_BYTES) await abortPendingUploads(archive.store, walFilePrefix(archive.archive, name))
     const { plainBytes, storedBytes } = pushed.record.artifact
     return { name: name.name, outcome: pushed.outcome, plainBytes, storedBytes }
   } finally {
@@ -102,7 +103,6 @@ async function archiveFile(job: PushJob): Promise<PushOutcome> {
 
 async function createSignedWalRecord({ archive, name, file, signal }: PushJob, artifact: WalRecord['artifact']) {
   signal?.throwIfAborted()
-  const history = name.kind === 'history' ? { history: parseHistory(await readFileText(file)) } : {}
   const record: WalRecord = {
     format: 'holdfast/v1',
     type: 'wal',
@@ -113,7 +113,7 @@ async function createSignedWalRecord({ archive, name, file, signal }: PushJob, a
     holdfastVersion: VERSION,
     artifact,
     encryption: { recipients: [...archive.recipients] },
-    ...history,
+    history: name.kind === 'history' ? parseHistory(await text(readFromStart(file))) : undefined,
   }
   return { record, bytes: signRecord(archive, walRecordSchema, record).bytes }
 }
@@ -129,11 +129,11 @@ async function storeContent(job: PushJob): Promise<{ artifact: WalRecord['artifa
     recipients: archive.recipients,
     compressionLevel: archive.compressionLevel,
     firstPartBytes: before.size <= MAX_SINGLE_REQUEST_BYTES ? estimateMaxStoredBytes(before.size) : MAX_SINGLE_REQUEST_BYTES,
-    ...(signal && { signal }),
+    signal,
   })
   const part = randomBytes(8).toString('hex')
   try {
-    const stream = file.createReadStream({ start: 0, autoClose: false, highWaterMark: MIB })
+    const stream = readFromStart(file)
     const artifact = await sink.storeStream({ part, role: 'wal', required: true, stream })
     if (!isFileUnchanged(before, await file.stat())) {
       await archive.store.delete(artifact.key)
@@ -145,32 +145,32 @@ async function storeContent(job: PushJob): Promise<{ artifact: WalRecord['artifa
     return { artifact: walRecordSchema.shape.artifact.parse(artifact) }
   } catch (error) {
     // A concurrent push finished first and aborted this upload as a leftover.
-    if (error instanceof HoldfastError && error.code === 'NOT_FOUND') return compareWithWinner(job, error)
+    if (hasErrorCode(error, 'NOT_FOUND')) return compareWithWinner(job, error)
     throw error
   }
 }
 
-async function compareWithWinner({ archive, name, file }: PushJob, cause?: unknown): Promise<PushOutcome> {
-  const winner = await findWalRecord(archive, name)
-  if (winner) return requireSameContent(archive, winner, file, await listFileObjects(archive, name))
-  throw cause ?? errors.storeConflict(`the record of ${name.name} was removed again`, { object: name.name })
+async function compareWithWinner(job: PushJob, cause?: unknown): Promise<PushOutcome> {
+  const outcome = await compareWithArchived(job)
+  if (outcome) return outcome
+  throw cause ?? errors.storeConflict(`the record of ${job.name.name} was removed again`, { object: job.name.name })
 }
 
-async function requireSameContent(
-  { archive }: WritableWalArchive,
-  record: WalRecord,
-  file: FileHandle,
-  existing: ReadonlyMap<string, ObjectInfo>,
-): Promise<PushOutcome> {
+/** Returns undefined if the file is not archived. Throws if the archived file has different content or is damaged. */
+async function compareWithArchived(job: PushJob): Promise<PushOutcome | undefined> {
+  const { archive, store } = job.archive
+  const objects = await listObjects(store, walFilePrefix(archive, job.name))
+  const record = objects.some(({ key }) => key === walRecordKey(archive, job.name)) && (await findWalRecord(job.archive, job.name))
+  if (!record) return undefined
   const { name, archivedAt, artifact } = record
-  const digest = await hashFile(file)
+  const digest = await hashFile(job.file)
   if (digest !== artifact.contentBlake3) {
     throw errors.storeConflict(
       `Cannot archive ${name}: ${archive} already has a different file of that name, archived at ${archivedAt} with BLAKE3 ${artifact.contentBlake3}; this one has ${digest}`,
       { object: name, next: 'find out which other server uses this archive, and give each server its own' },
     )
   }
-  const { size } = existing.get(artifact.key) ?? {}
+  const { size } = objects.find(({ key }) => key === artifact.key) ?? {}
   if (size !== artifact.storedBytes) {
     throw errors.integrity(
       `${archive} has a damaged ${name}: ${size === undefined ? 'its data is missing' : `it has ${size} bytes`} instead of ${artifact.storedBytes} bytes`,
@@ -178,28 +178,6 @@ async function requireSameContent(
     )
   }
   return { outcome: 'same', record }
-}
-
-async function listFileObjects({ archive, store }: WritableWalArchive, name: WalName): Promise<Map<string, ObjectInfo>> {
-  const found = new Map<string, ObjectInfo>()
-  for await (const info of store.list(walFilePrefix(archive, name))) found.set(info.key, info)
-  return found
-}
-
-async function abortPendingUploads({ archive, store }: WritableWalArchive, name: WalName): Promise<void> {
-  for await (const upload of store.pendingUploads(walFilePrefix(archive, name))) await store.abortUpload(upload)
-}
-
-async function openWalFile(path: string): Promise<FileHandle> {
-  try {
-    return await open(path)
-  } catch (error) {
-    throw errors.inputInvalid(`Cannot read ${path}: ${messageOf(error)}`, {
-      object: path,
-      next: 'give the path that the database passes: %p in archive_command of PostgreSQL, relative to its data directory',
-      cause: error,
-    })
-  }
 }
 
 /**
@@ -211,20 +189,16 @@ async function validateWalFileSize(file: FileHandle, path: string, { kind }: Wal
   const isSegment = kind === 'segment' || kind === 'partial'
   const whole = !isSegment || (found.size >= MIB && found.size <= 1024 * MIB && Number.isInteger(Math.log2(found.size)))
   if (found.isFile() && whole) return found.size
-  const what = found.isFile() ? `is not a whole WAL segment: it has ${found.size} bytes` : 'is not a file'
-  throw errors.inputInvalid(`${path} ${what}`, { object: path, next: 'archive whole segments only' })
+  const problem = found.isFile() ? `is not a whole WAL segment: it has ${found.size} bytes` : 'is not a file'
+  throw errors.inputInvalid(`${path} ${problem}`, { object: path, next: 'archive whole segments only' })
 }
 
 const isFileUnchanged = (before: Stats, after: Stats): boolean => before.size === after.size && before.mtimeMs === after.mtimeMs
 
-async function readFileText(file: FileHandle): Promise<string> {
-  const chunks: Buffer[] = []
-  for await (const chunk of file.createReadStream({ start: 0, autoClose: false })) chunks.push(chunk as Buffer)
-  return Buffer.concat(chunks).toString('utf8')
-}
+const readFromStart = (file: FileHandle) => file.createReadStream({ start: 0, autoClose: false, highWaterMark: MIB })
 
 async function hashFile(file: FileHandle): Promise<string> {
   const hasher = new Blake3Hasher()
-  for await (const chunk of file.createReadStream({ start: 0, autoClose: false, highWaterMark: MIB })) hasher.update(chunk as Buffer)
+  for await (const chunk of readFromStart(file)) hasher.update(chunk as Buffer)
   return hasher.digest('hex')
 }

@@ -1,9 +1,9 @@
 /** Replicates archived WAL files to another repository with unchanged keys and bytes, so that a fetch can read from either. */
-import { parseSignedRecord } from '../catalog/signed-records.ts'
+import { readRecord } from '../catalog/signed-records.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
 import { type ReplicateObjectsOptions, replicateObjects } from '../catalog/replicate-objects.ts'
 import { errors, isIntegrityError } from '../../core/errors.ts'
-import { readObject, type Store } from '../stores/store.ts'
+import { type Store, putOnce } from '../stores/store.ts'
 import { parseWalName, type ReadableWalArchive, walRecordKey, walRecordSchema } from './layout.ts'
 
 /** Number of files per batch. Most segments are small, so request latency dominates and they are copied concurrently. */
@@ -23,7 +23,7 @@ export interface WalReplicationResult {
  * @throws STORE_CONFLICT if the destination has a different record for a file.
  */
 export async function replicateWal(
-  from: ReadableWalArchive & { store: Store },
+  from: ReadableWalArchive,
   to: Store,
   names: readonly string[],
   options: ReplicateObjectsOptions,
@@ -46,18 +46,10 @@ export async function replicateWal(
   return done
 }
 
-async function replicateWalFile(
-  { archive, store, verifier }: ReadableWalArchive & { store: Store },
-  to: Store,
-  name: string,
-  options: ReplicateObjectsOptions,
-): Promise<number> {
-  const key = walRecordKey(archive, parseWalName(name))
-  const bytes = await readObject(store, key)
-  const { artifact } = parseSignedRecord(verifier, walRecordSchema, key, bytes).record
-  const { onProgress: _, ...quiet } = options
-  await replicateObjects(store, to, [artifact], quiet)
-  if ((await to.put(key, bytes, { ifAbsent: true })) === 'exists' && !(await readObject(to, key)).equals(bytes))
-    throw errors.storeConflict(`Cannot copy ${name} to ${to.name}: a different record is at ${key}; it was kept`, { object: key })
-  return artifact.storedBytes
+async function replicateWalFile(from: ReadableWalArchive, to: Store, name: string, options: ReplicateObjectsOptions): Promise<number> {
+  const key = walRecordKey(from.archive, parseWalName(name))
+  const { record, bytes } = await readRecord(from, walRecordSchema, key)
+  await replicateObjects(from.store, to, [record.artifact], { ...options, onProgress: undefined })
+  if (await putOnce(to, key, bytes)) return record.artifact.storedBytes
+  throw errors.storeConflict(`Cannot copy ${name} to ${to.name}: a different record is at ${key}; it was kept`, { object: key })
 }

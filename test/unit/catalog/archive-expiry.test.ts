@@ -49,7 +49,7 @@ async function expire(options: { source?: string; leaving?: string[] } = {}): Pr
     config: { sources },
     catalog: async () => catalogOn(store),
     driver: async () => ({ preflight: () => preflight() }),
-    repositoryDriver: async (name: string) => (name === 'dumps' ? {} : { expireArchive }),
+    repositoryDriver: async (name: string) => (name === 'dumps' ? {} : { pointInTime: { pruneWal: expireArchive } }),
   } as unknown as Services
   const request = { source: 'orders', leaving: [], dryRun: true, ...options }
   return inActivity(() => createRetentionActivities(services).expireArchive(request))
@@ -111,7 +111,11 @@ it('keeps a recovery point that the archive reports as needed for the PITR windo
     asked.push(keeping)
     return ['20250101-120000F']
   }
-  const services = { config: { sources }, catalog: async () => catalogOn(store), repositoryDriver: async () => ({ findBases }) }
+  const services = {
+    config: { sources },
+    catalog: async () => catalogOn(store),
+    repositoryDriver: async () => ({ pointInTime: { findBases } }),
+  }
   const planned = { source: 'orders', keep: [], delete: [{ id: OLD, reason: 'no rule keeps it', label: '20250101-120000F' }] }
   const report = { ...planned, locked: [], held: [], pitrWindow: '7d' }
   const done = await inActivity(() => createRetentionActivities(services as unknown as Services).deletePoints(report))

@@ -5,7 +5,7 @@ import { mkdtemp, mkdir, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { compareReplicas, replicatePoint, replicateSourceAnnotations } from '../../../src/repository/catalog/replicate.ts'
+import { replicatePoint, replicateAnnotations } from '../../../src/repository/catalog/replicate.ts'
 import { manifestKey, verificationsPrefix } from '../../../src/repository/catalog/layout.ts'
 import type { Manifest } from '../../../src/core/records.ts'
 import { createFolderStore } from '../../../src/repository/stores/folder.ts'
@@ -39,8 +39,7 @@ beforeEach(async () => {
 })
 afterEach(() => rm(dir, { recursive: true, force: true }))
 
-const copy = (id = ID, options = {}, to = there, from = here) =>
-  replicatePoint({ store: from, verifier }, to, { source: 'orders', id }, options)
+const copy = (id = ID, options = {}, to = there, from = here) => replicatePoint({ store: from, verifier }, to, 'orders', id, options)
 const path = (store: 'here' | 'there', key: string) => join(dir, store, key)
 
 async function takePoint(id = ID): Promise<Manifest> {
@@ -233,17 +232,17 @@ describe('replicating annotations', () => {
     await copy()
     await hold(true, '2026-01-17T00:00:00Z')
     await recordVerification('full', '2026-01-17T01:00:00Z')
-    await replicateSourceAnnotations({ store: here, verifier }, there, 'orders')
+    await replicateAnnotations({ store: here, verifier }, there, 'orders')
     expect(await catalogOn(there).listPoints('orders')).toMatchObject([{ held: true, verified: true }])
     await hold(false, '2026-01-18T00:00:00Z')
     await recordVerification('full', '2026-01-18T01:00:00Z', false)
     await recordVerification('read', '2026-01-18T02:00:00Z', false)
-    expect(await replicateSourceAnnotations({ store: here, verifier }, there, 'orders')).toEqual([])
+    expect(await replicateAnnotations({ store: here, verifier }, there, 'orders')).toEqual([])
     expect(await catalogOn(there).listPoints('orders')).toMatchObject([
       { held: false, verified: false, verification: { depth: 'full', ok: false } },
     ])
     const before = await contentOf(there)
-    await replicateSourceAnnotations({ store: here, verifier }, there, 'orders')
+    await replicateAnnotations({ store: here, verifier }, there, 'orders')
     expect(await contentOf(there)).toEqual(before)
   })
 
@@ -263,11 +262,13 @@ describe('replicating annotations', () => {
     await takePoint()
     await recordVerification('full', '2026-01-16T02:00:00Z')
     await copy()
-    expect(await compareReplicas(here, there, 'orders')).toMatchObject([{ id: ID, looked: false, notes: [] }])
+    expect(await catalogOn(here).compareCopies(there, 'orders')).toMatchObject([
+      { id: ID, hasOwnVerification: false, missingAnnotations: [] },
+    ])
     await recordVerification('read', '2026-01-16T03:00:00Z', true, there)
-    expect(await compareReplicas(here, there, 'orders')).toMatchObject([{ id: ID, looked: true }])
+    expect(await catalogOn(here).compareCopies(there, 'orders')).toMatchObject([{ id: ID, hasOwnVerification: true }])
     await there.delete(manifestKey('orders', ID))
-    expect(await compareReplicas(here, there, 'orders')).toEqual([])
+    expect(await catalogOn(here).compareCopies(there, 'orders')).toEqual([])
   })
 })
 

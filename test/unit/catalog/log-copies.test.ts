@@ -153,7 +153,7 @@ describe('WAL replication', () => {
       keepLogs: [{ archive: 'pages-2', keep: '30d' }],
     })
     use([{ to: 'dr', log: false }])
-    expect(await createRetentionActivities(services).planRetention({ source: 'pages', repository: 'dr' })).not.toHaveProperty('keepLogs')
+    expect((await createRetentionActivities(services).planRetention({ source: 'pages', repository: 'dr' })).keepLogs).toBeUndefined()
     const plan = (repository?: string) =>
       inActivity(() =>
         retention.planLog({ source: 'pages', archive: 'pages-2', keep: '0s', leaving: [], ...(repository && { repository }) }),
@@ -202,7 +202,7 @@ describe('WAL replication', () => {
     expect(await plan([OLD])).toMatchObject({ segments: 1, needed: { segments: 2, by: OLD } })
     use([{ to: 'dr', log: false }])
     expect(await plan([OLD])).toMatchObject({ segments: 3 })
-    expect(await createRetentionActivities(services).planRetention({ source: 'pages', repository: 'dr' })).not.toHaveProperty('keepLogs')
+    expect((await createRetentionActivities(services).planRetention({ source: 'pages', repository: 'dr' })).keepLogs).toBeUndefined()
   })
 
   it('offers every reachable repository as a location to read WAL from', async () => {

@@ -8,6 +8,7 @@ import type { Services } from '../../../activities/runtime/services.ts'
 import { manifestKey } from '../../../src/repository/catalog/layout.ts'
 import { configSchema } from '../../../src/config/schema.ts'
 import type { LogPrunePlan } from '../../../src/core/log-segments.ts'
+import { fromLegacy } from '../../../src/drivers/legacy.ts'
 import { createDriver } from '../../../src/drivers/raft-cluster/driver.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
 import { listWalFiles } from '../../../src/repository/wal/list.ts'
@@ -62,7 +63,7 @@ const services = {
   store: async (name: string) => (name === 'logs' ? log : points),
   catalog: async () => catalogOn(points),
   driver: async () => ({ preflight: () => preflight() }),
-  repositoryDriver: async (name: string) => createDriver(config.sources[name] as never, { source: name }),
+  repositoryDriver: async (name: string) => fromLegacy(await createDriver(config.sources[name] as never, { source: name })),
 } as unknown as Services
 const activities = createRetentionActivities(services)
 const request = (archive: string) => ({ source: 'pages', archive, keep: '30d' })

@@ -112,7 +112,7 @@ describe('replication', () => {
     return store
   }
 
-  const copy = (from: Store, to: Store) => replicatePoint({ store: from, verifier }, to, { source: 'orders', id: ID })
+  const copy = (from: Store, to: Store) => replicatePoint({ store: from, verifier }, to, 'orders', ID)
 
   it('preserves all objects from S3 to a folder and on to another bucket', async () => {
     const [hot, folder, dr] = [await bucket('backups-hot'), await createFolderStore(dir), await bucket('backups-dr')]

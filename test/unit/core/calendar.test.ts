@@ -62,16 +62,16 @@ describe('parseCalendar', () => {
     ['Sonntag 02:00', '"sonntag" is not a day'],
     ['Mo 02:00', '"mo" is not a day'],
     ['Mon-Tue-Wed 02:00', 'a range of days'],
-    ['Mon, Tue 02:00', 'too much'],
+    ['Mon, Tue 02:00', 'is unexpected'],
     ['hourly 15', 'not a minute'],
     ['hourly :60', 'not a minute'],
     ['monthly 31 04:00', 'not a day from 1 to 28'],
-    ['monthly 1 04:00 UTC', 'too much'],
+    ['monthly 1 04:00 UTC', 'is unexpected'],
     ['every 7m', 'must divide the hour'],
     ['every 60m', 'must divide the hour'],
     ['every 0m', 'must divide the hour'],
     ['every day', 'must divide the hour'],
-    ['0 2 * * 0', 'too much'],
+    ['0 2 * * 0', 'is unexpected'],
   ])('refuses [%s] with a reason and a valid example', (text, why) => {
     expect(() => parseCalendar(text)).toThrow(
       expect.objectContaining({

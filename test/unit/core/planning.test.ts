@@ -106,13 +106,13 @@ describe('unreachable targets', () => {
       windows: [{ from: { label: 'old' }, alone: true }, { from: { label: 'b' } }],
       gaps: [{ missing: 10, expired: true }],
     })
-    expect(computePitrWindows(expired, bases).windows[1]).not.toHaveProperty('alone')
+    expect(computePitrWindows(expired, bases).windows[1]).toMatchObject({ alone: undefined })
     expect(() => choosePitrBase(bases, { time: at(9) }, expired)).toThrow(
       refused('TARGET_OUT_OF_RANGE', new RegExp(`first recoverable moment is ${at(14)} .* only single recovery points are kept$`)),
     )
     for (const lost of [archive({ 1: [3, 4, ...upTo(14, 20)] }), archive({ 1: [3, ...upTo(13, 20)] })]) {
-      expect(computePitrWindows(lost, bases).gaps[0]).not.toHaveProperty('expired')
-      expect(computePitrWindows(lost, bases).windows[0]).not.toHaveProperty('alone')
+      expect(computePitrWindows(lost, bases).gaps[0]).toMatchObject({ expired: undefined })
+      expect(computePitrWindows(lost, bases).windows[0]).toMatchObject({ alone: undefined })
     }
   })
 

@@ -46,7 +46,7 @@ describe('transitions to an archive class', () => {
       move: [{ id: point(300).id, storageClass: 'GLACIER' }],
       stay: [
         { id: newest.id, why: 'it is the newest of kind scheduled' },
-        { id: good.id, why: 'it is the last one that is known to be good' },
+        { id: good.id, why: 'it is the newest verified recovery point' },
         { id: manual.id, why: 'it is the newest of kind manual' },
       ],
     })

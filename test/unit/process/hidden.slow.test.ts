@@ -7,7 +7,7 @@ import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
 import { markerEnv, processesIn } from '../../../src/process/find-processes.ts'
 import { run } from '../../../src/process/run.ts'
-import { HEAD_SCRIPT, LIST_SCRIPT } from '../../../src/repository/stores/ssh-scripts.ts'
+import { HEAD, LIST } from '../../../src/repository/stores/ssh-scripts.ts'
 
 const OWNER = 54_321
 const STRANGER = 54_322
@@ -70,7 +70,7 @@ describe.skipIf(process.getuid?.() !== 0)('a server process of another user', ()
   it('causes a permission error, not a missing file, if its folder is inaccessible', async () => {
     await chmod(dir, 0o700)
     expect(await inspect('pinned', dir, { uid: [STRANGER] })).toBe('EACCES')
-    for (const script of [HEAD_SCRIPT, LIST_SCRIPT]) {
+    for (const script of [HEAD, LIST]) {
       const { status, stderr } = spawnSync('sh', ['-c', script, 'holdfast', '/', `${dir}/LOCK`], { uid: STRANGER, encoding: 'utf8' })
       expect([status, stderr]).toEqual([1, expect.stringContaining('Permission denied')])
     }

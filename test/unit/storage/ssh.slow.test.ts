@@ -7,7 +7,7 @@ import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { type SshServer, startSsh } from '../../../scripts/toolbox/ssh.ts'
 import { until } from '../../../src/process/wait.ts'
 import { createSshStore, sha256 } from '../../../src/repository/stores/ssh.ts'
-import { SCRIPT_EXIT_CODES, PUT_SCRIPT } from '../../../src/repository/stores/ssh-scripts.ts'
+import { EXIT_CODES, PUT } from '../../../src/repository/stores/ssh-scripts.ts'
 import { readObject, type Store } from '../../../src/repository/stores/store.ts'
 import { keysIn } from '../../support/catalog.ts'
 
@@ -77,8 +77,8 @@ it('treats a missing folder as an error and not as an empty store, because its d
 
 it('a truncated transfer creates no object and leaves no temporary file', async () => {
   const body = Buffer.from('all of it')
-  const far = (input: Buffer) => spawnSync('sh', ['-c', PUT_SCRIPT, 'holdfast', path, 'a/key', sha256(body), 'keep', 'unique'], { input })
-  expect(far(body.subarray(0, 3)).status).toBe(SCRIPT_EXIT_CODES.unlike)
+  const far = (input: Buffer) => spawnSync('sh', ['-c', PUT, 'holdfast', path, 'a/key', sha256(body), 'keep', 'unique'], { input })
+  expect(far(body.subarray(0, 3)).status).toBe(EXIT_CODES.mismatch)
   expect(await readdir(path, { recursive: true })).toEqual(['.uploads'])
   expect(far(body).status).toBe(0)
   await withStore(async (store) => expect(String(await readObject(store, 'a/key'))).toBe('all of it'))

@@ -35,7 +35,7 @@ it('reads a corrupt file from the first replica that has it, skipping unreachabl
   const away = new HoldfastError('STORE_UNREACHABLE', 'no answer')
   const { found, instead } = await readWalWithFallback(own, reading({ own: damaged, away, dr: 'whole' }))
   expect(found).toBe('whole')
-  expect(instead).toMatchObject({ place: { copyIn: 'dr' }, why: 'one is damaged' })
+  expect(instead).toMatchObject({ replica: { copyIn: 'dr' }, why: 'one is damaged' })
 })
 
 it('throws the original error if no replica returns the file or there are no replicas', async () => {

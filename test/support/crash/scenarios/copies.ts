@@ -33,8 +33,8 @@ async function replicaProblems({ lane: { services }, source }: Subject, to: stri
   const states = await (await services.catalog('hot')).compareCopies(await services.store(to), source)
   const verifications = (await (await services.catalog(to)).listVerifications(source, id)).filter(({ depth, ok }) => depth === 'read' && ok)
   return [
-    ...states.flatMap((state) => state.notes.map((key) => `${key} is not in ${to}`)),
-    ...states.filter(({ looked }) => !looked).map((state) => `nobody has looked at the copy of ${state.id}`),
+    ...states.flatMap((state) => state.missingAnnotations.map((key) => `${key} is not in ${to}`)),
+    ...states.filter(({ hasOwnVerification }) => !hasOwnVerification).map((state) => `the replica of ${state.id} was not verified`),
     ...(verifications.length === 1 ? [] : [`the copy of ${id} has ${verifications.length} verifications`]),
   ]
 }
