@@ -10,7 +10,7 @@ import { beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
 import type { Progress } from '../../src/core/progress.ts'
 import { type TreeEntry, readEntries } from '../../src/drivers/files/tree-index.ts'
-import { toText, toAbsoluteBytes } from '../../src/drivers/files/paths.ts'
+import { toText, toFsPath } from '../../src/drivers/files/paths.ts'
 import { getIndexPath, getTreePath } from '../../src/drivers/files/extract.ts'
 import { SELECT_ALL, walkTree } from '../../src/drivers/files/selection.ts'
 import { archiveTree, parseTarMessages } from '../../src/drivers/files/archive.ts'
@@ -59,7 +59,7 @@ describe('a restored tree', () => {
     const files = (await restoredIndex()).filter(({ type }) => type === 'file')
     expect(files.length).toBeGreaterThan(10)
     for (const { path, blake3: digest, size } of files) {
-      const content = await readFile(toAbsoluteBytes(root, path))
+      const content = await readFile(toFsPath(root, path))
       expect([toText(path), digest, size]).toEqual([toText(path), blake3(content).toString('hex'), content.length])
     }
   })
@@ -238,10 +238,8 @@ describe('a tree that cannot be read completely', () => {
   })
 
   it('fails the backup and names the file if tar cannot read it', () => {
-    const said = '/usr/bin/tar: a b: Cannot open: Permission denied\ntar: Exiting with failure status due to previous errors\n'
-    expect(() => parseTarMessages({ exitCode: 2, stderr: said, truncated: false }, '/srv')).toThrow(
-      'Cannot read /srv/a b: Permission denied',
-    )
+    const stderr = '/usr/bin/tar: a b: Cannot open: Permission denied\ntar: Exiting with failure status due to previous errors\n'
+    expect(() => parseTarMessages({ exitCode: 2, stderr, truncated: false }, '/srv')).toThrow('Cannot read /srv/a b: Permission denied')
     expect(() =>
       parseTarMessages({ exitCode: 2, stderr: 'tar: x: Read error at byte 0: Input/output error\n', truncated: false }, '/srv'),
     ).toThrow('Input/output')
@@ -282,8 +280,7 @@ it('writes the index as JSON lines with the path, type, mode, size and digest of
 it('reports only the vanished path if it is the 4096th of the list', async () => {
   const paths = Array.from({ length: 4100 }, (_, number) => `f${number}`)
   for (const path of paths.toSpliced(4095, 1)) await writeFile(join(root, path), '')
-  const list = Readable.from(paths.map((path) => ({ path, type: 'file' })))
-  const outcome = {}
-  await Array.fromAsync(archiveTree({ root, list, onEntry: () => {} }, outcome))
-  expect(outcome).toMatchObject({ archived: { vanished: ['f4095'] } })
+  const vanished: string[] = []
+  await collect(archiveTree({ root, list: Readable.from(paths), onEntry: () => {}, onVanished: (path) => vanished.push(path) }))
+  expect(vanished).toEqual(['f4095'])
 })

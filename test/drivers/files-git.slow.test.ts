@@ -7,9 +7,9 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { filesSource } from '../../src/drivers/files/config.ts'
-import { createFilesDriver } from '../../src/drivers/files/driver.ts'
+import { driver as filesDriver } from '../../src/drivers/files/driver.ts'
 import { run } from '../../src/process/run.ts'
-import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { contextFor, nextRequest, openRepository, openTestSource, type Repository, takePoint } from '../conformance/driver.ts'
 
 let dir: string
 let root: string
@@ -37,7 +37,8 @@ const put = async (name: string, text = name) => {
   await mkdir(join(root, name, '..'), { recursive: true })
   await writeFile(join(root, name), text)
 }
-const driverOf = (more: object = {}) => createFilesDriver(filesSource.parse({ driver: 'files', repository: 'hot', root, ...more }))
+const driverOf = (more: object = {}) =>
+  openTestSource(filesDriver, filesSource.parse({ driver: 'files', repository: 'hot', root, ...more }))
 const take = (more: object = {}) => takePoint(driverOf(more), repository, nextRequest())
 
 describe('a backup of a folder in a git repository', () => {

@@ -11,7 +11,8 @@ import {
   diff,
   dir,
   driverOf,
-  commitOptions,
+  requestFor,
+  scratchDir,
   live,
   put,
   restoreOver,
@@ -30,15 +31,15 @@ describe('a restore in place', () => {
     await put('a')
     const manifest = await take()
     await put('a', 'other')
-    const check = live().check(manifest, '', {}, { context: contextFor(), source: source() })
+    const check = live().check(requestFor(manifest), '')
     const error = await check.catch((caught: unknown) => caught)
-    const fingerprint = await live().fingerprint()
+    const fingerprint = await live().fingerprint(contextFor())
     expect(error).toMatchObject({ code: 'CONFIRM_MISMATCH', details: { fingerprint, difference: { changed: 1 } } })
     expect((error as Error).message).toContain('~ a  (5 bytes instead of 1)')
     await rename(root, `${root}-old`)
     await mkdir(root)
-    await expect(live().check(manifest, fingerprint)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
-    await expect(live().commit(manifest, fingerprint, undefined, commitOptions({}))).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+    await expect(live().check(requestFor(manifest), fingerprint)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+    await expect(live().commit(requestFor(manifest), fingerprint, undefined)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
   })
 
   it('swaps the whole folder if the source excludes nothing, and keeps the old folder', async () => {
@@ -171,16 +172,16 @@ describe('a restore in place', () => {
     await put('a')
     const manifest = await take()
     await put('a', 'changed')
-    for (const end of ['finished', 'taken back']) {
-      const { swap, confirm, stagedId } = await restoreOver(manifest)
+    for (const end of ['finished', 'rolled back']) {
+      const { swap, confirm, staged } = await restoreOver(manifest)
       // Simulate a crash: the old folder has been renamed, and the staging directory has not.
-      const aside = `${root}_restore_${manifest.id}`
+      const stagingDir = `${root}_restore_${manifest.id}`
       const kept = `${root}_pre_restore_20260101_000000`
-      await writeFile(join(aside, 'swapping.json'), JSON.stringify({ how: 'rename', kept, confirmed: confirm }))
+      await writeFile(join(stagingDir, 'swapping.json'), JSON.stringify({ how: 'rename', kept, confirmed: confirm }))
       await rename(root, kept)
-      expect(stagedId).toBeDefined()
+      expect(staged).toBeDefined()
       if (end === 'finished') await swap()
-      else await live().rollback(manifest)
+      else await live().rollback(requestFor(manifest))
       expect(await text('a')).toBe(end === 'finished' ? 'a' : 'changed')
       expect(await siblingsOfRoot()).toEqual(end === 'finished' ? ['root_pre_restore_20260101_000000'] : [])
       await rm(kept, { recursive: true, force: true })
@@ -193,13 +194,13 @@ describe('a restore in place', () => {
     await put('.env')
     const manifest = await take()
     for (let number = 0; number < 700; number += 1) await put(`f${number}`, 'changed')
-    const { confirm, stagedId } = await restoreOver(manifest)
-    const stopping = contextFor(({ phase }) => phase === 'swap' && ++told === 2)
-    let told = 0
-    await expect(live().commit(manifest, confirm, stagedId, { ...commitOptions({}), context: stopping })).rejects.toBeDefined()
+    const { confirm, staged } = await restoreOver(manifest)
+    const stopping = contextFor(({ phase }) => phase === 'swap' && ++reports === 2)
+    let reports = 0
+    await expect(live().commit({ ...requestFor(manifest), context: stopping }, confirm, staged)).rejects.toBeDefined()
     const state = async () => new Set(await Promise.all(Array.from({ length: 700 }, (_, number) => text(`f${number}`))))
     expect(await state()).toEqual(new Set(['old', 'changed']))
-    const { keptAs = '' } = await live().commit(manifest, confirm, stagedId, commitOptions({}))
+    const { keptAs = '' } = await live().commit(requestFor(manifest), confirm, staged)
     expect(await state()).toEqual(new Set(['old']))
     expect((await readdir(keptAs)).length).toBe(701)
   })
@@ -208,14 +209,14 @@ describe('a restore in place', () => {
     await put('a')
     const manifest = await take()
     const { swap, confirm } = await restoreOver(manifest)
-    await live().stage(contextFor(), manifest, source())
+    await live().stage(requestFor(manifest))
     await expect(swap()).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
-    await live().rollback(manifest)
-    await live().rollback(manifest)
+    await live().rollback(requestFor(manifest))
+    await live().rollback(requestFor(manifest))
     expect(await siblingsOfRoot()).toEqual([])
-    await expect(live().commit(manifest, confirm, undefined, commitOptions({}))).rejects.toMatchObject({ code: 'NOT_FOUND' })
+    await expect(live().commit(requestFor(manifest), confirm, undefined)).rejects.toMatchObject({ code: 'NOT_FOUND' })
     const other = { ...manifest, inventory: { ...manifest.inventory, index: { digest: '0'.repeat(64) } } }
-    await expect(live().stage(contextFor(), other, source())).rejects.toMatchObject({ code: 'INTEGRITY' })
+    await expect(live().stage(requestFor(other))).rejects.toMatchObject({ code: 'INTEGRITY' })
     expect(await siblingsOfRoot()).toEqual([])
   })
 })
@@ -282,8 +283,8 @@ describe('a diff', () => {
 
 describe('a restore into another folder', () => {
   let runs = 0
-  const into = (folder: string, manifest: Manifest, choice: DriverRestoreOptions = {}) =>
-    driverOf().restore(contextFor(), manifest, source(), { dir: join(dir, `restore-${++runs}`), choice: { into: folder, ...choice } })
+  const into = (folder: string, manifest: Manifest, options: DriverRestoreOptions = {}) =>
+    driverOf().restore(contextFor(), manifest, source(), { dir: scratchDir(`into-${++runs}`), options: { into: folder, ...options } })
 
   it('creates the folder and is idempotent', async () => {
     await fillTree(root)
@@ -328,7 +329,7 @@ describe('a restore of selected paths', () => {
     const scratch = join(dir, 'scratch')
     const { target } = await driverOf().restore(contextFor(), manifest, source(), {
       dir: scratch,
-      choice: { parts: ['shared.yml', 'schemas/v1'] },
+      options: { parts: ['shared.yml', 'schemas/v1'] },
     })
     const tree = target.connection
     expect((await readdir(tree)).sort()).toEqual(['schemas', 'shared.yml'])

@@ -5,7 +5,8 @@ import { join } from 'node:path'
 import { expect, it } from 'vitest'
 import { createOmissions, excludedBy, isDegrading, omissionLines } from '../../src/core/omissions.ts'
 import { withOmissions } from '../../src/drivers/kit/confirm.ts'
-import { diff, driverOf, live, put, restoreOver, root, take, text, useFolder } from '../support/files/live.ts'
+import { contextFor } from '../conformance/driver.ts'
+import { diff, driverOf, live, put, requestFor, restoreOver, root, take, text, useFolder } from '../support/files/live.ts'
 
 useFolder()
 
@@ -55,9 +56,12 @@ it('the request for confirmation names the omissions', async () => {
   await put('pitch.key')
   const manifest = await take()
   const refusal = await live()
-    .check(manifest, '')
+    .check(requestFor(manifest), '')
     .catch((error: unknown) => withOmissions(error, manifest))
-  expect(refusal).toMatchObject({ message: expect.stringContaining('pitch.key'), details: { fingerprint: await live().fingerprint() } })
+  expect(refusal).toMatchObject({
+    message: expect.stringContaining('pitch.key'),
+    details: { fingerprint: await live().fingerprint(contextFor()) },
+  })
 })
 
 it('bounds and escapes the names, and keeps the counts exact', () => {

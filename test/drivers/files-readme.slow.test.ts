@@ -11,7 +11,7 @@ import type { Manifest } from '../../src/core/records.ts'
 import { commandSource } from '../../src/drivers/command/config.ts'
 import { driver as commandDriver } from '../../src/drivers/command/driver.ts'
 import { filesSource } from '../../src/drivers/files/config.ts'
-import { createFilesDriver } from '../../src/drivers/files/driver.ts'
+import { driver as filesDriver } from '../../src/drivers/files/driver.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { run } from '../../src/process/run.ts'
 import { quoteShellArg } from '../../src/core/shell.ts'
@@ -52,7 +52,7 @@ it.each(['files', 'command'] as const)('the README of the %s driver shows valid 
 
 it('the documented commands restore a tree and its index with age, zstd and tar', async () => {
   await fillTree(root)
-  const driver = createFilesDriver(filesSource.parse({ driver: 'files', repository: 'hot', root }))
+  const driver = openTestSource(filesDriver, filesSource.parse({ driver: 'files', repository: 'hot', root }))
   const manifest = await takePoint(driver, repository, nextRequest())
   await fetchAll(manifest)
   await mkdir(join(dir, 'restored'))
@@ -79,7 +79,8 @@ it.runIf(lookUpProgram('gpg') !== undefined)('the documented commands restore a 
       args: ['--batch', '--passphrase', '', '--quick-generate-key', 'team@x.org', 'default', 'default', 'never'],
       env,
     })
-    const driver = createFilesDriver(
+    const driver = openTestSource(
+      filesDriver,
       filesSource.parse({ driver: 'files', repository: 'hot', root, gpg: { recipients: ['team@x.org'], home } }),
     )
     const manifest = await takePoint(driver, repository, nextRequest())

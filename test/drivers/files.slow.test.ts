@@ -5,7 +5,7 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import type { RestoredInstance } from '../../src/drivers/job.ts'
 import { filesSource, type FilesSourceConfig } from '../../src/drivers/files/config.ts'
-import { createFilesDriver } from '../../src/drivers/files/driver.ts'
+import { driver as filesDriver } from '../../src/drivers/files/driver.ts'
 import { getTreePath } from '../../src/drivers/files/extract.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { run } from '../../src/process/run.ts'
@@ -16,6 +16,7 @@ import {
   failures,
   nextRequest,
   openRepository,
+  openTestSource,
   type Repository,
   takePoint,
 } from '../conformance/driver.ts'
@@ -50,7 +51,7 @@ async function openHarness(): Promise<DriverHarness> {
   const scratchRoot = join(dir, 'scratch')
   await mkdir(scratchRoot)
   return {
-    driver: createFilesDriver(configOf({ root })),
+    driver: openTestSource(filesDriver, configOf({ root })),
     scratchRoot,
     state: () => describeTree(root),
     leftovers: async () => [],
@@ -171,7 +172,7 @@ describe('with GPG', () => {
   })
 
   const driverOf = (gpg: object | undefined) =>
-    createFilesDriver(filesSource.parse({ driver: 'files', repository: 'hot', root, ...(gpg && { gpg }) }))
+    openTestSource(filesDriver, filesSource.parse({ driver: 'files', repository: 'hot', root, ...(gpg && { gpg }) }))
   const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 
   it.runIf(present)('records GPG in the manifest, verifies with the secret key, and throws KEY_MISSING without it', async () => {

@@ -4,7 +4,7 @@ import { type FileHandle, mkdir, mkdtemp, open, realpath, rm, stat } from 'node:
 import { tmpdir } from 'node:os'
 import { join, relative } from 'node:path'
 import { afterEach, beforeEach, expect, it, vi } from 'vitest'
-import { writeSwapJournal } from '../../src/drivers/files/staging.ts'
+import { openSwapJournal } from '../../src/drivers/files/staging.ts'
 import { swapStore } from '../../src/drivers/rocksdb/in-place.ts'
 import { writeJournal } from '../../src/drivers/vault/scratch.ts'
 
@@ -34,7 +34,7 @@ it('syncs the journal of a RocksDB swap before the first rename, and each rename
 })
 
 it('syncs the journals of the files and Vault drivers', async () => {
-  await writeSwapJournal(dir, { how: 'rename', kept: 'kept', confirmed: '' })
+  await openSwapJournal(dir).write({ how: 'rename', kept: 'kept', confirmed: '' })
   await writeJournal(dir, {})
   expect(syncs).toEqual(['swapping.json.new []', '. []', 'vault.json.new []', '. []'])
 })

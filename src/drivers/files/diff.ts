@@ -1,66 +1,69 @@
 /** Computes what a restore would change in a live directory tree, without modifying the tree. */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { readChunks } from '../../process/watchdog.ts'
-import type { RestoreDiff } from '../driver.ts'
-import { mergeJoinTrees, type TreeEntry } from './tree-index.ts'
-import { formatPath, listAncestors, matchPathOrAncestor, toAbsoluteBytes } from './paths.ts'
-import { type RequestedPaths, filterRequestedEntries } from './extract.ts'
+import { ifMissing } from '../../repository/stores/missing-files.ts'
+import { filterItems } from '../kit/sorted-index.ts'
+import { filterRequestedEntries, resolveRequestedPaths, type TreeReadJob } from './extract.ts'
+import { formatPath, toFsPath } from './paths.ts'
 import { SecretScanner } from './secrets.ts'
 import {
   createWalkReport,
   type FileSelection,
-  isMissingPathError,
+  isSelectedByName,
   isWithinAge,
+  recordedSelection,
   SELECT_ALL,
   statEntry,
   statIfExists,
   statTree,
 } from './selection.ts'
+import { formatMode, joinTrees, type TreeEntry } from './tree-index.ts'
 
-export type TreeChange =
-  | { change: 'added'; wanted: TreeEntry }
-  | { change: 'changed'; wanted: TreeEntry; there: TreeEntry; why: string }
-  | { change: 'same'; wanted: TreeEntry; there: TreeEntry }
-  | { change: 'removed'; there: TreeEntry }
-  /** The file is missing from the recovery point because backups omit it, for example as a secret. A restore does not delete it. */
-  | { change: 'kept'; there: TreeEntry }
+export interface TreeChange {
+  /** `kept` means that the file is missing from the recovery point because backups omit it, so a restore does not delete it. */
+  change: 'added' | 'changed' | 'same' | 'removed' | 'kept'
+  /** The entry of the index, or the live entry if the index has none. */
+  entry: TreeEntry
+  /** For `changed`: the live entry, and how it differs. */
+  existing?: TreeEntry
+  reason?: string
+}
 
-export interface TreeComparison {
-  root: string
-  selection: FileSelection
-  /** The selection at the time of the backup. Live files outside it are kept, even if the source selects them now. */
-  recorded: FileSelection
-  picks: RequestedPaths
-  entries: AsyncIterable<TreeEntry>
+export type TreeComparison = Awaited<ReturnType<typeof createComparison>>
+
+/**
+ * Prepares the comparison of the requested paths with the files in `root` that `selection` selects. Live files outside the selection at the
+ * time of the backup are kept, even if the source selects them now.
+ */
+export async function createComparison(
+  job: TreeReadJob,
+  root: string,
+  selection: FileSelection,
+  readIndex: () => AsyncIterable<TreeEntry>,
+) {
+  const requested = await resolveRequestedPaths(job.options.parts, readIndex)
+  return { root, selection, recorded: recordedSelection(job.manifest), requested, readIndex }
 }
 
 /** Yields the changes in walk order, excluding the root directory. */
-export async function* listChanges({ root, selection, recorded, picks, entries }: TreeComparison): AsyncGenerator<TreeChange> {
-  const live = (await statIfExists(root, '.')) ? statTree(root, selection) : noEntries()
-  const actual = filterEntries(live, ({ path }) => path !== '.' && picks.takes(path))
-  const expected = filterEntries(filterRequestedEntries(entries, picks), ({ path }) => path !== '.')
-  for await (const pair of mergeJoinTrees(expected, actual)) {
-    const { wanted: indexed } = pair
-    // The source may exclude a file now that the backup contains. It must be kept before it is overwritten, like any other.
-    const existing = pair.there ?? (indexed && indexed.type !== 'folder' ? await statEntry(root, indexed.path) : undefined)
-    if (indexed && existing) {
-      const why = await describeEntryDifference(root, indexed, existing)
-      yield why === undefined
-        ? { change: 'same', wanted: indexed, there: existing }
-        : { change: 'changed', wanted: indexed, there: existing, why }
-    } else if (indexed) yield { change: 'added', wanted: indexed }
-    else if (existing && picks.chosen(existing.path))
-      yield {
-        change: (await wasOmitted(root, recorded, existing)) || (await isSecret(root, selection, existing)) ? 'kept' : 'removed',
-        there: existing,
-      }
+export async function* listChanges({ root, selection, recorded, requested, readIndex }: TreeComparison): AsyncGenerator<TreeChange> {
+  const live = (await statIfExists(root, '.')) && filterItems(statTree(root, selection), ({ path }) => requested.isExtracted(path))
+  for await (const { key, expected, actual } of joinTrees(filterRequestedEntries(readIndex(), requested), live)) {
+    if (key === '.') continue
+    if (expected) yield await compareEntry(root, expected, actual)
+    else if (actual && requested.isRequested(key)) {
+      const isKept = (await wasOmitted(root, recorded, actual)) || (await isSecret(root, selection, actual))
+      yield { change: isKept ? 'kept' : 'removed', entry: actual }
+    }
   }
 }
 
-async function* noEntries(): AsyncGenerator<TreeEntry> {}
-
-async function* filterEntries(entries: AsyncIterable<TreeEntry>, predicate: (entry: TreeEntry) => boolean): AsyncGenerator<TreeEntry> {
-  for await (const entry of entries) if (predicate(entry)) yield entry
+async function compareEntry(root: string, entry: TreeEntry, walked: TreeEntry | undefined): Promise<TreeChange> {
+  // The source may exclude a file now that the backup contains. It must be kept before it is overwritten, like any other.
+  const existing = walked ?? (entry.type === 'folder' ? undefined : await statEntry(root, entry.path))
+  if (!existing) return { change: 'added', entry }
+  const reason = await describeEntryDifference(root, entry, existing)
+  return reason === undefined ? { change: 'same', entry } : { change: 'changed', entry, existing, reason }
 }
 
 /**
@@ -79,59 +82,36 @@ async function describeEntryDifference(root: string, expected: TreeEntry, actual
   if (expected.size !== actual.size) return `${actual.size} bytes instead of ${expected.size}`
   // Like rsync, assume that the content is unchanged if the size and the modification time (in nanoseconds) are equal.
   if (expected.mtime === actual.mtime) return undefined
-  return (await hashEntryContent(root, actual)) === expected.blake3 ? undefined : 'other contents'
+  const hasher = new Blake3Hasher()
+  for await (const bytes of readChunks(toFsPath(root, actual.path))) hasher.update(bytes)
+  return hasher.digest('hex') === expected.blake3 ? undefined : 'other contents'
 }
-
-const formatMode = (mode: number): string => mode.toString(8).padStart(4, '0')
 
 async function isLinkedToTarget(root: string, { path, target = path }: TreeEntry): Promise<boolean> {
-  const [one, other] = [await statIfExists(root, path), await statIfExists(root, target)]
-  return one !== undefined && other !== undefined && one.ino === other.ino && one.dev === other.dev
-}
-
-const readEntryContent = (root: string, { path }: TreeEntry): AsyncIterable<Buffer> => readChunks(toAbsoluteBytes(root, path))
-
-async function hashEntryContent(root: string, entry: TreeEntry): Promise<string> {
-  const hasher = new Blake3Hasher()
-  for await (const bytes of readEntryContent(root, entry)) hasher.update(bytes)
-  return hasher.digest('hex')
+  const [link, original] = [await statIfExists(root, path), await statIfExists(root, target)]
+  return link !== undefined && link.ino === original?.ino && link.dev === original.dev
 }
 
 /** True if a backup with this selection leaves out the live entry. */
 async function wasOmitted(root: string, selection: FileSelection, entry: TreeEntry): Promise<boolean> {
   const { path, type } = entry
-  if (selection.leftOut(path, type) || listAncestors(path).some((folder) => selection.leftOut(folder, 'folder'))) return true
-  if (selection.include && matchPathOrAncestor(selection.include, path) === undefined) return true
+  if (!isSelectedByName(selection, path, type)) return true
   if (selection.age && type !== 'folder' && !(await isWithinAge(root, path, selection.age))) return true
   return isSecret(root, selection, entry)
 }
 
 async function isSecret(root: string, selection: FileSelection, entry: TreeEntry): Promise<boolean> {
-  if (entry.type !== 'file' || !selection.scanned(entry.path)) return false
+  if (entry.type !== 'file' || !selection.isScanned(entry.path)) return false
   const scan = new SecretScanner()
   try {
-    for await (const bytes of readEntryContent(root, entry)) {
+    for await (const bytes of readChunks(toFsPath(root, entry.path))) {
       scan.add(bytes)
       if (scan.found !== undefined) return true
     }
   } catch (error) {
-    if (!isMissingPathError(error)) throw error
+    return ifMissing(false)(error)
   }
   return false
-}
-
-const MAX_LISTED_CHANGES = 20
-
-export async function summarizeChanges(comparison: TreeComparison, target: string): Promise<RestoreDiff> {
-  const difference: RestoreDiff = { target, added: 0, changed: 0, removed: 0, same: 0, changes: [] }
-  for await (const one of listChanges(comparison)) {
-    if (one.change === 'kept') continue
-    difference[one.change] += 1
-    if (one.change === 'same' || difference.changes.length >= MAX_LISTED_CHANGES) continue
-    const { path } = one.change === 'removed' ? one.there : one.wanted
-    difference.changes.push({ change: one.change, name: formatPath(path), ...(one.change === 'changed' && { why: one.why }) })
-  }
-  return difference
 }
 
 /** True if the restore has no existing files to keep, so that it can replace the root directory with a rename. */

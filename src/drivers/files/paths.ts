@@ -10,7 +10,6 @@ import picomatch from 'picomatch'
 export type BytePath = string
 
 export const toBytes = (path: BytePath): Buffer => Buffer.from(path, 'latin1')
-export const fromBytes = (bytes: Buffer): BytePath => bytes.toString('latin1')
 export const fromText = (text: string): BytePath => Buffer.from(text, 'utf8').toString('latin1')
 
 const PRINTABLE_ASCII = /^[\x20-\x7e]*$/
@@ -25,12 +24,9 @@ export function formatPath(path: BytePath): string {
   return /[\x00-\x1f\x7f]/.test(text) ? JSON.stringify(text) : text
 }
 
-/** Returns the absolute path as a buffer, for the `fs` functions. */
-export const toAbsoluteBytes = (root: string, path: BytePath): Buffer =>
-  path === '.' ? Buffer.from(root) : Buffer.concat([Buffer.from(`${root}/`), toBytes(path)])
-
-/** Returns the absolute path as a buffer that is typed as a string, for `fs` functions that accept buffers but are not declared to. */
-export const toFsPath = (root: string, path: BytePath): string => toAbsoluteBytes(root, path) as unknown as string
+/** Returns the absolute path as a buffer. It is typed as a string, because some `fs` functions accept buffers but are not declared to. */
+export const toFsPath = (root: string, path: BytePath): string =>
+  (path === '.' ? root : Buffer.concat([Buffer.from(`${root}/`), toBytes(path)])) as string
 
 export const joinBytePath = (folder: BytePath, name: BytePath): BytePath => (folder === '.' ? name : `${folder}/${name}`)
 export const getParent = (path: BytePath): BytePath => {
@@ -40,20 +36,19 @@ export const getParent = (path: BytePath): BytePath => {
 
 /** Returns the ancestor directories, outermost first, excluding the root. */
 export function listAncestors(path: BytePath): BytePath[] {
-  const words = path.split('/')
-  return words.slice(1).map((_, index) => words.slice(0, index + 1).join('/'))
+  const segments = path.split('/')
+  return segments.slice(1).map((_, index) => segments.slice(0, index + 1).join('/'))
 }
 
 /** Compares paths in walk order: a directory before its contents, and siblings in byte order. Negative if `a` comes first. */
 export function compareWalkOrder(a: BytePath, b: BytePath): number {
   if (a === b) return 0
   if (a === '.' || b === '.') return a === '.' ? -1 : 1
-  const [one, other] = [a.replaceAll('/', '\0'), b.replaceAll('/', '\0')]
-  return one < other ? -1 : 1
+  return a.replaceAll('/', '\0') < b.replaceAll('/', '\0') ? -1 : 1
 }
 
 /** A message lists at most this many paths. */
-const MAX_LISTED_PATHS = 20
+export const MAX_LISTED_PATHS = 20
 
 export function formatPathList(paths: readonly BytePath[], count = paths.length): string {
   const names = paths.slice(0, MAX_LISTED_PATHS).map(formatPath).join(', ')
@@ -65,7 +60,6 @@ export function formatPathList(paths: readonly BytePath[], count = paths.length)
  * the root. A match on a directory applies to all its contents.
  */
 export interface PathPatterns {
-  readonly texts: readonly string[]
   /** Returns the first pattern that matches the path itself, ignoring its ancestors. */
   match(path: BytePath): string | undefined
   /** True if a pattern could match a path inside the directory, so that a walk must enter it. */
@@ -78,11 +72,10 @@ const GLOB_OPTIONS = { dot: true, flags: 's', nonegate: true } as const
 export function compilePatterns(texts: readonly string[]): PathPatterns {
   const compiled = texts.map(compilePattern)
   return {
-    texts,
     match(path) {
       const text = toText(path)
       const name = text.slice(text.lastIndexOf('/') + 1)
-      return compiled.find(({ anchored, fits }) => fits(anchored ? text : name))?.text
+      return compiled.find(({ anchored, matches }) => matches(anchored ? text : name))?.text
     },
     reaches(folder) {
       const text = toText(folder)
@@ -100,10 +93,12 @@ export function matchPathOrAncestor(patterns: PathPatterns, path: BytePath): str
   return undefined
 }
 
-function compilePattern(text: string): { text: string; anchored: boolean; base: string; fits(path: string): boolean } {
+function compilePattern(text: string): { text: string; anchored: boolean; base: string; matches(path: string): boolean } {
   const pattern = text.replace(/^\.?\/+/, '').replace(/\/+$/, '')
   const anchored = /^\.?\//.test(text) || pattern.includes('/')
-  return { text, anchored, base: anchored ? picomatch.scan(pattern).base : '', fits: picomatch(pattern, GLOB_OPTIONS) }
+  return { text, anchored, base: anchored ? picomatch.scan(pattern).base : '', matches: picomatch(pattern, GLOB_OPTIONS) }
 }
 
-const isWithin = (path: string, folder: string): boolean => folder === '' || path === folder || path.startsWith(`${folder}/`)
+/** True if `path` is `folder` or lies inside it. Both must be absolute, or both relative. */
+export const isWithin = (path: string, folder: string): boolean =>
+  folder === '' || folder === '/' || path === folder || path.startsWith(`${folder}/`)

@@ -1,120 +1,92 @@
-/** Restores files to a private scratch directory or to the directory given by `--into`, without touching the live tree. */
-import { basename, dirname } from 'node:path'
+/** Restores files to a private scratch directory, to the directory given by `--into`, or in place. */
+import { basename } from 'node:path'
 import { errors } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { orCancelled } from '../kit/cancelled.ts'
-import type { RestoreOutput, DriverRestoreOptions } from '../job.ts'
-import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
-import type { DriverContext } from '../../core/progress.ts'
+import type { InPlace, RestoreDiff } from '../driver.ts'
+import type { RestoredInstance, RestoreJob, RestoreOutput } from '../job.ts'
+import { recordChange } from '../kit/confirm.ts'
 import type { FilesSourceConfig } from './config.ts'
-import {
-  getDirectoryFingerprint,
-  inspectDestination,
-  removeEmptyKeptDir,
-  removeStagingDir,
-  requireSpace,
-  stageTree,
-  type TreeDestination,
-} from './staging.ts'
-import {
-  createTreeDir,
-  extractTree,
-  fetchIndex,
-  getIndexPath,
-  makeScratch,
-  readIndexFile,
-  removeScratch,
-  resolveRequestedPaths,
-  streamIndex,
-  type TreeRestoreInput,
-} from './extract.ts'
-import { SELECT_ALL, recordedSelection } from './selection.ts'
-import { requireEmpty, commitStagedTree } from './swap.ts'
+import { createComparison, listChanges } from './diff.ts'
+import { extractTree, getTreePath, requireSpace, streamIndex } from './extract.ts'
+import { formatPath, isWithin } from './paths.ts'
+import { createFileSelection, SELECT_ALL } from './selection.ts'
+import { identifyDestination, inspectDestination, removeEmptyKeptDir, removeStagingDir, stageTree } from './staging.ts'
+import { commitStagedTree, requireEmpty, resolveMode } from './swap.ts'
 
-export async function restoreScratch(
-  config: FilesSourceConfig,
-  context: DriverContext,
-  manifest: Manifest,
-  source: ArtifactSource,
-  { dir, choice = {} }: { dir: string; choice?: DriverRestoreOptions },
-): Promise<RestoreOutput> {
-  if (choice.into !== undefined) return restoreInto(config, { manifest, source, gpg: config.gpg, context }, choice.into, { dir, choice })
-  if (choice.mode !== undefined && choice.mode !== 'empty')
-    throw errors.inputInvalid(`--mode ${choice.mode} needs a folder to restore into`, { object: choice.mode, next: 'add --into <folder>' })
-  try {
-    await makeScratch(dir)
-    await requireSpace(dir, manifest)
-    const point: TreeRestoreInput = { manifest, source, gpg: config.gpg, context }
-    await fetchIndex(point, getIndexPath(dir))
-    const picks = await resolveRequestedPaths(choice.parts, () => readIndexFile(getIndexPath(dir)))
-    const tree = await createTreeDir(dir)
-    await extractTree(point, getIndexPath(dir), tree, picks)
-    context.signal.throwIfAborted()
-    const name = basename(config.root) || '/'
-    return {
-      target: { kind: 'scratch', dir, connection: tree, database: name, connect: `ls -la ${quoteShellArg(tree)}` },
-      bytes: manifest.sizeBytes,
-    }
-  } catch (error) {
-    await removeScratch(dir)
-    throw orCancelled(error, context.signal, `the restore into ${dir}`, dir)
-  }
-}
-
-/**
- * Stages and checks the files, then moves them into the operator's directory. Discarding the instance later does not delete that directory.
- */
-async function restoreInto(
-  config: FilesSourceConfig,
-  point: TreeRestoreInput,
-  into: string,
-  { dir, choice: { mode = 'empty', parts } }: { dir: string; choice: DriverRestoreOptions },
-): Promise<RestoreOutput> {
-  const { manifest, context, source } = point
-  const destination = await inspectDestination(into)
-  await rejectLiveOverlap(config, into, destination)
-  const choice: DriverRestoreOptions = { mode, ...(parts && { parts }) }
-  await requireSpace(destination.inside ? destination.root : dirname(destination.root), manifest)
-  const picks = await resolveRequestedPaths(parts, () => streamIndex(point))
-  const target = { root: destination.root, selection: SELECT_ALL, recorded: recordedSelection(manifest) }
-  if (mode === 'empty') await requireEmpty(destination, { ...target, picks, entries: streamIndex(point) })
-  const { token } = await stageTree(point, destination, choice)
-  try {
-    await commitStagedTree(target, manifest, { confirm: getDirectoryFingerprint(destination), token }, { context, source, dir, choice })
-    // The marker is not needed here, because a retry sees that the directory already has the right contents.
-    await removeEmptyKeptDir(destination, basename(dir))
-  } catch (error) {
-    await removeStagingDir(await inspectDestination(into), manifest.id)
-    throw error
-  }
-  return {
-    target: {
-      kind: 'new-instance',
-      dir,
-      connection: destination.root,
-      database: basename(destination.root),
-      connect: `ls -la ${quoteShellArg(destination.root)}`,
-    },
+/** Restores to `job.dir`, or to the directory given by the option `into`. It never touches the live tree. */
+export async function restore(job: RestoreJob<FilesSourceConfig>): Promise<RestoreOutput> {
+  const { config, dir, manifest } = job
+  const { into, mode = 'empty' } = job.options
+  const describe = (kind: RestoredInstance['kind'], tree: string, original: string): RestoreOutput => ({
+    target: { kind, dir, connection: tree, database: basename(original) || '/', connect: `ls -la ${quoteShellArg(tree)}` },
     bytes: manifest.sizeBytes,
+  })
+  if (into !== undefined) {
+    const root = await restoreInto({ ...job, options: { ...job.options, mode } }, into)
+    return describe('new-instance', root, root)
   }
+  if (mode !== 'empty')
+    throw errors.inputInvalid(`--mode ${mode} needs a folder to restore into`, { object: mode, next: 'add --into <folder>' })
+  await requireSpace(dir, manifest)
+  await extractTree(job, dir)
+  job.signal.throwIfAborted()
+  return describe('scratch', getTreePath(dir), config.root)
 }
 
 /**
- * Rejects a relative path, and a destination that overlaps the live tree. Overwriting the live tree requires a restore in place, with
- * confirmation and a safety backup.
+ * Stages and checks the files, moves them into the operator's directory, and returns its real path. Discarding the instance later does not
+ * delete that directory.
  */
-async function rejectLiveOverlap(config: FilesSourceConfig, into: string, { root }: TreeDestination): Promise<void> {
-  const live = (await inspectDestination(config.root)).root
-  const isWithin = (path: string, folder: string) => path === folder || path.startsWith(folder === '/' ? '/' : `${folder}/`)
-  const why = !into.startsWith('/')
-    ? 'is not a full path'
-    : isWithin(root, live) || isWithin(live, root)
-      ? `overlaps with the live folder ${live}`
-      : undefined
-  if (why)
-    throw errors.inputInvalid(`Cannot restore into ${into}: it ${why}`, {
+async function restoreInto(job: RestoreJob<FilesSourceConfig>, into: string): Promise<string> {
+  const destination = await inspectDestination(into)
+  const { root } = destination
+  const invalid = (reason: string) =>
+    errors.inputInvalid(`Cannot restore into ${into}: it ${reason}`, {
       object: into,
       next: 'choose another folder by its full path; to replace the live one, use --in-place',
     })
+  // Overwriting the live tree requires a restore in place, with confirmation and a safety backup.
+  const live = (await inspectDestination(job.config.root)).root
+  if (!into.startsWith('/')) throw invalid('is not a full path')
+  if (isWithin(root, live) || isWithin(live, root)) throw invalid(`overlaps with the live folder ${live}`)
+
+  await requireSpace(destination.workDir, job.manifest)
+  const comparison = await createComparison(job, root, SELECT_ALL, () => streamIndex(job))
+  if (job.options.mode === 'empty') await requireEmpty(destination, comparison)
+  const token = await stageTree(job, destination)
+  try {
+    await commitStagedTree({ ...job, confirm: identifyDestination(destination).fingerprint }, root, SELECT_ALL, token)
+    // The marker is not needed here, because a retry sees that the directory already has the right contents.
+    await removeEmptyKeptDir(destination, basename(job.dir))
+  } catch (error) {
+    await removeStagingDir(await inspectDestination(into), job.manifest.id)
+    throw error
+  }
+  return root
+}
+
+/** The staged value is the token of the staging directory, which is on the file system of the live tree and not in `job.dir`. */
+export const inPlace: InPlace<FilesSourceConfig, string> = {
+  restoreOptions: ['parts', 'mode'],
+  identify: async ({ config }) => identifyDestination(await inspectDestination(config.root)),
+  check: async ({ config, manifest }) => requireSpace((await inspectDestination(config.root)).workDir, manifest),
+
+  async diff(job) {
+    const { root } = await inspectDestination(job.config.root)
+    const comparison = await createComparison(job, root, createFileSelection(job.config), () => streamIndex(job))
+    const diff: RestoreDiff = { target: root, added: 0, changed: 0, removed: 0, same: 0, changes: [] }
+    for await (const { change, entry, reason } of listChanges(comparison)) {
+      if (change === 'kept' || (change === 'removed' && resolveMode(job.options) !== 'replace')) continue
+      recordChange(diff, change, formatPath(entry.path), reason)
+    }
+    return diff
+  },
+
+  async stage(job) {
+    const destination = await inspectDestination(job.config.root)
+    return { database: destination.root, staged: await stageTree(job, destination), bytes: job.manifest.sizeBytes }
+  },
+
+  commit: (job, token) => commitStagedTree(job, job.config.root, createFileSelection(job.config), token),
+  rollback: async ({ config, manifest }) => removeStagingDir(await inspectDestination(config.root), manifest.id),
 }

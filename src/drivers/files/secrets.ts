@@ -5,12 +5,10 @@
 import { excludedBy, type OmissionReason } from '../../core/omissions.ts'
 import { type FilesSourceConfig, SECRET_NAMES } from './config.ts'
 
-export interface SecretRule {
-  name: string
-  pattern: RegExp
-}
+/** A file up to this size is buffered until its secret scan is complete. A larger file is streamed while it is scanned. */
+export const MAX_BUFFERED_SCAN_BYTES = 8 * 1024 * 1024
 
-export const SECRET_RULES: readonly SecretRule[] = [
+const SECRET_RULES = [
   { name: 'private key', pattern: /-----BEGIN (?:[A-Z0-9]+ )*PRIVATE KEY(?: BLOCK)?-----/ },
   { name: 'age identity', pattern: /AGE-SECRET-KEY-1[QPZRY9X8GF2TVDW0S3JN54KHCE6MUA7L]{58}/ },
   { name: 'AWS access key', pattern: /(?<![A-Z0-9])(?:AKIA|ASIA)[A-Z2-7]{16}(?![A-Z0-9])/ },
@@ -44,16 +42,13 @@ const OVERLAP_BYTES = 256
 /** Scans a file for secrets, chunk by chunk. */
 export class SecretScanner {
   #tail = ''
-  #found: string | undefined
-
-  get found(): string | undefined {
-    return this.#found
-  }
+  /** The name of the first rule that matched. */
+  found: string | undefined
 
   add(bytes: Buffer): void {
-    if (this.#found !== undefined) return
+    if (this.found !== undefined) return
     const text = this.#tail + bytes.toString('latin1')
-    this.#found = detectSecret(text)
+    this.found = detectSecret(text)
     this.#tail = text.slice(-OVERLAP_BYTES)
   }
 }

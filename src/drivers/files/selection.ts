@@ -6,73 +6,66 @@ import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { createOmissions, excludedBy, type OmissionCollector, type OmissionReason } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
 import { noteProgress } from '../../process/watchdog.ts'
+import { ifMissing } from '../../repository/stores/missing-files.ts'
 import type { FilesSourceConfig } from './config.ts'
-import { type TreeEntry, entryFromStat } from './tree-index.ts'
+import { formatNanoseconds, type TreeEntry } from './tree-index.ts'
 import {
   type BytePath,
   compilePatterns,
   formatPath,
   joinBytePath,
+  listAncestors,
   matchPathOrAncestor,
   type PathPatterns,
-  toAbsoluteBytes,
   toFsPath,
-  toText,
 } from './paths.ts'
 import { secretNameReason } from './secrets.ts'
 import type { TarMemberType } from '../kit/tar-reader.ts'
 
 export interface FileSelection {
   /** Undefined if all paths are included. */
-  include: PathPatterns | undefined
-  /** Returns why the path and its descendants are omitted, or undefined if they are not. `own` means that a restore created the path. */
-  leftOut(path: BytePath, type: TarMemberType): 'excluded' | 'own' | 'secret' | undefined
-  /** The reason to record if `leftOut` returns `secret`. */
-  secretName: OmissionReason
+  include?: PathPatterns
+  /** Returns why the path and its descendants are omitted, or undefined if they are not. */
+  findExclusion(path: BytePath, type: TarMemberType | undefined): OmissionReason | undefined
   /** True if the file's content must be scanned for secrets. */
-  scanned(path: BytePath): boolean
+  isScanned(path: BytePath): boolean
   /** The accepted range of modification times, in nanoseconds since the Unix epoch. */
-  age: { from?: bigint; to?: bigint } | undefined
+  age?: { from?: bigint; to?: bigint }
 }
 
 /** Matches the directories that a restore creates inside a root. They are never backed up. */
 const INTERNAL_DIR = /^\.holdfast_(restore|pre_restore)_[^/]*(\/|$)/
-export const getInternalDirName = (kind: 'restore' | 'pre_restore', rest: string): string => `.holdfast_${kind}_${rest}`
 
 /** Selects all files. Used to compare a restored tree with its index. */
-export const SELECT_ALL: FileSelection = {
-  include: undefined,
-  leftOut: () => undefined,
-  secretName: excludedBy('secrets.exclude'),
-  scanned: () => false,
-  age: undefined,
-}
+export const SELECT_ALL: FileSelection = { findExclusion: () => undefined, isScanned: () => false }
 
 type SelectionConfig = Pick<FilesSourceConfig, 'include' | 'exclude' | 'secrets' | 'maxAge' | 'minAge'>
 
 export function createFileSelection({ include, exclude, secrets, maxAge, minAge }: SelectionConfig, now = Date.now()): FileSelection {
-  const included = include && compilePatterns(include)
   const excluded = compilePatterns(exclude)
-  const secret = compilePatterns(secrets.exclude)
+  const secretNames = compilePatterns(secrets.exclude)
   const allowed = compilePatterns(secrets.allow)
-  const before = (duration: string) => BigInt(now - 1000 * parseDurationSeconds(duration)) * 1_000_000n
+  const isAllowed = (path: BytePath) => matchPathOrAncestor(allowed, path) !== undefined
+  const toTime = (age: string | undefined) => (age ? BigInt(now - 1000 * parseDurationSeconds(age)) * 1_000_000n : undefined)
   return {
-    include: included,
-    leftOut(path, type) {
-      if (excluded.match(path) !== undefined) return 'excluded'
-      if (INTERNAL_DIR.test(toText(path))) return 'own'
+    include: include && compilePatterns(include),
+    findExclusion(path, type) {
+      if (excluded.match(path) !== undefined) return excludedBy('exclude')
+      if (INTERNAL_DIR.test(path)) return { cause: 'unsupported', reason: 'files that an earlier restore left behind' }
       // Secret names do not apply to directories, such as a virtual environment called `.env`. The files inside are checked by their own
       // names.
-      if (type === 'folder' || secret.match(path) === undefined) return undefined
-      return matchPathOrAncestor(allowed, path) === undefined ? 'secret' : undefined
+      if (type === 'folder' || secretNames.match(path) === undefined || isAllowed(path)) return undefined
+      return secretNameReason({ secrets })
     },
-    secretName: secretNameReason({ secrets }),
-    scanned: (path) => secrets.detect && matchPathOrAncestor(allowed, path) === undefined,
-    age:
-      maxAge === undefined && minAge === undefined
-        ? undefined
-        : { ...(maxAge !== undefined && { from: before(maxAge) }), ...(minAge !== undefined && { to: before(minAge) }) },
+    isScanned: (path) => secrets.detect && !isAllowed(path),
+    age: maxAge || minAge ? { from: toTime(maxAge), to: toTime(minAge) } : undefined,
   }
+}
+
+/** True if the patterns select the path and exclude none of its ancestors. Ignores the age and the content of a file. */
+export function isSelectedByName({ include, findExclusion }: FileSelection, path: BytePath, type: TarMemberType): boolean {
+  if (findExclusion(path, type) || listAncestors(path).some((folder) => findExclusion(folder, 'folder'))) return false
+  return !include || matchPathOrAncestor(include, path) !== undefined
 }
 
 /** Returns the settings that select files. A manifest stores them as `consistency.selection`. */
@@ -86,11 +79,6 @@ export function recordedSelection({ consistency }: Manifest): FileSelection {
   return settings ? createFileSelection(settings, Date.parse(consistency.time)) : SELECT_ALL
 }
 
-export interface WalkedPath {
-  path: BytePath
-  type: TarMemberType
-}
-
 /** The paths that a walk skipped, and the patterns that it used. */
 export interface WalkReport {
   omissions: OmissionCollector
@@ -102,94 +90,73 @@ export const createWalkReport = (): WalkReport => ({ omissions: createOmissions(
 
 interface WalkFrame {
   path: BytePath
-  names: string[]
-  at: number
+  names: Iterator<string, undefined>
   /** True if the directory or one of its ancestors is included as a whole. */
-  whole: boolean
-  yielded: boolean
+  isIncluded: boolean
+  isYielded?: boolean
 }
 
 /**
  * Yields the selected paths in walk order: a directory before its contents, and siblings in byte order. Keeps only the listings of the
  * current directory and its ancestors in memory. A subdirectory that vanishes is treated as empty.
  */
-export async function* walkTree(
-  root: string,
-  selection: FileSelection,
-  report: WalkReport = createWalkReport(),
-): AsyncGenerator<WalkedPath> {
+export async function* walkTree(root: string, selection: FileSelection, report = createWalkReport()): AsyncGenerator<BytePath> {
   const { include, age } = selection
-  const all = include === undefined
-  yield { path: '.', type: 'folder' }
-  const frames: WalkFrame[] = [{ path: '.', names: await readSortedNames(root, '.'), at: 0, whole: all, yielded: true }]
+  const frames: WalkFrame[] = [{ path: '.', names: await readSortedNames(root, '.'), isIncluded: !include }]
+  yield* takeUnyieldedFolders(frames)
   for (let frame = frames.at(-1); frame; frame = frames.at(-1)) {
-    const item = frame.names[frame.at]
-    frame.at += 1
+    const item = frame.names.next().value
     if (item === undefined) {
       frames.pop()
       continue
     }
-    const type: TarMemberType | undefined = TYPE_BY_LETTER[item.at(-1) as keyof typeof TYPE_BY_LETTER]
+    const type = TYPE_BY_LETTER[item.slice(-1)]
     const path = joinBytePath(frame.path, item.slice(0, -2))
     const omit = (reason: OmissionReason) => report.omissions.add(reason, [`${formatPath(path)}${type === 'folder' ? '/' : ''}`])
     const pattern = include?.match(path)
-    const whole = frame.whole || pattern !== undefined
-    if (!whole && !(type === 'folder' && include?.reaches(path))) {
-      omit(excludedBy('include'))
+    const isIncluded = frame.isIncluded || pattern !== undefined
+    const isReachable = isIncluded || (type === 'folder' && include?.reaches(path))
+    const exclusion = isReachable ? selection.findExclusion(path, type) : excludedBy('include')
+    if (exclusion) {
+      omit(exclusion)
       continue
     }
-    const why = selection.leftOut(path, type)
-    if (why === 'excluded') omit(excludedBy('exclude'))
-    if (why === 'own') omit({ cause: 'unsupported', reason: 'files that an earlier restore left behind' })
-    if (why === 'secret') omit(selection.secretName)
-    if (why !== undefined) continue
     if (pattern !== undefined) report.matched.add(pattern)
     if (type === 'folder') {
-      const yielded = whole && age === undefined
-      if (yielded) yield* yieldPendingAncestors(frames)
-      if (yielded) yield { path, type }
-      frames.push({ path, names: await readSortedNames(root, path), at: 0, whole, yielded })
-      continue
+      frames.push({ path, names: await readSortedNames(root, path), isIncluded })
+      // Any other directory is yielded only if it has a selected file.
+      if (isIncluded && !age) yield* takeUnyieldedFolders(frames)
+    } else if (type === undefined) omit({ cause: 'unsupported', reason: 'sockets and devices hold no data' })
+    else if (age && !(await isWithinAge(root, path, age))) omit(excludedBy('minAge or maxAge'))
+    else {
+      yield* takeUnyieldedFolders(frames)
+      yield path
     }
-    if (type === 'device' || type === undefined) {
-      omit({ cause: 'unsupported', reason: 'sockets and devices hold no data' })
-      continue
-    }
-    if (age && !(await isWithinAge(root, path, age))) {
-      omit(excludedBy('minAge or maxAge'))
-      continue
-    }
-    yield* yieldPendingAncestors(frames)
-    yield { path, type }
   }
 }
 
-/** Yields the ancestor directories that have not been yielded yet. */
-function* yieldPendingAncestors(frames: WalkFrame[]): Generator<WalkedPath> {
+function* takeUnyieldedFolders(frames: WalkFrame[]): Generator<BytePath> {
   for (const frame of frames) {
-    if (frame.yielded) continue
-    frame.yielded = true
-    yield { path: frame.path, type: 'folder' }
+    if (!frame.isYielded) yield frame.path
+    frame.isYielded = true
   }
 }
 
-const TYPE_BY_LETTER = { d: 'folder', f: 'file', l: 'link', p: 'fifo', v: 'device' } as const satisfies Record<string, TarMemberType>
+const TYPE_BY_LETTER: Record<string, TarMemberType> = { d: 'folder', f: 'file', l: 'link', p: 'fifo' }
 
-const SOCKET = 's'
-
-function getTypeLetter(entry: Dirent): keyof typeof TYPE_BY_LETTER | typeof SOCKET {
+/** Returns `?` for a socket or a device. */
+function getTypeLetter(entry: Dirent | BigIntStats): string {
   if (entry.isDirectory()) return 'd'
   if (entry.isFile()) return 'f'
   if (entry.isSymbolicLink()) return 'l'
-  if (entry.isFIFO()) return 'p'
-  return entry.isSocket() ? SOCKET : 'v'
+  return entry.isFIFO() ? 'p' : '?'
 }
 
 /**
  * Returns the sorted names in a directory, each followed by NUL and a type letter. One string per entry keeps memory use low for large
  * directories.
  */
-async function readSortedNames(root: string, folder: BytePath): Promise<string[]> {
+async function readSortedNames(root: string, folder: BytePath): Promise<WalkFrame['names']> {
   const names: string[] = []
   try {
     // Latin-1 maps each byte of a name to one character. The `Dirent` type does not reflect the encoding.
@@ -199,14 +166,14 @@ async function readSortedNames(root: string, folder: BytePath): Promise<string[]
       names.push(`${entry.name}\0${getTypeLetter(entry)}`)
     }
   } catch (error) {
-    if (isMissingPathError(error) && folder !== '.') return []
+    if (isMissingPathError(error) && folder !== '.') return [].values()
     throw unreadableDirError(root, folder, error)
   }
-  return names.sort()
+  return names.sort().values()
 }
 
 /** True if the error means that the path is missing, or that an ancestor is no longer a directory. */
-export const isMissingPathError = (error: unknown): boolean => ['ENOENT', 'ENOTDIR'].includes((error as NodeJS.ErrnoException).code ?? '')
+const isMissingPathError = (error: unknown): boolean => ['ENOENT', 'ENOTDIR'].includes((error as NodeJS.ErrnoException).code ?? '')
 
 function unreadableDirError(root: string, folder: BytePath, cause: unknown): HoldfastError {
   const path = folder === '.' ? root : `${root}/${formatPath(folder)}`
@@ -229,40 +196,35 @@ export async function isWithinAge(root: string, path: BytePath, { from, to }: No
 }
 
 /** Returns the `lstat` result, or undefined if the path does not exist. */
-export async function statIfExists(root: string, path: BytePath): Promise<BigIntStats | undefined> {
-  return lstat(toAbsoluteBytes(root, path), { bigint: true }).catch((error: unknown) => {
-    if (isMissingPathError(error)) return undefined
-    throw error
-  })
-}
+export const statIfExists = (root: string, path: BytePath): Promise<BigIntStats | undefined> =>
+  lstat(toFsPath(root, path), { bigint: true }).catch(ifMissing(undefined))
 
 /** Number of concurrent `lstat` calls. */
 const STAT_BATCH_SIZE = 64
 
 /** Yields index entries for the selected paths, without reading file contents. */
 export async function* statTree(root: string, selection: FileSelection, report?: WalkReport): AsyncGenerator<TreeEntry> {
-  let batch: WalkedPath[] = []
-  const statBatch = async function* (): AsyncGenerator<TreeEntry> {
-    const found = await Promise.all(batch.map((one) => statEntry(root, one.path)))
-    batch = []
+  const batch: BytePath[] = []
+  const statBatch = async () => {
+    const entries = await Promise.all(batch.splice(0).map((path) => statEntry(root, path)))
     noteProgress()
-    yield* found.filter((entry) => entry !== undefined)
+    return entries.filter((entry) => entry !== undefined)
   }
-  for await (const one of walkTree(root, selection, report)) {
-    batch.push(one)
-    if (batch.length === STAT_BATCH_SIZE) yield* statBatch()
+  for await (const path of walkTree(root, selection, report)) {
+    batch.push(path)
+    if (batch.length === STAT_BATCH_SIZE) yield* await statBatch()
   }
-  yield* statBatch()
+  yield* await statBatch()
 }
 
-/** Returns the current entry for a path, or undefined if the path is missing or is a socket. */
+/** Returns the current entry for a path, without a content hash. Returns undefined if the path is missing or is a socket. */
 export async function statEntry(root: string, path: BytePath): Promise<TreeEntry | undefined> {
   const stat = await statIfExists(root, path)
-  if (!stat) return undefined
-  if (stat.isDirectory()) return entryFromStat(path, 'folder', stat)
-  if (stat.isFile()) return entryFromStat(path, 'file', stat)
-  if (stat.isFIFO()) return entryFromStat(path, 'fifo', stat)
-  if (!stat.isSymbolicLink()) return stat.isSocket() ? undefined : entryFromStat(path, 'device', stat)
-  const target = await readlink(toAbsoluteBytes(root, path), { encoding: 'latin1' }).catch(() => undefined)
-  return target === undefined ? undefined : entryFromStat(path, 'link', stat, target)
+  if (!stat || stat.isSocket()) return undefined
+  const type = TYPE_BY_LETTER[getTypeLetter(stat)] ?? 'device'
+  const target = type === 'link' ? await readlink(toFsPath(root, path), { encoding: 'latin1' }).catch(() => undefined) : undefined
+  if (type === 'link' && target === undefined) return undefined
+  const size = type === 'file' ? Number(stat.size) : 0
+  const mode = Number(stat.mode) & 0o7777
+  return { path, type, mode, uid: Number(stat.uid), gid: Number(stat.gid), size, mtime: formatNanoseconds(stat.mtimeNs), target }
 }

@@ -1,39 +1,22 @@
 /**
- * Prepares a restore into a directory: identifies and confirms the destination, stages the tree, and keeps the journal and markers that
+ * Prepares a restore into a directory: identifies the destination, stages the tree, and keeps the journal and markers that
  * retries need.
  */
 import { randomUUID } from 'node:crypto'
-import { constants, type BigIntStats } from 'node:fs'
-import { access, lstat, mkdir, readdir, readFile, readlink, realpath, rm, stat, statfs, writeFile } from 'node:fs/promises'
+import { type BigIntStats, constants } from 'node:fs'
+import { access, mkdir, readdir, readFile, readlink, realpath, rm, stat, writeFile } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { basename, dirname, join, resolve } from 'node:path'
-import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/ids.ts'
-import type { Manifest } from '../../core/records.ts'
-import { renameDurably, syncFolder, writeDurably, writeSynced } from '../../repository/stores/durable-files.ts'
-import { ifMissing } from '../../repository/stores/missing-files.ts'
-import { orCancelled } from '../kit/cancelled.ts'
-import { confirmMismatch, formatChangeLines } from '../kit/confirm.ts'
-import type { RestoreDiff } from '../driver.ts'
-import type { DriverRestoreOptions } from '../job.ts'
-import { getRecordedCounts } from './backup.ts'
-import type { TreeEntry } from './tree-index.ts'
-import {
-  createTreeDir,
-  extractTree,
-  fetchIndex,
-  filterRequestedEntries,
-  getIndexPath,
-  getTreePath,
-  makeScratch,
-  readIndexFile,
-  removeScratch,
-  type RequestedPaths,
-  resolveRequestedPaths,
-  type TreeRestoreInput,
-} from './extract.ts'
-import { getInternalDirName } from './selection.ts'
-import { compareTrees, scanTree } from './verify.ts'
+import { renameDurably, syncFolder, writeSynced } from '../../repository/stores/durable-files.ts'
+import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
+import type { LiveTarget } from '../driver.ts'
+import { openJournal } from '../kit/journal.ts'
+import { createMarkedDir, removeMarkedDir } from '../kit/scratch-dir.ts'
+import { filterItems } from '../kit/sorted-index.ts'
+import { extractTree, filterRequestedEntries, getTreePath, readIndexFile, type RequestedPaths, type TreeReadJob } from './extract.ts'
+import { compareTrees, hashTree } from './verify.ts'
 
 export interface TreeDestination {
   /** The path with symbolic links resolved. It need not exist. */
@@ -41,22 +24,19 @@ export interface TreeDestination {
   /** Undefined if the directory does not exist. */
   stat: BigIntStats | undefined
   /**
-   * True if the root is a mount point or its parent is not writable. Staged and replaced files are then kept inside the root instead of
-   * next to it.
+   * The directory for staged and replaced files. It is the parent of the root, or the root itself if that is a mount point or its parent is
+   * not writable.
    */
-  inside: boolean
+  workDir: string
 }
 
 export async function inspectDestination(given: string): Promise<TreeDestination> {
   const root = await resolveSymlinks(given)
-  const found = await stat(root, { bigint: true }).catch((error: NodeJS.ErrnoException) => {
-    if (error.code === 'ENOENT') return undefined
-    throw error
-  })
+  const found = await stat(root, { bigint: true }).catch(ifMissing(undefined))
   if (found && !found.isDirectory())
     throw errors.sourceUnfit(`${root} is not a folder`, { object: root, next: 'move it away, or correct root of the source' })
   const parent = await stat(dirname(root), { bigint: true }).catch(() => undefined)
-  if (!parent)
+  if (!parent?.isDirectory())
     throw errors.sourceUnfit(`the folder ${dirname(root)} does not exist`, {
       object: dirname(root),
       next: `mount it, or create it: mkdir -p ${dirname(root)}`,
@@ -65,7 +45,7 @@ export async function inspectDestination(given: string): Promise<TreeDestination
     () => true,
     () => false,
   )
-  return { root, stat: found, inside: found !== undefined && (found.dev !== parent.dev || !writable) }
+  return { root, stat: found, workDir: found && (found.dev !== parent.dev || !writable) ? root : dirname(root) }
 }
 
 /** Resolves symbolic links even if the final target is missing, as it is in the middle of a swap. */
@@ -78,27 +58,26 @@ async function resolveSymlinks(path: string): Promise<string> {
 export const ABSENT_SUFFIX = ':absent'
 
 /** Identifies the destination by host, path, device and inode. A directory that is recreated with another inode gets a new fingerprint. */
-export const getDirectoryFingerprint = ({ root, stat: found }: TreeDestination): string =>
-  `${hostname()}:${root}${found ? `:${found.dev}-${found.ino}` : ABSENT_SUFFIX}`
+export const identifyDestination = ({ root, stat: found }: TreeDestination): LiveTarget => ({
+  fingerprint: `${hostname()}:${root}${found ? `:${found.dev}-${found.ino}` : ABSENT_SUFFIX}`,
+  name: `the live folder ${root}`,
+  meaning: 'this is the folder to replace',
+})
+
+/** Directories inside the root must match `INTERNAL_DIR` in selection.ts, so that backups skip them. */
+const getWorkPath = ({ root, workDir }: TreeDestination, suffix: string): string =>
+  workDir === root ? join(root, `.holdfast_${suffix}`) : `${root}_${suffix}`
 
 /** Returns the staging directory for the recovery point `id`. Every attempt gets the same path. */
-export const getStagingDir = ({ root, inside }: TreeDestination, id: string): string =>
-  inside ? join(root, getInternalDirName('restore', id)) : `${root}_restore_${id}`
+export const getStagingDir = (destination: TreeDestination, id: string): string => getWorkPath(destination, `restore_${id}`)
 
 /** Returns an unused, timestamped path for keeping the replaced files. */
-export async function chooseKeptDir({ root, inside }: TreeDestination, at = new Date()): Promise<string> {
-  const when = formatKeyTimestamp(at).slice(0, 15).replace('T', '_')
-  const name = inside ? join(root, getInternalDirName('pre_restore', when)) : `${root}_pre_restore_${when}`
+export async function chooseKeptDir(destination: TreeDestination): Promise<string> {
+  const name = getWorkPath(destination, `pre_restore_${formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_')}`)
   for (let number = 1; ; number += 1) {
-    const free = number === 1 ? name : `${name}_${number}`
-    if (!(await lstat(free).catch(ifMissing(undefined)))) return free
+    const candidate = number === 1 ? name : `${name}_${number}`
+    if (!(await pathExists(candidate))) return candidate
   }
-}
-
-/** Lists the directories with files that earlier restores replaced. */
-async function listKeptDirs({ root, inside }: TreeDestination): Promise<string[]> {
-  const [folder, prefix] = inside ? [root, getInternalDirName('pre_restore', '')] : [dirname(root), `${basename(root)}_pre_restore_`]
-  return (await readdir(folder)).filter((name) => name.startsWith(prefix)).map((name) => join(folder, name))
 }
 
 /** Written to the staging directory before the swap starts, so that a retry continues with the same plan. */
@@ -108,6 +87,8 @@ export interface TreeSwapJournal {
   /** The fingerprint that the operator confirmed. */
   confirmed: string
 }
+
+export const openSwapJournal = (stagingDir: string) => openJournal<TreeSwapJournal>(join(stagingDir, 'swapping.json'))
 
 const RUN_MARKER_FILE = '.holdfast-kept'
 
@@ -124,7 +105,9 @@ export async function writeRunMarker(kept: string, run: string): Promise<void> {
  * with this run's marker.
  */
 export async function findCompletedSwap(destination: TreeDestination, run: string, confirm: string): Promise<string | undefined> {
-  for (const folder of await listKeptDirs(destination)) {
+  for (const name of await readdir(destination.workDir)) {
+    const folder = join(destination.workDir, name)
+    if (!folder.startsWith(getWorkPath(destination, 'pre_restore_'))) continue
     const found = await stat(folder, { bigint: true }).catch(ifMissing(undefined))
     if (found && isConfirmed(found, confirm)) return folder
     if ((await readFile(join(folder, RUN_MARKER_FILE), 'utf8').catch(ifMissing(undefined))) === run) return folder
@@ -146,130 +129,50 @@ export async function removeEmptyKeptDir(destination: TreeDestination, run: stri
   if (kept !== undefined && (await isKeptDirEmpty(kept))) await rm(kept, { recursive: true })
 }
 
+/** The file with a random token that identifies the attempt that created a staging directory. */
 const TOKEN_FILE = 'token'
-const JOURNAL_FILE = 'swapping.json'
+const readToken = (stagingDir: string) => readFile(join(stagingDir, TOKEN_FILE), 'utf8').catch(ifMissing(undefined))
 
-/** Marks a staging directory with a random token that identifies the current attempt. */
-async function writeToken(stagingDir: string): Promise<string> {
+/** Throws NOT_FOUND if the staging directory is missing, and STORE_CONFLICT if another attempt has recreated it. */
+export async function requireToken(dir: string, token: string): Promise<void> {
+  const found = await readToken(dir)
+  const options = { object: dir, next: 'start the restore again' }
+  if (found === undefined) throw errors.notFound(`Cannot put the restored files in place: ${dir} is missing`, options)
+  if (found !== token) throw errors.storeConflict(`Cannot continue with ${dir}: another attempt of this restore replaced it`, options)
+}
+
+/** Extracts the recovery point into a staging directory on the destination's file system, checks it, and returns its token. */
+export async function stageTree(job: TreeReadJob, destination: TreeDestination): Promise<string> {
+  const dir = getStagingDir(destination, job.manifest.id)
   const token = randomUUID()
-  await writeFile(join(stagingDir, TOKEN_FILE), token)
-  return token
-}
-
-export const readToken = (stagingDir: string): Promise<string | undefined> =>
-  readFile(join(stagingDir, TOKEN_FILE), 'utf8').catch(ifMissing(undefined))
-
-export async function writeSwapJournal(stagingDir: string, journal: TreeSwapJournal): Promise<void> {
-  await writeDurably(join(stagingDir, JOURNAL_FILE), JSON.stringify(journal))
-}
-
-export async function readSwapJournal(stagingDir: string): Promise<TreeSwapJournal | undefined> {
-  const text = await readFile(join(stagingDir, JOURNAL_FILE), 'utf8').catch(ifMissing(undefined))
-  return text === undefined ? undefined : (JSON.parse(text) as TreeSwapJournal)
-}
-
-export interface StagedTree {
-  dir: string
-  /** Identifies the attempt that created the staging directory. */
-  token: string
-}
-
-/** Extracts the recovery point into a staging directory on the destination's file system, and checks it against the index. */
-export async function stageTree(point: TreeRestoreInput, destination: TreeDestination, choice: DriverRestoreOptions): Promise<StagedTree> {
-  const { manifest, context } = point
-  const dir = getStagingDir(destination, manifest.id)
-  await makeScratch(dir)
-  const token = await writeToken(dir)
+  await createMarkedDir(dir)
+  await writeFile(join(dir, TOKEN_FILE), token)
   try {
-    await fetchIndex(point, getIndexPath(dir))
-    const picks = await resolveRequestedPaths(choice.parts, () => readIndexFile(getIndexPath(dir)))
-    const tree = await createTreeDir(dir)
-    await extractTree(point, getIndexPath(dir), tree, picks)
-    await requireMatchesIndex(point, dir, picks)
-    if ((await readToken(dir)) !== token) throw staleAttemptError(dir)
-    return { dir, token }
+    await requireMatchesIndex(job, dir, await extractTree(job, dir))
+    await requireToken(dir, token)
+    return token
   } catch (error) {
     // Do not remove a directory that a later attempt has created under the same name.
-    if ((await readToken(dir)) === token) await removeScratch(dir)
-    throw orCancelled(error, context.signal, `the restore into ${dir}`, dir)
+    if ((await readToken(dir)) === token) await removeMarkedDir(dir)
+    throw error
   }
 }
 
-async function requireMatchesIndex({ context, manifest }: TreeRestoreInput, dir: string, picks: RequestedPaths): Promise<void> {
-  const stagedEntries = scanTree(getTreePath(dir), 'full', context)
-  const checks = await compareTrees(
-    filterRequestedEntries(readIndexFile(getIndexPath(dir)), picks),
-    picks.whole ? stagedEntries : withoutRoot(stagedEntries),
-    {
-      depth: 'full',
-      whole: picks.whole,
-    },
-  )
-  const failed = checks.filter(({ ok }) => !ok)
+async function requireMatchesIndex(job: TreeReadJob, dir: string, requested: RequestedPaths): Promise<void> {
+  const tree = getTreePath(dir)
+  const expected = filterRequestedEntries(readIndexFile(dir), requested)
+  const actual = filterItems(hashTree(job, tree), ({ path }) => requested.isWhole || path !== '.')
+  const { checks } = await compareTrees(expected, actual, requested.isWhole ? 'full' : 'partial')
+  const failed = checks.filter(({ ok }) => !ok).map((check) => `${check.name}: ${check.actual}`)
   if (failed.length === 0) return
-  throw errors.verifyFailed(
-    `the files in ${getTreePath(dir)} differ from the index: ${failed.map(({ name, actual }) => `${name}: ${actual}`).join('; ')}`,
-    { object: `${manifest.source}/${manifest.id}` },
-  )
-}
-
-async function* withoutRoot(entries: AsyncIterable<TreeEntry>): AsyncGenerator<TreeEntry> {
-  for await (const entry of entries) if (entry.path !== '.') yield entry
+  const object = `${job.manifest.source}/${job.manifest.id}`
+  throw errors.verifyFailed(`the files in ${tree} differ from the index: ${failed.join('; ')}`, { object })
 }
 
 /** Removes the staging directory. If a swap was interrupted between its two renames, first moves the old tree back. */
 export async function removeStagingDir(destination: TreeDestination, id: string): Promise<void> {
   const dir = getStagingDir(destination, id)
-  const journal = await readSwapJournal(dir)
-  if (journal?.how === 'rename' && !destination.stat)
-    await renameDurably(journal.kept, destination.root).catch((error: NodeJS.ErrnoException) => {
-      if (error.code !== 'ENOENT') throw error
-    })
-  await removeScratch(dir)
-}
-
-export const staleAttemptError = (dir: string): HoldfastError =>
-  errors.storeConflict(`Cannot continue with ${dir}: another attempt of this restore replaced it`, {
-    object: dir,
-    next: 'start the restore again',
-  })
-
-/**
- * Throws CONFIRM_MISMATCH unless `confirm` is the fingerprint of the destination. If `getDiff` is given, the error also says what the
- * restore would change.
- */
-export async function requireConfirmedDirectory(
-  destination: TreeDestination,
-  manifest: Manifest,
-  confirm: string,
-  getDiff?: () => Promise<RestoreDiff>,
-): Promise<void> {
-  const fingerprint = getDirectoryFingerprint(destination)
-  if (confirm === fingerprint) return
-  const target = `the live folder ${destination.root}`
-  const refusal = confirmMismatch(manifest, confirm, { fingerprint, name: target, meaning: 'this is the folder to replace' })
-  if (!getDiff) throw refusal
-  const difference = await getDiff().catch(messageOf)
-  const summary =
-    typeof difference === 'string' ? `Holdfast cannot tell what it would change: ${difference}` : describeDifference(difference)
-  throw errors.confirmMismatch(`${refusal.message}. ${summary}`, {
-    object: fingerprint,
-    next: refusal.next,
-    details: { ...refusal.details, ...(typeof difference === 'object' && { difference }) },
-  })
-}
-
-function describeDifference(difference: RestoreDiff): string {
-  const { added, changed, removed, same } = difference
-  return `The restore would add ${added}, change ${changed}, remove ${removed} and leave ${same}: ${formatChangeLines(difference).join(', ') || 'nothing'}`
-}
-
-/** Throws SPACE_SHORT unless the file system has room for the recovery point, plus 4 KiB per file and directory. */
-export async function requireSpace(folder: string, manifest: Manifest): Promise<void> {
-  const counts = getRecordedCounts(manifest.inventory)
-  const needed = manifest.sizeBytes + 4096 * ((counts?.files ?? 0) + (counts?.folders ?? 0))
-  const fileSystem = await statfs(folder).catch(() => statfs(dirname(folder)))
-  const free = Number(fileSystem.bavail) * Number(fileSystem.bsize)
-  if (free >= needed) return
-  throw errors.spaceShort(`Cannot restore into ${folder}: it has ${free} bytes free, and the files may need ${needed}`, { object: folder })
+  const journal = await openSwapJournal(dir).read()
+  if (journal?.how === 'rename' && !destination.stat) await renameDurably(journal.kept, destination.root).catch(ifMissing(undefined))
+  await removeMarkedDir(dir)
 }

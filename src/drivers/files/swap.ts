@@ -3,44 +3,45 @@ import { constants } from 'node:fs'
 import { chmod, chown, copyFile, link, lstat, mkdir, readlink, rename, rmdir, stat, symlink } from 'node:fs/promises'
 import { basename } from 'node:path'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { renameDurably } from '../../repository/stores/durable-files.ts'
-import { ifMissing } from '../../repository/stores/missing-files.ts'
-import { syncFileSystem } from '../kit/scratch-dir.ts'
+import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
 import type { InPlaceCommitResult } from '../driver.ts'
-import type { InPlaceCommitContext } from '../legacy.ts'
-import type { DriverRestoreOptions } from '../job.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import { canReplaceWholeTree, listChanges, type TreeChange, type TreeComparison } from './diff.ts'
-import type { TreeEntry } from './tree-index.ts'
-import { getIndexPath, getTreePath, readIndexFile, removeScratch, resolveRequestedPaths } from './extract.ts'
-import { type BytePath, getParent, toFsPath, formatPath } from './paths.ts'
-import { type FileSelection, isMissingPathError } from './selection.ts'
+import type { DriverRestoreOptions, RestoreJob } from '../job.ts'
+import { requireConfirmed } from '../kit/confirm.ts'
+import { removeMarkedDir, syncFileSystem } from '../kit/scratch-dir.ts'
+import type { FilesSourceConfig } from './config.ts'
+import { canReplaceWholeTree, createComparison, listChanges, type TreeComparison } from './diff.ts'
+import { getTreePath, readIndexFile } from './extract.ts'
+import { type BytePath, formatPath, getParent, toFsPath } from './paths.ts'
+import type { FileSelection } from './selection.ts'
 import {
   ABSENT_SUFFIX,
   chooseKeptDir,
   findCompletedSwap,
   getStagingDir,
+  identifyDestination,
   inspectDestination,
   isConfirmed,
   isKeptDirEmpty,
-  readSwapJournal,
-  readToken,
-  requireConfirmedDirectory,
-  staleAttemptError,
+  openSwapJournal,
+  requireToken,
   type TreeDestination,
   type TreeSwapJournal,
   writeRunMarker,
-  writeSwapJournal,
 } from './staging.ts'
+import type { TreeEntry } from './tree-index.ts'
 
-/** The destination of a restore, and the selections that decide which existing files it may remove. */
-export interface TreeSwapTarget {
+/** The name of `dir` identifies the run. */
+type SwapJob = RestoreJob<FilesSourceConfig> & { confirm: string }
+
+/** The directories of one swap. */
+interface SwapPaths {
   root: string
-  selection: FileSelection
-  /** The selection at the time of the backup. */
-  recorded: FileSelection
+  /** The staged tree. Files are moved from here to `root`. */
+  tree: string
+  /** The directory that receives replaced and removed files. */
+  kept: string
 }
 
 /**
@@ -48,66 +49,48 @@ export interface TreeSwapTarget {
  */
 export const resolveMode = ({ mode, parts }: DriverRestoreOptions): 'empty' | 'replace' | 'upsert' => mode ?? (parts ? 'upsert' : 'replace')
 
-export interface TreeSwapConfirmation {
-  confirm: string
-  token?: string
-}
-
+/** Replaces the files in `folder` that `selection` selects with the staged tree that `token` identifies. */
 export async function commitStagedTree(
-  target: TreeSwapTarget,
-  manifest: Manifest,
-  { confirm, token }: TreeSwapConfirmation,
-  filling?: InPlaceCommitContext,
+  job: SwapJob,
+  folder: string,
+  selection: FileSelection,
+  token: string,
 ): Promise<InPlaceCommitResult> {
-  if (!filling) throw errors.unexpected('a restore of files in place needs the id of its run', { object: target.root })
-  const { context, choice } = filling
-  const run = basename(filling.dir)
-  const destination = await inspectDestination(target.root)
+  const { manifest, confirm } = job
+  const destination = await inspectDestination(folder)
+  const { root } = destination
   const dir = getStagingDir(destination, manifest.id)
-  let journal = await readSwapJournal(dir)
+  const compare = () => createComparison(job, root, selection, () => readIndexFile(dir))
+  let journal = await openSwapJournal(dir).read()
   if (!journal) {
-    const done = await findCompletedSwap(destination, run, confirm)
-    if (done) return buildSwapResult(destination, done)
-    await requireConfirmedDirectory(destination, manifest, confirm)
+    const completed = await findCompletedSwap(destination, basename(job.dir), confirm)
+    if (completed) return describeSwap(root, completed)
+    requireConfirmed(manifest, confirm, identifyDestination(destination))
     await requireToken(dir, token)
-    journal = { ...(await planSwap(target, destination, dir, choice)), confirmed: confirm }
+    journal = { how: await chooseSwapMethod(job, destination, await compare()), kept: await chooseKeptDir(destination), confirmed: confirm }
     // The staged files must be on disk before they replace anything.
     await syncFileSystem(dir)
-    await writeSwapJournal(dir, journal)
+    await openSwapJournal(dir).write(journal)
   }
   await requireToken(dir, token)
-  context.onProgress({ phase: 'swap' })
-  if (journal.how === 'rename') await swapWholeTree(destination, dir, journal, run)
-  else await swapFileByFile(target, dir, journal, { context, choice, run })
-  await removeScratch(dir)
-  return buildSwapResult(destination, journal.kept)
+  job.onProgress({ phase: 'swap' })
+  const paths = { root, tree: getTreePath(dir), kept: journal.kept }
+  if (journal.how === 'rename') await swapWholeTree(job, paths, journal.confirmed)
+  else await swapFileByFile(job, paths, await compare())
+  await removeMarkedDir(dir)
+  return describeSwap(root, journal.kept)
 }
 
-async function requireToken(dir: string, token: string | undefined): Promise<void> {
-  const found = await readToken(dir)
-  if (found === undefined)
-    throw errors.notFound(`Cannot put the restored files in place: ${dir} is missing`, { object: dir, next: 'start the restore again' })
-  if (token !== undefined && found !== token) throw staleAttemptError(dir)
-}
-
-/**
- * Chooses `rename` if the root directory can be replaced as a whole. Otherwise chooses `files`, which preserves files outside the
- * selection.
- */
-async function planSwap(
-  target: TreeSwapTarget,
-  destination: TreeDestination,
-  dir: string,
-  choice: DriverRestoreOptions,
-): Promise<Pick<TreeSwapJournal, 'how' | 'kept'>> {
-  const kept = await chooseKeptDir(destination)
-  const comparison = await createComparison(target, dir, choice)
-  const mode = resolveMode(choice)
+/** Chooses `rename` if the root directory can be replaced as a whole, and otherwise `files`, which keeps files outside the selection. */
+async function chooseSwapMethod(job: SwapJob, destination: TreeDestination, comparison: TreeComparison): Promise<TreeSwapJournal['how']> {
+  const mode = resolveMode(job.options)
   if (mode === 'empty') await requireEmpty(destination, comparison)
-  const whole = comparison.picks.whole && (mode === 'replace' || !destination.stat) && !destination.inside
-  return { how: whole && (!destination.stat || (await canReplaceWholeTree(comparison))) ? 'rename' : 'files', kept }
+  if (!comparison.requested.isWhole || destination.workDir === destination.root) return 'files'
+  if (!destination.stat) return 'rename'
+  return mode === 'replace' && (await canReplaceWholeTree(comparison)) ? 'rename' : 'files'
 }
 
+/** Throws INPUT_INVALID if the restore would change or remove a file in the destination. */
 export async function requireEmpty({ root, stat: rootStat }: TreeDestination, comparison: TreeComparison): Promise<void> {
   if (!rootStat) return
   for await (const { change } of listChanges(comparison)) {
@@ -120,95 +103,51 @@ export async function requireEmpty({ root, stat: rootStat }: TreeDestination, co
   }
 }
 
-async function createComparison(
-  { root, selection, recorded }: TreeSwapTarget,
-  dir: string,
-  { parts }: DriverRestoreOptions,
-): Promise<TreeComparison> {
-  const entries = () => readIndexFile(getIndexPath(dir))
-  return { root, selection, recorded, picks: await resolveRequestedPaths(parts, entries), entries: entries() }
-}
-
 /**
  * Swaps the directories with two renames. The root is briefly missing in between, because Node.js has no call to exchange two paths
  * atomically.
  */
-async function swapWholeTree({ root }: TreeDestination, dir: string, { kept, confirmed }: TreeSwapJournal, run: string): Promise<void> {
-  if (!(await lstat(getTreePath(dir)).catch(ifMissing(undefined)))) return
+async function swapWholeTree(job: SwapJob, { root, tree, kept }: SwapPaths, confirmed: string): Promise<void> {
+  if (!(await pathExists(tree))) return
   const old = await stat(root, { bigint: true }).catch(ifMissing(undefined))
   if (old && !isConfirmed(old, confirmed))
-    throw errors.sourceUnfit(`${root} is no longer the folder that was confirmed: another one has taken its place`, {
+    throw errors.sourceUnfit(`${root} is no longer the folder that was confirmed: it was replaced by another folder`, {
       object: root,
-      next: `compare ${root}, ${kept} and ${dir} before you start again`,
+      next: `compare ${root}, ${kept} and ${tree} before you start again`,
     })
   if (old) await renameDurably(root, kept)
-  else if (confirmed.endsWith(ABSENT_SUFFIX)) await writeRunMarker(kept, run)
-  await renameDurably(getTreePath(dir), root)
+  else if (confirmed.endsWith(ABSENT_SUFFIX)) await writeRunMarker(kept, basename(job.dir))
+  await renameDurably(tree, root)
 }
 
-async function swapFileByFile(
-  target: TreeSwapTarget,
-  dir: string,
-  { kept }: TreeSwapJournal,
-  { context, choice, run }: { context: DriverContext; choice: DriverRestoreOptions; run: string },
-): Promise<void> {
-  await mkdir(target.root, { recursive: true })
+async function swapFileByFile(job: SwapJob, paths: SwapPaths, comparison: TreeComparison): Promise<void> {
+  const { root, kept } = paths
+  await mkdir(root, { recursive: true })
   await mkdir(kept, { recursive: true, mode: 0o700 })
-  const swap = {
-    root: target.root,
-    tree: getTreePath(dir),
-    kept,
-    remove: resolveMode(choice) === 'replace',
-    signal: context.signal,
-    onDone: (done: number) => {
-      if (done % 500 === 0) context.onProgress({ phase: 'swap' })
-    },
-  }
-  const comparison = await createComparison(target, dir, choice)
-  await swapFiles(listChanges(comparison), swap).catch((error: unknown) => {
-    if (context.signal.aborted) throw error
-    const message = `${target.root} was only partly replaced: ${messageOf(error)}`
+  await applyChanges(job, paths, comparison).catch((error: unknown) => {
+    if (job.signal.aborted) throw error
+    const message = `${root} was only partly replaced: ${messageOf(error)}`
     throw new HoldfastError(error instanceof HoldfastError ? error.code : 'PROCESS_FAILED', message, {
-      object: target.root,
+      object: root,
       cause: error,
       next: `repair what the message names and start the restore again; the files that were replaced so far are in ${kept}`,
     })
   })
-  if (comparison.picks.whole && resolveMode(choice) !== 'upsert') await applyRootModeAndOwner(target.root, dir)
-  await syncFileSystem(target.root)
-  await writeRunMarker(kept, run)
+  if (comparison.requested.isWhole && resolveMode(job.options) !== 'upsert') await applyRootModeAndOwner(comparison)
+  await syncFileSystem(root)
+  await writeRunMarker(kept, basename(job.dir))
 }
 
 /** Applies the mode and owner of the first index entry, which is the root directory. */
-async function applyRootModeAndOwner(root: string, dir: string): Promise<void> {
-  for await (const entry of readIndexFile(getIndexPath(dir))) return applyModeAndOwner(root, entry)
+async function applyRootModeAndOwner({ root, readIndex }: TreeComparison): Promise<void> {
+  for await (const entry of readIndex()) return applyModeAndOwner(root, entry)
 }
 
-async function buildSwapResult({ root }: TreeDestination, kept: string): Promise<InPlaceCommitResult> {
-  const isEmpty = await isKeptDirEmpty(kept)
-  const [old, now] = [quoteShellArg(kept), quoteShellArg(root)]
-  const notes = isEmpty
-    ? `nothing was replaced. To delete the empty copy: rm -r ${old}`
-    : `the old files are kept in ${kept}. To compare: diff -r ${old} ${now}. To delete them: rm -r ${old}`
-  return { database: root, ...(!isEmpty && { keptAs: kept }), notes: [notes] }
-}
-
-export interface FileSwap {
-  root: string
-  /** The staged tree. Files are moved from here to `root`. */
-  tree: string
-  /** The directory that receives replaced and removed files. */
-  kept: string
-  /** If true, removes files that are not in the recovery point. */
-  remove: boolean
-  signal: AbortSignal
-  onDone(done: number): void
-}
-
-export interface FileSwapCounts {
-  added: number
-  changed: number
-  removed: number
+async function describeSwap(root: string, kept: string): Promise<InPlaceCommitResult> {
+  const remove = `rm -r ${quoteShellArg(kept)}`
+  if (await isKeptDirEmpty(kept)) return { database: root, notes: [`nothing was replaced. To delete the empty copy: ${remove}`] }
+  const compare = `diff -r ${quoteShellArg(kept)} ${quoteShellArg(root)}`
+  return { database: root, keptAs: kept, notes: [`the old files are kept in ${kept}. To compare: ${compare}. To delete them: ${remove}`] }
 }
 
 /** Applies the entry's mode to an existing path, and also its owner if the worker runs as root. */
@@ -221,38 +160,39 @@ async function applyModeAndOwner(path: string, { mode, uid, gid }: TreeEntry): P
  * Moves staged files into the live tree with one atomic rename each, and keeps the old versions. Idempotent, so a retry continues after a
  * crash.
  */
-async function swapFiles(changes: AsyncIterable<TreeChange>, swap: FileSwap): Promise<FileSwapCounts> {
-  const done: FileSwapCounts = { added: 0, changed: 0, removed: 0 }
-  const emptied: TreeEntry[] = []
-  for await (const item of changes) {
-    swap.signal.throwIfAborted()
-    if (item.change === 'same' || item.change === 'kept' || (item.change === 'removed' && !swap.remove)) continue
-    if (item.change === 'removed' && item.there.type === 'folder') {
-      emptied.push(item.there)
-      continue
-    }
-    if (item.change === 'removed') await moveToKeptDir(swap, item.there.path)
-    else await moveIntoPlace(swap, item.wanted, item.change === 'changed' ? item.there : undefined)
-    done[item.change] += 1
-    swap.onDone(done.added + done.changed + done.removed)
+async function applyChanges(job: SwapJob, paths: SwapPaths, comparison: TreeComparison): Promise<void> {
+  const removesFiles = resolveMode(job.options) === 'replace'
+  const removedFolders: BytePath[] = []
+  let applied = 0
+  for await (const { change, entry, existing } of listChanges(comparison)) {
+    job.signal.throwIfAborted()
+    if (change === 'same' || change === 'kept' || (change === 'removed' && !removesFiles)) continue
+    if (change !== 'removed') await moveIntoPlace(paths, entry, existing)
+    else if (entry.type === 'folder') removedFolders.push(entry.path)
+    else await moveToKeptDir(paths, entry.path)
+    applied += 1
+    if (applied % 500 === 0) job.onProgress({ phase: 'swap' })
   }
   // Remove directories last, deepest first. A directory that still has files outside the selection is not removed.
-  for (const folder of emptied.reverse()) if (await removeDirIfEmpty(swap, folder)) done.removed += 1
-  return done
+  for (const folder of removedFolders.reverse()) {
+    await createKeptDir(paths, folder)
+    await rmdir(toFsPath(paths.root, folder)).catch((error: NodeJS.ErrnoException) => {
+      if (!['ENOTEMPTY', 'ENOENT', 'ENOTDIR'].includes(error.code ?? '')) throw error
+    })
+  }
 }
 
-async function moveIntoPlace(swap: FileSwap, staged: TreeEntry, existing: TreeEntry | undefined): Promise<void> {
-  const [from, to] = [toFsPath(swap.tree, staged.path), toFsPath(swap.root, staged.path)]
-  const stagedStat = await lstat(from).catch(ifMissing(undefined))
+async function moveIntoPlace(paths: SwapPaths, staged: TreeEntry, existing: TreeEntry | undefined): Promise<void> {
+  const [from, to] = [toFsPath(paths.tree, staged.path), toFsPath(paths.root, staged.path)]
   // The entry was already moved, with its parent directory or by an earlier attempt.
-  if (!stagedStat) return
+  if (!(await pathExists(from))) return
   if (staged.type === 'folder' && existing?.type === 'folder') return applyModeAndOwner(to, staged)
-  if (existing) await saveReplacedEntry(swap, staged, existing)
+  if (existing) await saveReplacedEntry(paths, staged, existing)
   await rename(from, to).catch((error: NodeJS.ErrnoException) => {
     if (error.code !== 'EXDEV') throw error
     throw errors.sourceUnfit(
-      `Cannot restore ${swap.root}/${formatPath(staged.path)} in place: it is on a different file system than ${swap.root}`,
-      { object: swap.root, next: 'restore into a new folder, and copy from there what you need' },
+      `Cannot restore ${paths.root}/${formatPath(staged.path)} in place: it is on a different file system than ${paths.root}`,
+      { object: paths.root, next: 'restore into a new folder, and copy from there what you need' },
     )
   })
 }
@@ -261,50 +201,37 @@ async function moveIntoPlace(swap: FileSwap, staged: TreeEntry, existing: TreeEn
  * Saves the entry that is about to be replaced. A file is hard-linked, so that its path never disappears. If either side is a directory,
  * the old entry must be moved away instead.
  */
-async function saveReplacedEntry(swap: FileSwap, staged: TreeEntry, existing: TreeEntry): Promise<void> {
-  if (existing.type === 'folder' || staged.type === 'folder') return moveToKeptDir(swap, existing.path)
-  const to = await prepareKeptPath(swap, existing.path)
-  const from = toFsPath(swap.root, existing.path)
+async function saveReplacedEntry(paths: SwapPaths, staged: TreeEntry, existing: TreeEntry): Promise<void> {
+  if (existing.type === 'folder' || staged.type === 'folder') return moveToKeptDir(paths, existing.path)
+  const to = await prepareKeptPath(paths, existing.path)
+  const from = toFsPath(paths.root, existing.path)
   await link(from, to).catch(async (error: NodeJS.ErrnoException) => {
     if (error.code === 'EEXIST') return
     // Some file systems and kernel settings forbid hard links, so fall back to a copy.
     if (existing.type === 'link') return symlink(await readlink(from, { encoding: 'buffer' }), to)
-    if (existing.type !== 'file') return moveToKeptDir(swap, existing.path)
+    if (existing.type !== 'file') return moveToKeptDir(paths, existing.path)
     await copyFile(from, to, constants.COPYFILE_FICLONE)
     await applyModeAndOwner(to, existing)
   })
 }
 
-async function moveToKeptDir(swap: FileSwap, path: BytePath): Promise<void> {
-  const to = await prepareKeptPath(swap, path)
+async function moveToKeptDir(paths: SwapPaths, path: BytePath): Promise<void> {
+  const to = await prepareKeptPath(paths, path)
   // The path may already have been moved with its parent directory.
-  await rename(toFsPath(swap.root, path), to).catch((error: unknown) => {
-    if (!isMissingPathError(error)) throw error
-  })
+  await rename(toFsPath(paths.root, path), to).catch(ifMissing(undefined))
 }
 
 /** Returns the location for `path` in the `kept` directory, and creates its parents. */
-async function prepareKeptPath(swap: FileSwap, path: BytePath): Promise<string> {
-  await createKeptDir(swap, getParent(path))
-  return toFsPath(swap.kept, path)
+async function prepareKeptPath(paths: SwapPaths, path: BytePath): Promise<string> {
+  await createKeptDir(paths, getParent(path))
+  return toFsPath(paths.kept, path)
 }
 
 /** Creates a directory under `kept` with the original permissions, so that the old files are not exposed to other users. */
-async function createKeptDir({ kept, root }: FileSwap, folder: BytePath): Promise<void> {
+async function createKeptDir({ kept, root }: SwapPaths, folder: BytePath): Promise<void> {
   if (folder === '.' || (await mkdir(toFsPath(kept, folder), { recursive: true })) === undefined) return
   for (let at = folder; at !== '.'; at = getParent(at)) {
     const original = await lstat(toFsPath(root, at)).catch(() => undefined)
     if (original) await chmod(toFsPath(kept, at), original.mode & 0o7777)
   }
-}
-
-async function removeDirIfEmpty(swap: FileSwap, { path }: TreeEntry): Promise<boolean> {
-  await createKeptDir(swap, path)
-  return rmdir(toFsPath(swap.root, path)).then(
-    () => true,
-    (error: NodeJS.ErrnoException) => {
-      if (error.code === 'ENOTEMPTY' || isMissingPathError(error)) return false
-      throw error
-    },
-  )
 }

@@ -1,16 +1,16 @@
 /** Shared fixtures for restore tests of the files driver: a source directory and a repository per test. */
 import { mkdir, mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
-import { join } from 'node:path'
+import { basename, join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach } from 'vitest'
 import type { Manifest } from '../../../src/core/records.ts'
-import type { InPlaceRestore } from '../../../src/drivers/legacy.ts'
+import type { Source } from '../../../src/drivers/source.ts'
 import type { DriverRestoreOptions } from '../../../src/drivers/job.ts'
 import { filesSource } from '../../../src/drivers/files/config.ts'
-import { createFilesDriver } from '../../../src/drivers/files/driver.ts'
+import { driver as filesDriver } from '../../../src/drivers/files/driver.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
 import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
-import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
+import { contextFor, nextRequest, openRepository, openTestSource, type Repository, takePoint } from '../../conformance/driver.ts'
 
 export let dir: string
 export let root: string
@@ -31,7 +31,8 @@ export function useFolder(): void {
   afterEach(() => rm(dir, { recursive: true, force: true }))
 }
 
-export const driverOf = (more: object = {}) => createFilesDriver(filesSource.parse({ driver: 'files', repository: 'hot', root, ...more }))
+export const driverOf = (more: object = {}) =>
+  openTestSource(filesDriver, filesSource.parse({ driver: 'files', repository: 'hot', root, ...more }))
 export const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 export const put = async (name: string, text = name): Promise<void> => {
   await mkdir(join(root, name, '..'), { recursive: true })
@@ -39,22 +40,26 @@ export const put = async (name: string, text = name): Promise<void> => {
 }
 export const text = (name: string) => readFile(join(root, name), 'utf8').catch(() => undefined)
 export const take = (driver = driverOf()): Promise<Manifest> => takePoint(driver, repository, nextRequest())
-export const live = (driver = driverOf()) => driver.inPlace as InPlaceRestore
-export const commitOptions = (choice: DriverRestoreOptions, run = 'restore-1') => ({
+export const live = (driver = driverOf()) => driver.inPlace as NonNullable<Source['inPlace']>
+/** Returns a scratch directory for one run. It is not next to the root, so `siblingsOfRoot` does not list it. */
+export const scratchDir = (run: string) => join(repository.dir, basename(dir), run)
+export const requestFor = (manifest: Manifest, options: DriverRestoreOptions = {}) => ({
   context: contextFor(),
-  source: source(),
-  dir: join(dir, run),
-  choice,
+  manifest,
+  artifacts: source(),
+  dir: scratchDir('restore-1'),
+  options,
 })
 
 /** Confirms, checks and stages a restore in place. The returned `swap` commits it. */
-export async function restoreOver(manifest: Manifest, choice: DriverRestoreOptions = {}, driver = driverOf()) {
-  const confirm = await live(driver).fingerprint()
-  await live(driver).check(manifest, confirm, choice)
-  const { stagedId } = await live(driver).stage(contextFor(), manifest, source(), { dir: join(dir, 'restore-1'), choice })
-  return { swap: () => live(driver).commit(manifest, confirm, stagedId, commitOptions(choice)), confirm, stagedId }
+export async function restoreOver(manifest: Manifest, options: DriverRestoreOptions = {}, driver = driverOf()) {
+  const request = requestFor(manifest, options)
+  const confirm = await live(driver).fingerprint(contextFor())
+  await live(driver).check(request, confirm)
+  const { staged } = await live(driver).stage(request)
+  return { swap: () => live(driver).commit(request, confirm, staged), confirm, staged }
 }
-export const diff = (manifest: Manifest, choice: DriverRestoreOptions = {}, driver = driverOf()) =>
-  driver.diff?.(manifest, choice, { context: contextFor(), source: source() })
+export const diff = (manifest: Manifest, options: DriverRestoreOptions = {}, driver = driverOf()) =>
+  live(driver).diff?.(requestFor(manifest, options))
 /** Lists the entries next to the root directory, to detect leftovers. */
 export const siblingsOfRoot = async () => (await readdir(dir)).filter((name) => name !== 'root').sort()

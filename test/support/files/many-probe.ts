@@ -4,7 +4,8 @@
  */
 import { execFileSync } from 'node:child_process'
 import { filesSource } from '../../../src/drivers/files/config.ts'
-import { createFilesDriver } from '../../../src/drivers/files/driver.ts'
+import { driver } from '../../../src/drivers/files/driver.ts'
+import { openSource } from '../../../src/drivers/source.ts'
 import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
 import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
 
@@ -25,10 +26,12 @@ const store = {
     return { ...(await memory.startUpload(key)), part: async () => {}, complete }
   },
 }
-const driver = createFilesDriver(filesSource.parse({ driver: 'files', repository: 'hot', root }))
+const config = filesSource.parse({ driver: 'files', repository: 'hot', root })
+const orchestrator = { address: '', namespace: '' }
+const source = openSource(driver, { source: 'many', config, connection: '', secret: async () => '', orchestrator })
 const sink = createArtifactSink({ store, prefix: 'probe/', attempt: 1, recipients: [] })
 const context = { signal: new AbortController().signal, onProgress: () => {} }
-const { inventory } = await driver.backup(context, { id: '20260101_000000_manual', kind: 'manual', attempt: 1 }, sink)
+const { inventory } = await source.backup(context, { id: '20260101_000000_manual', kind: 'manual', attempt: 1 }, sink)
 process.stdout.write(
   JSON.stringify({ files: inventory?.['tree']?.['files'], mebibytes: Math.round(process.resourceUsage().maxRSS / 1024) }),
 )
