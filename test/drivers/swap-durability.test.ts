@@ -6,7 +6,7 @@ import { join, relative } from 'node:path'
 import { afterEach, beforeEach, expect, it, vi } from 'vitest'
 import { openSwapJournal } from '../../src/drivers/files/staging.ts'
 import { swapStore } from '../../src/drivers/rocksdb/in-place.ts'
-import { writeJournal } from '../../src/drivers/vault/scratch.ts'
+import { openScratchJournal } from '../../src/drivers/vault/scratch.ts'
 
 let dir: string
 /** Each synced path, and which of the folders `store` and `staged` existed at that time. */
@@ -35,6 +35,6 @@ it('syncs the journal of a RocksDB swap before the first rename, and each rename
 
 it('syncs the journals of the files and Vault drivers', async () => {
   await openSwapJournal(dir).write({ how: 'rename', kept: 'kept', confirmed: '' })
-  await writeJournal(dir, {})
+  await openScratchJournal(dir).write({ url: '' })
   expect(syncs).toEqual(['swapping.json.new []', '. []', 'vault.json.new []', '. []'])
 })

@@ -5,10 +5,9 @@ import { createServer, type Server } from 'node:http'
 import type { AddressInfo } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterAll, beforeAll, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
+import { afterAll, assert, beforeAll, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
-import type { InPlaceRestore } from '../../src/drivers/legacy.ts'
-import { writeJournal } from '../../src/drivers/vault/scratch.ts'
+import { openCommitJournal } from '../../src/drivers/vault/in-place.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import {
@@ -33,7 +32,7 @@ describe.each(VAULTS)('a restore in place of %s', (program) => {
     ;[active, repository, dir] = await Promise.all([openVault(undefined, program), openRepository(), mkdtemp(join(tmpdir(), 'hfa-'))])
     await fillVault(active)
     token = await backupToken(active)
-    manifest = await takePoint(await vaultDriver(vaultConfig(active.url, token)), repository, nextRequest())
+    manifest = await takePoint(vaultDriver(vaultConfig(active.url, token)), repository, nextRequest())
   })
   afterAll(async () => {
     await active?.stop()
@@ -66,12 +65,13 @@ describe.each(VAULTS)('a restore in place of %s', (program) => {
   }
 
   async function stage(url: string, more: Record<string, unknown> = {}) {
-    const live = (await vaultDriver(vaultConfig(url, token, more))).inPlace as InPlaceRestore
-    const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-    const place = { dir: join(dir, crypto.randomUUID()), choice: {} }
-    const confirm = await live.fingerprint()
-    const { stagedId } = await live.stage(contextFor(), manifest, source, place)
-    return { dir: place.dir, commit: () => live.commit(manifest, confirm, stagedId, { context: contextFor(), source, ...place }) }
+    const { inPlace } = vaultDriver(vaultConfig(url, token, more))
+    assert(inPlace)
+    const artifacts = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
+    const request = { context: contextFor(), manifest, artifacts, dir: join(dir, crypto.randomUUID()) }
+    const confirm = await inPlace.fingerprint(contextFor())
+    const { staged } = await inPlace.stage(request)
+    return { dir: request.dir, commit: () => inPlace.commit(request, confirm, staged) }
   }
 
   it('sends the snapshot to the active node when url is a standby', async () => {
@@ -98,7 +98,7 @@ describe.each(VAULTS)('a restore in place of %s', (program) => {
 
   it('does not treat a sealed server as success if the earlier attempt sent no snapshot', async () => {
     const staged = await stage(active.url)
-    await writeJournal(staged.dir, { url: active.url })
+    await openCommitJournal(staged.dir).write({ url: active.url })
     await requestVault(active.url, active.rootToken, 'PUT', 'sys/seal')
     onTestFinished(async () => void (await unseal(active.url, active.keys)))
     await expect(staged.commit()).rejects.toMatchObject({ code: 'VERIFY_FAILED', retryable: false })

@@ -3,11 +3,12 @@ import { mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import canonicalize from 'canonicalize'
-import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { afterAll, assert, beforeAll, describe, expect, it } from 'vitest'
 import { parse } from 'yaml'
 import { sourceSchema } from '../../src/config/schema.ts'
+import type { Progress } from '../../src/core/progress.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import { validateSnapshotFile } from '../../src/drivers/vault/snapshot-archive.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { run } from '../../src/process/run.ts'
@@ -34,7 +35,7 @@ describe('the Vault driver', () => {
   let source: InitializedVault
   let other: InitializedVault
   let repository: Repository
-  let driver: SourceDriver
+  let driver: Source
   let manifest: Manifest
   let token: string
   let dir: string
@@ -47,7 +48,7 @@ describe('the Vault driver', () => {
     ])
     await fillVault(source)
     token = await backupToken(source)
-    driver = await vaultDriver(vaultConfig(source.url, token, { sealKeys: ['the safe in Bern'] }))
+    driver = vaultDriver(vaultConfig(source.url, token, { sealKeys: ['the safe in Bern'] }))
     const taken = await takePoint(driver, repository, nextRequest())
     // Sort the keys, as in a manifest that is read from a repository.
     manifest = JSON.parse(canonicalize(taken) ?? '') as Manifest
@@ -57,16 +58,15 @@ describe('the Vault driver', () => {
     for (const one of [dir, repository?.dir]) if (one) await rm(one, { recursive: true, force: true })
   })
   const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-  const over = async (on: SourceDriver, mode?: 'replace') => {
-    const place = { dir: join(dir, crypto.randomUUID()), choice: mode ? { mode } : {} }
-    const confirm = (await on.inPlace?.fingerprint()) ?? ''
-    await on.inPlace?.check(manifest, confirm, place.choice)
-    const { stagedId } = (await on.inPlace?.stage(contextFor(), manifest, artifacts(), place)) ?? {}
-    const filling = { context: contextFor(), source: artifacts(), ...place }
-    return {
-      again: () => on.inPlace?.commit(manifest, confirm, stagedId, filling),
-      swapped: await on.inPlace?.commit(manifest, confirm, stagedId, filling),
-    }
+  const newRequest = () => ({ context: contextFor(), manifest, artifacts: artifacts(), dir: join(dir, crypto.randomUUID()) })
+  const over = async ({ inPlace }: Source, mode?: 'replace') => {
+    assert(inPlace)
+    const request = { ...newRequest(), options: { mode } }
+    const confirm = await inPlace.fingerprint(contextFor())
+    await inPlace.check(request, confirm)
+    const { staged } = await inPlace.stage(request)
+    const commit = () => inPlace.commit(request, confirm, staged)
+    return { again: commit, swapped: await commit() }
   }
 
   it('records the seal and the snapshot index in the manifest, but no tokens, unseal keys or secret paths', () => {
@@ -82,7 +82,7 @@ describe('the Vault driver', () => {
   it('fails with a retryable error if the snapshot download is interrupted', async () => {
     const faulty = await openStandIn()
     await faulty.fail({ path: PATH, method: 'GET', cutAfterBytes: 700 })
-    const broken = await vaultDriver(vaultConfig(faulty.url, faulty.rootToken))
+    const broken = vaultDriver(vaultConfig(faulty.url, faulty.rootToken))
     await expect(takePoint(broken, repository, nextRequest())).rejects.toMatchObject({ retryable: true })
     await faulty.stop()
   })
@@ -99,16 +99,26 @@ describe('the Vault driver', () => {
   it('refuses a scratch server that is the source itself, and leaves the source unchanged', async () => {
     const before = await contentsOfVault(source)
     const url = source.url.replace('127.0.0.1', 'localhost')
-    const same = await vaultDriver(vaultConfig(source.url, token, { scratch: { ...scratchFor(source, source), url } }))
+    const same = vaultDriver(vaultConfig(source.url, token, { scratch: { ...scratchFor(source, source), url } }))
     await expect(same.restore(contextFor(), manifest, artifacts(), { dir: join(dir, 'same') })).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
     })
     expect(await contentsOfVault(source)).toBe(before)
   })
 
+  it('does not seal the source if it is named as the scratch server and the restore is cancelled', async () => {
+    const same = vaultDriver(vaultConfig(source.url, token, { scratch: scratchFor(source, source) }))
+    const cancel = new AbortController()
+    // Abort during the first request, after the phase has begun.
+    const onProgress = ({ phase }: Progress) => void (phase === 'open scratch' && setImmediate(() => cancel.abort()))
+    const restoring = same.restore({ signal: cancel.signal, onProgress }, manifest, artifacts(), { dir: join(dir, 'cancelled') })
+    await expect(restoring).rejects.toMatchObject({ code: 'CANCELLED' })
+    expect(await isSealed(source.url)).toBe(false)
+  })
+
   it('fails verification with wrong unseal keys, and leaves the scratch server sealed', async () => {
     const scratch = await openVault()
-    const wrong = await vaultDriver(vaultConfig(source.url, token, { scratch: { ...scratchFor(source, scratch), unsealKeys: other.keys } }))
+    const wrong = vaultDriver(vaultConfig(source.url, token, { scratch: { ...scratchFor(source, scratch), unsealKeys: other.keys } }))
     const place = join(dir, 'wrong')
     const { target } = await wrong.restore(contextFor(), manifest, artifacts(), { dir: place })
     const checks = await wrong.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
@@ -127,11 +137,11 @@ describe('the Vault driver', () => {
     expect(swapped?.warnings).toBeUndefined()
     await again()
     expect(await contentsOfVault(source)).toBe(before)
-    await expect(driver.inPlace?.check(manifest, 'another')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+    await expect(driver.inPlace?.check(newRequest(), 'another')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
   })
 
   it('restores to another cluster only with mode replace, names the required keys and leaves it sealed', async () => {
-    const elsewhere = await vaultDriver(vaultConfig(other.url, other.rootToken))
+    const elsewhere = vaultDriver(vaultConfig(other.url, other.rootToken))
     await expect(over(elsewhere)).rejects.toThrow(/ORIGINAL unseal keys.*the safe in Bern/)
     expect(await isSealed(other.url)).toBe(false)
     const { swapped, again } = await over(elsewhere, 'replace')
@@ -144,7 +154,7 @@ describe('the Vault driver', () => {
 
   it('prints the required policy if the token lacks permissions', async () => {
     const { body } = await requestVault(source.url, source.rootToken, 'POST', 'auth/token/create', { policies: ['none'] })
-    const poor = await vaultDriver(vaultConfig(source.url, String((body['auth'] as { client_token: string }).client_token)))
+    const poor = vaultDriver(vaultConfig(source.url, String((body['auth'] as { client_token: string }).client_token)))
     const { checks } = await poor.preflight(contextFor())
     expect(checks.filter(({ ok, required }) => required && !ok)).toEqual([
       expect.objectContaining({ next: expect.stringContaining('path "sys/storage/raft/snapshot" { capabilities = ["read"] }') }),

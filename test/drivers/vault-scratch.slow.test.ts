@@ -9,7 +9,7 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import {
@@ -47,9 +47,9 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
 
   const driverWith = (more: object = {}, url = source.url) =>
     vaultDriver(vaultConfig(url, source.rootToken, { scratch: { ...scratchFor(source, scratch), ...more } }))
-  const take = async () => takePoint(await driverWith(), repository, nextRequest())
+  const take = async () => takePoint(driverWith(), repository, nextRequest())
   const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-  const verified = async (driver: SourceDriver, manifest: Manifest) => {
+  const verified = async (driver: Source, manifest: Manifest) => {
     const place = join(dir, crypto.randomUUID())
     const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir: place })
     const found = await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
@@ -63,9 +63,9 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
 
   it('is unsealed with the configured keys after each restore, even if it was already unsealed', async () => {
     const manifest = await take()
-    expect(await verified(await driverWith(), manifest)).toEqual([])
+    expect(await verified(driverWith(), manifest)).toEqual([])
     await unseal(scratch.url, source.keys)
-    const wrong = await driverWith({ unsealKeys: [randomBytes(33), randomBytes(33)].map((key) => key.toString('base64')) })
+    const wrong = driverWith({ unsealKeys: [randomBytes(33), randomBytes(33)].map((key) => key.toString('base64')) })
     expect(await verified(wrong, manifest)).toEqual([
       expect.objectContaining({ name: 'restored on a server', actual: expect.stringMatching(/Cannot unseal the scratch server/) }),
     ])
@@ -77,18 +77,18 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
     const manifest = await take()
     const newer = await createToken({ ttl: '48h' })
     for (const [restoredToken, why] of [
-      [ending, /it ends at/],
+      [ending, /it expires at/],
       [newer, /created after the backup/],
       ['s.unknown', /not valid/],
     ] as const)
-      await expect(verified(await driverWith({ restoredToken }), manifest)).rejects.toThrow(why)
+      await expect(verified(driverWith({ restoredToken }), manifest)).rejects.toThrow(why)
     const down = `http://127.0.0.1:${await freePort()}`
-    const withEnding = await takePoint(await driverWith({ restoredToken: ending }), repository, nextRequest())
+    const withEnding = await takePoint(driverWith({ restoredToken: ending }), repository, nextRequest())
     expect(JSON.stringify(withEnding)).not.toContain(ending)
-    await expect(verified(await driverWith({ restoredToken: ending }, down), withEnding)).rejects.toThrow(/it ends at/)
-    await expect(verified(await driverWith({ restoredToken: newer }, down), manifest)).rejects.toThrow(/no record of this token/)
+    await expect(verified(driverWith({ restoredToken: ending }, down), withEnding)).rejects.toThrow(/it expires at/)
+    await expect(verified(driverWith({ restoredToken: newer }, down), manifest)).rejects.toThrow(/no record of this token/)
     expect(await isSealed(scratch.url)).toBe(true)
-    expect(await verified(await driverWith({}, down), manifest)).toEqual([])
+    expect(await verified(driverWith({}, down), manifest)).toEqual([])
   })
 
   it('verifies backups from before and after a rekey; restoring the older one in place needs mode replace', async () => {
@@ -97,16 +97,15 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
     const newKeys = await changeKeys(source, program)
     await requestVault(source.url, source.rootToken, 'DELETE', 'secret/metadata/api')
     const newer = await take()
-    const driver = await driverWith({ unsealKeys: [...source.keys, ...newKeys] })
+    const driver = driverWith({ unsealKeys: [...source.keys, ...newKeys] })
     expect(await verified(driver, older)).toEqual([])
     expect(await verified(driver, newer)).toEqual([])
 
-    const over = async (choice: { mode?: 'replace' }) => {
-      const place = { dir: join(dir, crypto.randomUUID()), choice }
-      const confirm = (await driver.inPlace?.fingerprint()) ?? ''
-      await driver.inPlace?.check(older, confirm, choice)
-      const { stagedId } = (await driver.inPlace?.stage(contextFor(), older, artifacts(), place)) ?? {}
-      return driver.inPlace?.commit(older, confirm, stagedId, { context: contextFor(), source: artifacts(), ...place })
+    const over = async (options: { mode?: 'replace' }) => {
+      const request = { context: contextFor(), manifest: older, artifacts: artifacts(), dir: join(dir, crypto.randomUUID()), options }
+      const confirm = (await driver.inPlace?.fingerprint(contextFor())) ?? ''
+      await driver.inPlace?.check(request, confirm)
+      return driver.inPlace?.commit(request, confirm, (await driver.inPlace.stage(request)).staged)
     }
     await expect(over({})).rejects.toThrow(/unseal keys of the server were changed.*only 2 of the 3 ORIGINAL unseal keys/)
     expect(await contentsOfVault(source)).not.toBe(before)

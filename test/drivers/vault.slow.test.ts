@@ -29,7 +29,7 @@ async function openHarness(program: VaultProgram): Promise<DriverHarness> {
     await requestVault(scratch.url, source.rootToken, method, path, body)
   }
   return {
-    driver: await vaultDriver(config),
+    driver: vaultDriver(config),
     scratchRoot,
     state: () => contentsOfVault(source),
     leftovers: async () => [],

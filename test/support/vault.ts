@@ -2,10 +2,11 @@
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import type { Server } from '../../scripts/toolbox/server.ts'
 import { startVault } from '../../scripts/toolbox/vault.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import { type VaultSourceConfig, vaultSource } from '../../src/drivers/vault/config.ts'
-import { createDriver } from '../../src/drivers/vault/driver.ts'
+import { driver } from '../../src/drivers/vault/driver.ts'
 import { until } from '../../src/process/wait.ts'
+import { openTestSource } from '../conformance/driver.ts'
 import { startVaultStandIn, type VaultStandIn } from './stand-ins/vault/start.ts'
 
 export interface InitializedVault extends Server {
@@ -107,8 +108,8 @@ export const scratchFor = (source: InitializedVault, scratch: InitializedVault) 
   unsealKeys: source.keys,
 })
 
-export const vaultDriver = (config: VaultSourceConfig): Promise<SourceDriver> =>
-  createDriver(config, { source: 'secrets', secret: async (reference) => reference })
+export const vaultDriver = (config: VaultSourceConfig): Source =>
+  openTestSource(driver, config, { source: 'secrets', secret: async (reference) => reference })
 
 /** Returns a sorted text dump of the mounts, auth methods and every KV secret with its path. */
 export async function contentsOfVault({ url, rootToken }: Pick<InitializedVault, 'url' | 'rootToken'>): Promise<string> {

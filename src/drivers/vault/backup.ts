@@ -1,97 +1,78 @@
 /** Streams and validates a Raft snapshot, and records the server's inventory before and after it. */
 import { Readable } from 'node:stream'
-import { errors, HoldfastError } from '../../core/errors.ts'
+import { isDeepStrictEqual } from 'node:util'
+import { amendError, errors, hasErrorCode } from '../../core/errors.ts'
 import type { Inventory } from '../../core/records.ts'
+import type { BackupJob, BackupOutput } from '../job.ts'
 import { sumFacts } from '../kit/manifest.ts'
-import type { BackupOutput } from '../job.ts'
-import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import { validateSnapshotStream, type RaftSnapshotInfo } from './snapshot-archive.ts'
-import { readInventory, readLeaderStatus, readSealStatus } from './inventory.ts'
+import { openVault, type VaultClient } from './client.ts'
+import type { VaultSourceConfig } from './config.ts'
+import { readInventory } from './inventory.ts'
 import { recordToken } from './scratch-token.ts'
-import { toConnectionError, sourceEndpoint, type VaultClient, type VaultSourceContext, withVault } from './client.ts'
+import { type RaftSnapshotInfo, validateSnapshotStream } from './snapshot-archive.ts'
 
-export const SNAPSHOT_PATH = 'sys/storage/raft/snapshot'
+export async function backup(job: BackupJob<VaultSourceConfig>): Promise<BackupOutput> {
+  const vault = await openVault(job)
+  const listContents = () => readInventory(vault, () => job.onProgress({ phase: 'list' }))
+  const { raft_applied_index: indexBefore = 0 } = await vault.readLeaderStatus()
+  const before = await listContents()
+  const token = await recordToken(job)
+  const time = new Date().toISOString()
+  const { artifact, snapshot } = await storeSnapshot(job, vault)
+  const after = await listContents()
 
-export async function backUpVault(vaultContext: VaultSourceContext, context: DriverContext, sink: ArtifactSink): Promise<BackupOutput> {
-  return withVault(vaultContext, sourceEndpoint(vaultContext), context.signal, async (vault) => {
-    const listContents = () => readInventory(vault, () => context.onProgress({ phase: 'list' }))
-    const { raft_applied_index: before = 0 } = await readLeaderStatus(vault)
-    const first = await listContents()
-    const token = await recordToken(vaultContext, context.signal)
-    const time = new Date().toISOString()
-    const { artifact, facts } = await storeSnapshot(vault, context, sink)
-    const second = await listContents()
-    const warnings = [...unlistablePathWarnings([...new Set([...first.hidden, ...second.hidden])])]
-    if (facts.index < before) warnings.push(`the snapshot has index ${facts.index}, but the server was already at ${before}`)
-    const { same, moved } = intersectInventories(first.inventory, second.inventory)
-    if (moved.length > 0) warnings.push(`these changed during the backup, so a verification does not compare them: ${moved.join(', ')}`)
-    return {
-      artifacts: [artifact],
-      inventory: { snapshot: facts, ...(await readSealAndCluster(vault, vaultContext)), ...token, ...same },
-      consistency: { time, snapshot: `${facts.term}-${facts.index}` },
-      ...(second.hidden.length === 0 && { counts: { secrets: sumFacts(second.inventory, 'keys of ', 'keys') } }),
-      sizeBytes: artifact.plainBytes ?? 0,
-      fileCount: 1,
-      warnings,
-    }
-  })
+  // The snapshot was taken between the two inventories, so only entries that are equal in both are assumed to be in it.
+  const names = Object.keys({ ...before.inventory, ...after.inventory })
+  const changed = names.filter((name) => !isDeepStrictEqual(before.inventory[name], after.inventory[name]))
+  const unchanged = Object.fromEntries(Object.entries(before.inventory).filter(([name]) => !changed.includes(name)))
+  const hidden = [...new Set([...before.hidden, ...after.hidden])]
+  const warnings: string[] = []
+  if (hidden.length > 0) warnings.push(`the token may not list ${hidden.join(', ')}, so a verification does not compare them`)
+  if (snapshot.index < indexBefore) warnings.push(`the snapshot has index ${snapshot.index}, but the server was already at ${indexBefore}`)
+  if (changed.length > 0) warnings.push(`these changed during the backup, so a verification does not compare them: ${changed.join(', ')}`)
+  return {
+    artifacts: [artifact],
+    inventory: { snapshot, ...(await readSealAndCluster(vault, job.config)), ...token, ...unchanged },
+    consistency: { time, snapshot: `${snapshot.term}-${snapshot.index}` },
+    counts: after.hidden.length === 0 ? { secrets: sumFacts(after.inventory, 'keys of ', 'keys') } : undefined,
+    sizeBytes: artifact.plainBytes ?? 0,
+    fileCount: 1,
+    warnings,
+  }
 }
 
-async function storeSnapshot(vault: VaultClient, context: DriverContext, sink: ArtifactSink) {
-  const { url, signal } = vault
-  const answer = await vault.download(SNAPSHOT_PATH)
-  let facts: RaftSnapshotInfo | undefined
-  let bytes = 0
-  async function* passing(): AsyncGenerator<Buffer> {
+async function storeSnapshot({ sink, onProgress }: BackupJob<VaultSourceConfig>, { url, downloadSnapshot }: VaultClient) {
+  let snapshot: RaftSnapshotInfo | undefined
+  async function* validate(download: AsyncIterable<Buffer>): AsyncGenerator<Buffer> {
+    const onValidated = (info: RaftSnapshotInfo) => {
+      snapshot = info
+    }
+    let bytes = 0
     try {
-      const whole = validateSnapshotStream(answer as AsyncIterable<Buffer>, (found) => {
-        facts = found
-      })
-      for await (const chunk of whole) {
+      for await (const chunk of validateSnapshotStream(download, onValidated)) {
         bytes += chunk.length
-        context.onProgress({ phase: 'snapshot', bytes })
+        onProgress({ phase: 'snapshot', bytes })
         yield chunk
       }
     } catch (error) {
-      throw makeIntegrityErrorRetryable(toConnectionError(error, url, SNAPSHOT_PATH, signal), url)
-    } finally {
-      answer.destroy()
+      if (!hasErrorCode(error, 'INTEGRITY')) throw error
+      // The snapshot may have been damaged in transit.
+      const next = 'Holdfast tries again; if it happens again, check the network and the log of the server'
+      throw amendError(error, { message: `${url}: ${error.message}`, object: url, retryable: true, next })
     }
   }
-  const stream = Readable.from(passing(), { objectMode: false })
-  const artifact = await sink.storeStream({ part: 'raft', role: 'snapshot', required: true, stream })
-  if (!facts) throw errors.integrity(`the snapshot of ${url} is cut off`, { object: url, retryable: true })
-  return { artifact, facts }
+  const artifact = await downloadSnapshot((download) =>
+    sink.storeStream({ part: 'raft', role: 'snapshot', required: true, stream: Readable.from(validate(download), { objectMode: false }) }),
+  )
+  if (!snapshot) throw errors.integrity(`the snapshot of ${url} is truncated`, { object: url, retryable: true })
+  return { artifact, snapshot }
 }
 
-/** Marks an INTEGRITY error as retryable, because the snapshot may have been damaged in transit. */
-function makeIntegrityErrorRetryable(error: unknown, url: string): unknown {
-  if (!(error instanceof HoldfastError) || error.code !== 'INTEGRITY') return error
-  return errors.integrity(`${url}: ${error.message}`, {
-    object: url,
-    retryable: true,
-    cause: error,
-    next: 'Holdfast tries again; if it happens again, check the network and the log of the server',
-  })
-}
-
-async function readSealAndCluster(vault: VaultClient, { config }: VaultSourceContext): Promise<Inventory> {
-  const { type, t, n, cluster_id = '', cluster_name = '', version } = await readSealStatus(vault)
-  const { leader_cluster_address: leader = '' } = await readLeaderStatus(vault)
+async function readSealAndCluster(vault: VaultClient, { sealKeys }: VaultSourceConfig): Promise<Inventory> {
+  const { type, t, n, cluster_id = '', cluster_name = '', version } = await vault.readSealStatus()
+  const { leader_cluster_address: leader = '' } = await vault.readLeaderStatus()
   return {
-    seal: { type, threshold: t, shares: n, ...(config.sealKeys.length > 0 && { keys: config.sealKeys.join(', ') }) },
+    seal: { type, threshold: t, shares: n, ...(sealKeys.length > 0 && { keys: sealKeys.join(', ') }) },
     cluster: { id: cluster_id, name: cluster_name, leader, version },
   }
-}
-
-const unlistablePathWarnings = (hidden: readonly string[]): string[] =>
-  hidden.length === 0 ? [] : [`the token may not list ${hidden.join(', ')}, so a verification does not compare them`]
-
-/** The snapshot was taken between the two inventories, so only entries that are equal in both are assumed to be in it. */
-function intersectInventories(first: Inventory, second: Inventory): { same: Inventory; moved: string[] } {
-  const names = [...new Set([...Object.keys(first), ...Object.keys(second)])]
-  const isSame = (name: string) => JSON.stringify(first[name]) === JSON.stringify(second[name])
-  const same = Object.fromEntries(names.filter(isSame).map((name) => [name, first[name] ?? {}]))
-  return { same, moved: names.filter((name) => !isSame(name)) }
 }

@@ -8,7 +8,7 @@ const serverUrl = z
   .regex(/^https?:\/\/[^@/?#]+$/, 'write a server as https://host:8200, without a path')
   .describe('address of the active node, like https://vault:8200')
 const tls = z
-  .strictObject({ caFile: z.string().optional().describe('certificate of the authority that signed the one of the server, in PEM format') })
+  .strictObject({ caFile: z.string().optional().describe('CA certificate that signed the server certificate, in PEM format') })
   .prefault({})
 
 /** Schema of a source with `driver: vault`. */
@@ -30,7 +30,7 @@ export const vaultSource = z.strictObject({
   sealKeys: z
     .array(z.string().min(1))
     .default([])
-    .describe('note for whoever restores: the id of the KMS key, or who has the key shares. Never a key itself'),
+    .describe('note for the operator of a restore: the id of the KMS key, or who has the key shares. Never a key itself'),
   scratch: z
     .strictObject({
       url: serverUrl,
@@ -54,9 +54,10 @@ export const vaultSource = z.strictObject({
     ),
   timeouts: z
     .strictObject({
-      request: duration.default('1m').describe('for one request'),
-      snapshot: duration.default('1h').describe('without any data of a snapshot'),
+      request: duration.default('1m').describe('timeout of one request'),
+      snapshot: duration.default('1h').describe('longest time without data during a snapshot transfer'),
     })
     .prefault({}),
 })
 export type VaultSourceConfig = z.infer<typeof vaultSource>
+export type ScratchServerConfig = NonNullable<VaultSourceConfig['scratch']>

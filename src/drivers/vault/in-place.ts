@@ -1,66 +1,76 @@
 /** Restores a snapshot to the live Vault, with checks that prevent leaving it sealed with keys that the operator does not have. */
-import { access, rm } from 'node:fs/promises'
-import { errors, messageOf } from '../../core/errors.ts'
+import { rm } from 'node:fs/promises'
+import { join } from 'node:path'
+import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import { removeMarkedDir } from '../kit/scratch-dir.ts'
-import { requireConfirmed } from '../kit/confirm.ts'
-import type { LiveTarget } from '../driver.ts'
-import type { InPlaceCommitResult } from '../driver.ts'
-import type { InPlaceCommitContext, InPlaceRestore } from '../legacy.ts'
-import type { DriverRestoreOptions } from '../job.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import { restoreWithMarker, sendForeignSnapshot, sendSnapshot, unconfirmedRestoreError, withActiveNode } from './send-snapshot.ts'
+import { becomesTrue } from '../../process/wait.ts'
+import { pathExists } from '../../repository/stores/missing-files.ts'
+import type { ConfirmedJob, InPlace, InPlaceCommitResult, LiveTarget } from '../driver.ts'
+import { openJournal } from '../kit/journal.ts'
+import { findActiveNode, readClusterId, sendForeignSnapshot, sendSnapshot } from './active-node.ts'
+import { FORCE_SNAPSHOT_PATH, openVault, SNAPSHOT_PATH, type VaultClient } from './client.ts'
+import type { VaultSourceConfig } from './config.ts'
+import { compareInventory } from './inventory.ts'
+import { downloadSnapshot, snapshotFilePath } from './restore.ts'
 import { validateSnapshotFile } from './snapshot-archive.ts'
-import { SNAPSHOT_PATH } from './backup.ts'
-import { compareInventory, readClusterId, readLeaderStatus, readSealStatus, recordedClusterId } from './inventory.ts'
-import { downloadSnapshot } from './restore.ts'
-import { snapshotFilePath, FORCE_SNAPSHOT_PATH, readJournal, writeJournal } from './scratch.ts'
-import { sourceEndpoint, type VaultClient, type VaultSourceContext, withVault } from './client.ts'
 
-export function createVaultInPlaceRestore(vaultContext: VaultSourceContext): InPlaceRestore {
-  return {
-    fingerprint: () =>
-      withVault(vaultContext, sourceEndpoint(vaultContext), undefined, (vault) => readVaultFingerprint(vaultContext, vault)),
-    check: (manifest, confirm, choice = {}) =>
-      withActiveNode(vaultContext, undefined, async (vault) => {
-        requireConfirmed(manifest, confirm, describeConfirmation(await readVaultFingerprint(vaultContext, vault)))
-        requireValidMode(manifest, await readClusterId(vault), choice)
-      }),
-    async stage(context, manifest, source, place) {
-      if (!place) throw errors.inputInvalid('a restore in place needs a folder to check the snapshot in', { object: manifest.id })
-      const { sums } = await downloadSnapshot(context, manifest, source, place.dir)
-      if (sums === manifest.inventory?.['snapshot']?.['sums'])
-        return { database: recordedClusterId(manifest), stagedId: sums, bytes: manifest.sizeBytes }
-      throw errors.verifyFailed(`the snapshot of ${manifest.id} differs from its manifest`, {
-        object: `${manifest.source}/${manifest.id}`,
-        next: `nothing was replaced; check the recovery point: holdfast verify ${manifest.source} ${manifest.id}`,
-      })
-    },
-    async commit(manifest, confirm, stagedId, filling) {
-      if (!filling) throw errors.inputInvalid('a restore of a Vault needs the repository', { object: manifest.id })
-      if (await isSealedByEarlierAttempt(vaultContext, filling)) return forcedRestoreResult(manifest)
-      return withActiveNode(vaultContext, filling.context.signal, (vault) =>
-        commitSnapshot(vaultContext, vault, manifest, { confirm, stagedId, filling }),
-      )
-    },
-    async rollback(_manifest, place) {
-      if (place) await removeMarkedDir(place.dir)
-    },
-  }
+type CommitJob = ConfirmedJob<VaultSourceConfig>
+
+/** The staged value is the digest of the snapshot's SHA256SUMS file. */
+export const inPlace: InPlace<VaultSourceConfig, string> = {
+  restoreOptions: ['mode'],
+  identify: async (job) => describeTarget(job.config, await readClusterId(await openVault(job))),
+  check: async (job) => requireValidMode(job, await readClusterId(await findActiveNode(job))),
+
+  async stage(job) {
+    const { source, id, inventory, sizeBytes } = job.manifest
+    await openCommitJournal(job.dir).remove()
+    const { sums } = await downloadSnapshot(job)
+    if (sums === inventory?.['snapshot']?.['sums']) return { database: recordedClusterId(job.manifest), staged: sums, bytes: sizeBytes }
+    throw errors.verifyFailed(`the snapshot of ${id} differs from its manifest`, {
+      object: `${source}/${id}`,
+      next: `nothing was replaced; check the recovery point: holdfast verify ${source} ${id}`,
+    })
+  },
+
+  async commit(job, stagedSums) {
+    if (await isSealedByEarlierAttempt(job)) return forcedRestoreResult(job.manifest)
+    const vault = await findActiveNode(job)
+    const cluster = await readClusterId(vault)
+    await job.requireConfirmed(describeTarget(job.config, cluster))
+    requireValidMode(job, cluster)
+    const file = snapshotFilePath(job.dir)
+    const { sums } = (await pathExists(file)) ? await validateSnapshotFile(file) : await downloadSnapshot(job)
+    if (sums !== stagedSums)
+      throw errors.integrity(`Cannot restore ${file}: it changed after it was checked`, { object: file, next: 'start the restore again' })
+    job.onProgress({ phase: 'swap' })
+    if (cluster === recordedClusterId(job.manifest)) return restoreSameCluster(job, vault)
+    const journal = openCommitJournal(job.dir)
+    await journal.write({ url: vault.url })
+    await sendForeignSnapshot(vault, file, () => journal.write({ url: vault.url, accepted: true }))
+    await rm(file, { force: true })
+    return forcedRestoreResult(job.manifest)
+  },
 }
 
-/** Returns `host:port/<cluster id>`. */
-const readVaultFingerprint = async ({ config }: VaultSourceContext, vault: VaultClient): Promise<string> =>
-  `${new URL(config.url).host}/${await readClusterId(vault)}`
+/**
+ * Records the node that is sent the snapshot of another cluster, and whether it accepted it. It is separate from the journal of the scratch
+ * server, so that `cleanup` never seals a live server.
+ */
+export const openCommitJournal = (dir: string) => openJournal<{ url: string; accepted?: true }>(join(dir, 'commit.json'))
 
-const describeConfirmation = (fingerprint: string): LiveTarget => ({
-  fingerprint,
+const recordedClusterId = ({ inventory }: Manifest): string => String(inventory?.['cluster']?.['id'] ?? '')
+
+const describeTarget = ({ url }: VaultSourceConfig, cluster: string): LiveTarget => ({
+  fingerprint: `${new URL(url).host}/${cluster}`,
   name: 'the live server',
   meaning: 'this is the server to restore to',
 })
 
+const REPLACE_ADVICE = 'make sure that you have these keys, then repeat the command with --mode replace'
+
 /** Requires `--mode replace` for a snapshot of another cluster, because afterwards only the source's keys can unseal the server. */
-function requireValidMode(manifest: Manifest, cluster: string, { mode }: DriverRestoreOptions): void {
+function requireValidMode({ manifest, options: { mode } }: Pick<CommitJob, 'manifest' | 'options'>, cluster: string): void {
   if (mode === 'empty' || mode === 'upsert')
     throw errors.inputInvalid(`Cannot use --mode ${mode}: a Vault is always restored as a whole`, {
       object: 'mode',
@@ -69,143 +79,109 @@ function requireValidMode(manifest: Manifest, cluster: string, { mode }: DriverR
   if (cluster === recordedClusterId(manifest) || mode === 'replace') return
   throw errors.sourceUnfit(
     `${manifest.id} is from another Vault cluster, ${recordedClusterId(manifest)}; this is ${cluster}. It would be sealed after the restore, and only ${describeUnsealKeys(manifest)} would unseal it`,
-    { object: cluster, next: 'make sure that you have these keys, then repeat the command with --mode replace' },
+    { object: cluster, next: REPLACE_ADVICE },
   )
 }
 
 function describeUnsealKeys({ inventory = {} }: Manifest): string {
   const { type = 'shamir', threshold = '?', shares = '?', keys } = inventory['seal'] ?? {}
-  const named = keys === undefined ? '' : ` (${keys})`
+  const location = keys === undefined ? '' : ` (${keys})`
   return type === 'shamir'
-    ? `${threshold} of the ${shares} ORIGINAL unseal keys of the source${named}`
-    : `the ORIGINAL ${type} key of the source${named}`
+    ? `${threshold} of the ${shares} ORIGINAL unseal keys of the source${location}`
+    : `the ORIGINAL ${type} key of the source${location}`
 }
 
-interface CommitOptions {
-  confirm: string
-  stagedId: string | undefined
-  filling: InPlaceCommitContext
-}
-
-/**
- * Detects a forced restore by an earlier attempt, which leaves the server sealed. The journal must confirm it, because a restart also seals
- * the server.
- */
-async function isSealedByEarlierAttempt(vaultContext: VaultSourceContext, { dir, context }: InPlaceCommitContext): Promise<boolean> {
-  const { url, accepted } = (await readJournal(dir)) ?? {}
-  if (
-    url === undefined ||
-    !(await withVault(vaultContext, { ...sourceEndpoint(vaultContext), url }, context.signal, readSealStatus)).sealed
-  )
-    return false
-  if (accepted) return true
-  throw unconfirmedRestoreError(url, 'it is sealed, and an earlier attempt did not see it accept the snapshot')
-}
-
-async function commitSnapshot(
-  vaultContext: VaultSourceContext,
-  vault: VaultClient,
-  manifest: Manifest,
-  { confirm, stagedId, filling }: CommitOptions,
-): Promise<InPlaceCommitResult> {
-  const { context, dir } = filling
-  const file = snapshotFilePath(dir)
-  const fingerprint = await readVaultFingerprint(vaultContext, vault)
-  requireConfirmed(manifest, confirm, describeConfirmation(fingerprint))
-  const ownCluster = fingerprint.endsWith(`/${recordedClusterId(manifest)}`)
-  requireValidMode(manifest, fingerprint.split('/')[1] ?? '', filling.choice)
-  const isDownloaded = await access(file).then(
-    () => true,
-    () => false,
-  )
-  const { sums } = isDownloaded ? await validateSnapshotFile(file) : await downloadSnapshot(context, manifest, filling.source, dir)
-  if (stagedId !== undefined && sums !== stagedId)
-    throw errors.integrity(`Cannot restore ${file}: it changed after it was checked`, { object: file, next: 'start the restore again' })
-  context.onProgress({ phase: 'swap' })
-  if (ownCluster) return restoreSameCluster(vaultContext, vault, manifest, filling)
-  await writeJournal(dir, { url: vault.url })
-  await sendForeignSnapshot(vaultContext, vault, FORCE_SNAPSHOT_PATH, file, () => writeJournal(dir, { url: vault.url, accepted: true }))
-  // Keep the journal, so that a retry can tell why the server is sealed.
-  await rm(file, { force: true })
-  return forcedRestoreResult(manifest)
-}
-
-/**
- * Restores a snapshot of the same cluster, which leaves the server unsealed. If the unseal keys have changed since the backup, the snapshot
- * must be forced.
- */
-async function restoreSameCluster(
-  vaultContext: VaultSourceContext,
-  vault: VaultClient,
-  manifest: Manifest,
-  { context, choice, dir }: InPlaceCommitContext,
-): Promise<InPlaceCommitResult> {
-  let confirmed = false
-  const send = async (path: string) => {
-    confirmed = await restoreWithMarker(vaultContext, vault, () => sendSnapshot(vaultContext, vault, path, snapshotFilePath(dir)))
-  }
-  const hasNewKeys = await send(SNAPSHOT_PATH).then(
-    () => false,
-    (error: unknown) => {
-      if (!/different set of unseal keys/i.test(messageOf(error))) throw error
-      return true
-    },
-  )
-  if (hasNewKeys) {
-    if (choice.mode !== 'replace')
-      throw errors.sourceUnfit(
-        `Cannot restore ${manifest.id}: the unseal keys of the server were changed after this backup. After the restore, only ${describeUnsealKeys(manifest)} would unseal it`,
-        { object: vault.url, next: 'make sure that you have these keys, then repeat the command with --mode replace' },
-      )
-    await send(FORCE_SNAPSHOT_PATH)
-  }
-  await removeMarkedDir(dir)
-  const { notes = [], ...swapped } = await confirmRestore(vault, manifest, context, confirmed)
-  const keys = hasNewKeys
-    ? [`when the server starts again, unseal it with ${describeUnsealKeys(manifest)}: the newer keys are no longer valid`]
-    : []
-  return { ...swapped, notes: [...keys, ...notes] }
-}
-
-/**
- * Compares the restored server with the manifest. If the marker `confirmed` the restore, differences are later client writes and become
- * warnings. Otherwise they fail the restore.
- */
-async function confirmRestore(
-  vault: VaultClient,
-  manifest: Manifest,
-  context: DriverContext,
-  confirmed: boolean,
-): Promise<InPlaceCommitResult> {
-  // Do not throw here. A retry would repeat the restore and discard the writes made since.
-  const warnings = await listDifferences(vault, manifest, context).catch((error: unknown) => [
-    `the server could not be compared with recovery point ${manifest.id}: ${messageOf(error)}`,
-  ])
-  if (!confirmed && warnings.length > 0) throw unconfirmedRestoreError(vault.url, warnings.join('; '))
-  if (!confirmed)
-    warnings.push('the token has no cubbyhole, so only the names of mounts and keys confirm the restore: check the value of a secret')
-  return {
-    database: recordedClusterId(manifest),
-    notes: [
-      'tokens that were revoked since the backup are valid again, and leases that have expired are revoked now: check the credentials of your databases',
-    ],
-    ...(warnings.length > 0 && { warnings }),
-  }
-}
-
-async function listDifferences(vault: VaultClient, manifest: Manifest, context: DriverContext): Promise<string[]> {
-  const compared = await compareInventory(vault, manifest, 'full', () => context.onProgress({ phase: 'compare' }))
-  const { raft_applied_index: index = 0 } = await readLeaderStatus(vault)
-  const snapshotIndex = Number(manifest.inventory?.['snapshot']?.['index'] ?? 0)
-  const mismatches = compared.filter(({ ok }) => !ok).map((one) => `${one.name}: expected ${one.expected}, found ${one.actual}`)
-  return index < snapshotIndex ? [...mismatches, `the server is at index ${index}, the snapshot is of ${snapshotIndex}`] : mismatches
+/** Detects a forced restore by an earlier attempt, which leaves the server sealed. A restart also seals it, so the journal must agree. */
+async function isSealedByEarlierAttempt(job: CommitJob): Promise<boolean> {
+  const journal = await openCommitJournal(job.dir).read()
+  if (!journal) return false
+  const vault = await openVault(job, { ...job.config, url: journal.url })
+  if (!(await vault.readSealStatus()).sealed) return false
+  if (journal.accepted) return true
+  throw unconfirmedRestoreError(vault, 'it is sealed, and an earlier attempt did not see it accept the snapshot')
 }
 
 const forcedRestoreResult = (manifest: Manifest): InPlaceCommitResult => ({
   database: recordedClusterId(manifest),
+  // A retry needs the journal to tell why the server is sealed.
+  keepsDir: true,
   notes: [
     `the server is sealed: unseal it with ${describeUnsealKeys(manifest)}`,
     'the server now has the tokens of the source, including its old root token; its own tokens are no longer valid',
     'its contents were not checked. When it is unsealed, expired leases are revoked',
   ],
 })
+
+/** Restores a snapshot of the same cluster, which leaves the server unsealed. It must be forced if the unseal keys have changed since. */
+async function restoreSameCluster(job: CommitJob, vault: VaultClient): Promise<InPlaceCommitResult> {
+  const { manifest } = job
+  const file = snapshotFilePath(job.dir)
+  const keys = describeUnsealKeys(manifest)
+  const notes = [
+    'tokens that were revoked since the backup are valid again, and leases that have expired are revoked now: check the credentials of your databases',
+  ]
+  const isConfirmed = await restoreWithMarker(vault, SNAPSHOT_PATH, file).catch((error: unknown) => {
+    if (!/different set of unseal keys/i.test(messageOf(error))) throw error
+    if (job.options.mode !== 'replace')
+      throw errors.sourceUnfit(
+        `Cannot restore ${manifest.id}: the unseal keys of the server were changed after this backup. After the restore, only ${keys} would unseal it`,
+        { object: vault.url, next: REPLACE_ADVICE },
+      )
+    notes.unshift(`when the server starts again, unseal it with ${keys}: the newer keys are no longer valid`)
+    return restoreWithMarker(vault, FORCE_SNAPSHOT_PATH, file)
+  })
+  // Do not throw here. A retry would repeat the restore and discard the writes made since.
+  const warnings = await listDifferences(job, vault).catch((error: unknown) => [
+    `the server could not be compared with recovery point ${manifest.id}: ${messageOf(error)}`,
+  ])
+  // If the marker confirmed the restore, differences are later writes of clients. Otherwise they fail the restore.
+  if (!isConfirmed && warnings.length > 0) throw unconfirmedRestoreError(vault, warnings.join('; '))
+  if (!isConfirmed)
+    warnings.push('the token has no cubbyhole, so only the names of mounts and keys confirm the restore: check the value of a secret')
+  return { database: recordedClusterId(manifest), notes, warnings: warnings.length > 0 ? warnings : undefined }
+}
+
+/**
+ * Sends the snapshot and confirms that the server applied it. The HTTP status is sent before the restore, and any write advances the Raft
+ * index, so neither confirms it. Instead, a marker is written to the token's cubbyhole first. No snapshot contains the marker, so a restore
+ * removes it.
+ *
+ * @returns True once the marker is gone. False if the token has no cubbyhole (a batch token, or a token without the `default` policy).
+ * @throws VERIFY_FAILED if the marker remains or cannot be read.
+ */
+async function restoreWithMarker(vault: VaultClient, path: string, file: string): Promise<boolean> {
+  const { url, timeouts, signal } = vault
+  const marker = `cubbyhole/holdfast-restore-${crypto.randomUUID()}`
+  const { status } = await vault.request('PUT', marker, { json: { purpose: 'removed by a restore' }, accept: [400, 403, 404] })
+  // A 403 after the restore means that the token is newer than the snapshot.
+  const hasMarker = async () => (await vault.request('GET', marker, { accept: [403, 404] })).status === 200
+  if (status >= 300 || !(await hasMarker())) return sendSnapshot(vault, path, file).then(() => false)
+  try {
+    await sendSnapshot(vault, path, file)
+    // The server may refuse requests while it restores.
+    const isGone = async () => !(await hasMarker().catch(() => true))
+    const isOver = async () => (await isGone()) || (await vault.readSealStatus().catch(() => undefined))?.sealed === true
+    await becomesTrue(isOver, { timeoutMs: timeouts.snapshot, everyMs: 200, what: `${url} to restore the snapshot`, signal })
+    if (await isGone()) return true
+    throw unconfirmedRestoreError(vault, `${marker}, which was written before the restore, still exists or cannot be read`)
+  } catch (error) {
+    await vault.request('DELETE', marker).catch(() => {})
+    throw error
+  }
+}
+
+async function listDifferences(job: CommitJob, vault: VaultClient): Promise<string[]> {
+  const failed = (await compareInventory({ ...job, depth: 'full' }, vault)).filter(({ ok }) => !ok)
+  const differences = failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
+  const { raft_applied_index: index = 0 } = await vault.readLeaderStatus()
+  const snapshotIndex = Number(job.manifest.inventory?.['snapshot']?.['index'] ?? 0)
+  if (index < snapshotIndex) differences.push(`the server is at index ${index}, but the snapshot has index ${snapshotIndex}`)
+  return differences
+}
+
+/** Not retryable: if the restore did happen, another attempt would discard the writes since then. */
+const unconfirmedRestoreError = ({ url }: VaultClient, reason: string): HoldfastError =>
+  errors.verifyFailed(`Cannot confirm that ${url} restored the snapshot: ${reason}`, {
+    object: url,
+    next: 'read the log of the server, unseal it if it is sealed, and check its contents before you start the restore again',
+  })

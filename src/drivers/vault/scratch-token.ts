@@ -1,11 +1,26 @@
 /** Checks that a token will be able to seal the scratch server again after a restore. */
-import { createHash } from 'node:crypto'
+import { hash } from 'node:crypto'
 import { errors, messageOf } from '../../core/errors.ts'
-import type { Inventory, Manifest } from '../../core/records.ts'
-import { type VaultResponse, sourceEndpoint, type VaultClient, type VaultSourceContext, withVault } from './client.ts'
+import type { Inventory } from '../../core/records.ts'
+import type { RestoreJob } from '../job.ts'
+import { openVault, type VaultEndpoint, type VaultJob } from './client.ts'
+import type { ScratchServerConfig, VaultSourceConfig } from './config.ts'
 
 const HOUR_MS = 3_600_000
 const TOKEN_INVENTORY_KEY = 'scratch token'
+
+/** A token that never expires has only `creation_time`, in Unix seconds. */
+interface TokenInfo {
+  creation_time?: number
+  issue_time?: string
+  last_renewal?: string
+  expire_time?: string | null
+}
+
+const restoredTokenReference = ({ config }: VaultJob): string => config.scratch?.restoredToken ?? config.token
+
+/** Returns the endpoint in the root namespace, with the source's token that is valid on the scratch server after a restore. */
+export const withRestoredToken = (job: VaultJob, { url, tls }: VaultEndpoint) => ({ url, tls, token: restoredTokenReference(job) })
 
 /**
  * After a restore, the scratch server has the source's tokens as of the backup. A token that is newer or has expired could not seal it, and
@@ -13,74 +28,51 @@ const TOKEN_INVENTORY_KEY = 'scratch token'
  *
  * @throws SOURCE_UNFIT if the token may not be valid after the restore.
  */
-export async function requireSealingToken(
-  vaultContext: VaultSourceContext,
-  { consistency, inventory }: Manifest,
-  signal: AbortSignal,
-): Promise<void> {
-  const scratch = vaultContext.config.scratch
-  if (!scratch) return
-  const { status, body } = await lookUpToken(vaultContext, signal).catch(async (error: unknown): Promise<VaultResponse> => {
-    signal.throwIfAborted()
+export async function requireSealingToken(job: RestoreJob<VaultSourceConfig>, { url }: ScratchServerConfig): Promise<void> {
+  const token = await lookUpToken(job).catch(async (error: unknown) => {
+    job.signal.throwIfAborted()
     // If the source is unavailable, use the expiry recorded at backup time, so that its backups can still be verified.
-    const { digest, ends } = inventory?.[TOKEN_INVENTORY_KEY] ?? {}
-    if (digest === (await tokenDigest(vaultContext))) return { status: 200, body: { data: { expire_time: ends } } }
+    const { digest, ends } = job.manifest.inventory?.[TOKEN_INVENTORY_KEY] ?? {}
+    if (digest === (await digestToken(job))) return { expire_time: ends?.toString() }
     throw errors.sourceUnfit(
-      `Cannot restore to the scratch server ${scratch.url}: its token might not seal it again. The backup has no record of this token, and the lookup on the source failed: ${messageOf(error)}`,
+      `Cannot restore to the scratch server ${url}: its token might not seal it again. The backup has no record of this token, and the lookup on the source failed: ${messageOf(error)}`,
       {
-        object: scratch.url,
+        object: url,
         cause: error,
         next: 'try again when the source answers, or set scratch.restoredToken as it was at the backup; without scratch, a restore gives you the snapshot as a file',
       },
     )
   })
-  const { creation_time = 0, issue_time = '', last_renewal: renewed = '', expire_time: end } = (body['data'] ?? {}) as TokenLookupData
-  const backup = Date.parse(String(consistency.time))
-  const createdAt = Date.parse(issue_time) || creation_time * 1000
-  const why =
-    (status === 403 && 'it is not valid there, or lacks the policy "default"') ||
-    (createdAt > backup && 'it was created after the backup') ||
-    (end && Date.parse(end) < Date.now() + HOUR_MS && `it ends at ${end}`) ||
-    (end && Date.parse(renewed) > backup && 'it was renewed after the backup, and ends earlier there')
-  if (!why) return
+  const problem = findTokenProblem(token, Date.parse(job.manifest.consistency.time))
+  if (!problem) return
   throw errors.sourceUnfit(
-    `Cannot restore to the scratch server ${scratch.url}: no token could seal it again. The token for it was looked up on the source: ${why}`,
-    {
-      object: scratch.url,
-      next: 'set scratch.restoredToken to a token of the source that does not end, or not soon, then take a backup and verify that',
-    },
+    `Cannot restore to the scratch server ${url}: no token could seal it again. The token for it was looked up on the source: ${problem}`,
+    { object: url, next: 'set scratch.restoredToken to a long-lived token of the source, then take a backup and verify that' },
   )
 }
 
-/**
- * Returns an inventory entry with the token's digest and expiry, for verifications while the source is down. A failed lookup returns no
- * entry and does not fail the backup.
- */
-export async function recordToken(vaultContext: VaultSourceContext, signal: AbortSignal): Promise<Inventory> {
-  const reply = vaultContext.config.scratch && (await lookUpToken(vaultContext, signal).catch(() => undefined))
-  if (reply?.status !== 200) return {}
-  const { expire_time: ends } = (reply.body['data'] ?? {}) as TokenLookupData
-  return { [TOKEN_INVENTORY_KEY]: { digest: await tokenDigest(vaultContext), ...(ends && { ends }) } }
+function findTokenProblem(token: TokenInfo | undefined, backupTime: number): string | undefined {
+  if (!token) return 'it is not valid there, or lacks the policy "default"'
+  const { creation_time = 0, issue_time = '', last_renewal = '', expire_time } = token
+  if ((Date.parse(issue_time) || creation_time * 1000) > backupTime) return 'it was created after the backup'
+  if (!expire_time) return undefined
+  if (Date.parse(expire_time) < Date.now() + HOUR_MS) return `it expires at ${expire_time}`
+  return Date.parse(last_renewal) > backupTime ? 'it was renewed after the backup, and expires earlier in the snapshot' : undefined
 }
 
-const restoredTokenReference = ({ config }: VaultSourceContext): string => config.scratch?.restoredToken ?? config.token
+/** Returns the token's digest and expiry, for verifications while the source is down. A failed lookup does not fail the backup. */
+export async function recordToken(job: VaultJob): Promise<Inventory> {
+  const token = job.config.scratch && (await lookUpToken(job).catch(() => undefined))
+  if (!token) return {}
+  return { [TOKEN_INVENTORY_KEY]: { digest: await digestToken(job), ...(token.expire_time && { ends: token.expire_time }) } }
+}
 
 /** Truncated to eight hex digits, which is enough to tell tokens apart, because manifests are not secret. */
-async function tokenDigest(vaultContext: VaultSourceContext): Promise<string> {
-  const token = await vaultContext.secret(restoredTokenReference(vaultContext))
-  return createHash('sha256').update(token).digest('hex').slice(0, 8)
-}
+const digestToken = async (job: VaultJob): Promise<string> => hash('sha256', await job.secret(restoredTokenReference(job))).slice(0, 8)
 
-function lookUpToken(vaultContext: VaultSourceContext, signal: AbortSignal): Promise<VaultResponse> {
-  const { namespace: _, ...endpoint } = sourceEndpoint(vaultContext)
-  const ask = (vault: VaultClient) => vault.ask('GET', 'auth/token/lookup-self', { accept: [403] })
-  return withVault(vaultContext, { ...endpoint, token: restoredTokenReference(vaultContext) }, signal, ask)
-}
-
-/** A token that never expires has only `creation_time`, in Unix seconds. */
-interface TokenLookupData {
-  creation_time?: number
-  issue_time?: string
-  last_renewal?: string
-  expire_time?: string | null
+/** Returns undefined if the source rejects the token. */
+async function lookUpToken(job: VaultJob): Promise<TokenInfo | undefined> {
+  const vault = await openVault(job, withRestoredToken(job, job.config))
+  const { status, body } = await vault.request<{ data?: TokenInfo }>('GET', 'auth/token/lookup-self', { accept: [403] })
+  return status === 403 ? undefined : (body.data ?? {})
 }

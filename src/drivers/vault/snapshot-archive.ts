@@ -1,12 +1,14 @@
 /** Validates a Raft snapshot archive while it is streamed, by comparing its members with its SHA256SUMS file. */
-import { createHash, type Hash } from 'node:crypto'
+import { createHash } from 'node:crypto'
 import { once } from 'node:events'
-import { createGunzip, type Gunzip } from 'node:zlib'
+import { pipeline } from 'node:stream'
+import { createGunzip } from 'node:zlib'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { readChunks } from '../../process/watchdog.ts'
-import { filterTar } from '../kit/tar-reader.ts'
+import { readTar } from '../kit/tar-reader.ts'
 
-export interface RaftSnapshotInfo {
+/** The manifest's inventory entry for a snapshot. `meta.json` and `state.bin` are the SHA-256 of these members. */
+export type RaftSnapshotInfo = {
   index: number
   term: number
   /** Raft cluster addresses of the nodes, separated by spaces. */
@@ -16,7 +18,6 @@ export interface RaftSnapshotInfo {
   sums: string
   'meta.json': string
   'state.bin': string
-  [name: string]: string | number
 }
 
 /**
@@ -26,10 +27,10 @@ export interface RaftSnapshotInfo {
  */
 export async function* validateSnapshotStream(
   stream: AsyncIterable<Buffer>,
-  onValidated: (facts: RaftSnapshotInfo) => void,
+  onValidated: (info: RaftSnapshotInfo) => void,
 ): AsyncGenerator<Buffer> {
   const gunzip = createGunzip()
-  const reading = readMembers(gunzip)
+  const reading = validateMembers(gunzip)
   // Prevents an unhandled rejection if the input stream fails first. The promise is awaited below.
   reading.catch(() => {})
   try {
@@ -50,80 +51,51 @@ export async function* validateSnapshotStream(
  * @throws INTEGRITY if the snapshot is incomplete or damaged.
  */
 export async function validateSnapshotFile(file: string): Promise<RaftSnapshotInfo> {
-  let facts: RaftSnapshotInfo | undefined
-  const passing = validateSnapshotStream(readChunks(file), (found) => {
-    facts = found
-  })
-  for await (const chunk of passing) void chunk
-  if (!facts) throw damagedSnapshotError('it ends too early')
-  return facts
-}
-
-interface Member {
-  hash: Hash
-  bytes: number
-  /** The content, kept only for the small text members. */
-  text: Buffer[]
+  const gunzip = createGunzip()
+  // A read error destroys `gunzip`, so `validateMembers` reports it.
+  pipeline(readChunks(file), gunzip, () => {})
+  return validateMembers(gunzip)
 }
 
 const TEXT_MEMBERS = ['meta.json', 'SHA256SUMS']
 const MAX_TEXT_BYTES = 1024 * 1024
 
-async function readMembers(gunzip: Gunzip): Promise<RaftSnapshotInfo> {
-  const members = new Map<string, Member>()
-  let current: { name: string; member: Member } | undefined
-  const visitor = {
-    begin({ path }: { path: string }) {
-      current = { name: path, member: { hash: createHash('sha256'), bytes: 0, text: [] } }
-      return 'drop' as const
-    },
-    content(bytes: Buffer) {
-      if (!current) return
-      const { name, member } = current
-      member.hash.update(bytes)
-      member.bytes += bytes.length
-      if (!TEXT_MEMBERS.includes(name)) return
-      if (member.bytes > MAX_TEXT_BYTES) throw damagedSnapshotError(`${name} is too large`)
-      member.text.push(bytes)
-    },
-    end() {
-      if (current) members.set(current.name, current.member)
-      return undefined
-    },
+/** Returns the size and SHA-256 of each member, and the content of the small text members. */
+async function readMembers(tar: AsyncIterable<Buffer>) {
+  const members = new Map<string, { size: number; sha256: string; text: string }>()
+  let hash = createHash('sha256')
+  let chunks: Buffer[] = []
+  for await (const { kind, member, bytes } of readTar(tar)) {
+    if (kind === 'data') hash.update(bytes)
+    if (kind === 'data' && TEXT_MEMBERS.includes(member.path)) {
+      if (member.size > MAX_TEXT_BYTES) throw damagedSnapshotError(`${member.path} is too large`)
+      chunks.push(bytes)
+    }
+    if (kind !== 'end') continue
+    members.set(member.path, { size: member.size, sha256: hash.digest('hex'), text: Buffer.concat(chunks).toString('utf8') })
+    hash = createHash('sha256')
+    chunks = []
   }
-  try {
-    for await (const chunk of filterTar(gunzip as AsyncIterable<Buffer>, visitor)) void chunk
-  } catch (error) {
-    throw error instanceof HoldfastError ? error : damagedSnapshotError(messageOf(error))
-  }
-  return verifyChecksums(members)
+  return members
 }
 
-function verifyChecksums(members: ReadonlyMap<string, Member>): RaftSnapshotInfo {
-  const text = (name: string) => Buffer.concat(members.get(name)?.text ?? []).toString('utf8')
-  const digests = new Map([...members].map(([name, { hash }]) => [name, hash.digest('hex')]))
-  const sums = new Map(
-    text('SHA256SUMS')
-      .split('\n')
-      .flatMap((line) => {
-        const [, sum, name] = /^([0-9a-f]{64}) [ *](.+)$/.exec(line) ?? []
-        return sum === undefined || name === undefined ? [] : [[name, sum] as const]
-      }),
-  )
-  for (const name of ['meta.json', 'state.bin']) {
-    if (!members.get(name)?.bytes) throw damagedSnapshotError(`there is no ${name} in it`)
-    if (!sums.has(name)) throw damagedSnapshotError(`its SHA256SUMS does not list ${name}`)
+async function validateMembers(tar: AsyncIterable<Buffer>): Promise<RaftSnapshotInfo> {
+  const members = await readMembers(tar).catch((error: unknown) => {
+    throw error instanceof HoldfastError ? error : damagedSnapshotError(messageOf(error))
+  })
+  const { text = '', sha256: sums = '' } = members.get('SHA256SUMS') ?? {}
+  const listed = new Map(text.matchAll(/^([0-9a-f]{64}) [ *](.+)$/gm).map(([, sha256, name = '']) => [name, sha256]))
+  const requireMember = (name: string) => {
+    const member = members.get(name)
+    if (!member?.size) throw damagedSnapshotError(`there is no ${name} in it`)
+    if (!listed.has(name)) throw damagedSnapshotError(`its SHA256SUMS does not list ${name}`)
+    return member
   }
-  for (const [name, sum] of sums) if (digests.get(name) !== sum) throw damagedSnapshotError(`the SHA-256 of ${name} is wrong`)
-  const meta = parseMeta(text('meta.json'))
-  const of = (name: string) => digests.get(name) ?? ''
-  return {
-    ...meta,
-    'state bytes': members.get('state.bin')?.bytes ?? 0,
-    sums: of('SHA256SUMS'),
-    'meta.json': of('meta.json'),
-    'state.bin': of('state.bin'),
-  }
+  const meta = requireMember('meta.json')
+  const state = requireMember('state.bin')
+  for (const [name, sha256] of listed)
+    if (members.get(name)?.sha256 !== sha256) throw damagedSnapshotError(`the SHA-256 of ${name} is wrong`)
+  return { ...parseMeta(meta.text), 'state bytes': state.size, sums, 'meta.json': meta.sha256, 'state.bin': state.sha256 }
 }
 
 function parseMeta(text: string): Pick<RaftSnapshotInfo, 'index' | 'term' | 'servers'> {
@@ -138,4 +110,4 @@ function parseMeta(text: string): Pick<RaftSnapshotInfo, 'index' | 'term' | 'ser
   return { index: meta.Index, term: meta.Term, servers: servers.sort().join(' ') }
 }
 
-const damagedSnapshotError = (why: string) => errors.integrity(`the Raft snapshot is damaged: ${why}`, { object: 'snapshot' })
+const damagedSnapshotError = (reason: string) => errors.integrity(`the Raft snapshot is damaged: ${reason}`, { object: 'snapshot' })
