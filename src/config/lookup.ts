@@ -1,5 +1,6 @@
 /** Lookups in the configuration: entries by name, and the repositories and WAL archives that belong to a source. */
 import { errors } from '../core/errors.ts'
+import { ENTRY_RANGE_PATTERN } from '../core/log-segments.ts'
 import type { PointKind } from '../core/ids.ts'
 import type { Config, SourceConfig } from './schema.ts'
 
@@ -74,11 +75,11 @@ export function listSourceArchives(source: SourceConfig): string[] {
 export const listArchiveOwners = ({ sources }: Pick<ArchiveSections, 'sources'>, archive: string): string[] =>
   Object.keys(sources).filter((name) => listSourceArchives(sources[name] as SourceConfig).includes(archive))
 
-/** Returns the pattern of segment names (`wal.names`) that the first source of the archive configures, if any. */
+/** Returns the pattern of segment names if the first source of the archive numbers them by entry. */
 export function getSegmentNamePattern(config: Pick<ArchiveSections, 'sources'>, archive: string): string | undefined {
   const [owner] = listArchiveOwners(config, archive).map((name) => config.sources[name])
   const wal = owner && 'wal' in owner ? owner.wal : undefined
-  return wal && 'names' in wal ? wal.names : undefined
+  return wal && 'earlier' in wal ? ENTRY_RANGE_PATTERN : undefined
 }
 
 /** Returns the archives of the source that have a retention period (`keep`). */

@@ -1,5 +1,8 @@
 /** Gap detection and retention planning for log segments whose names contain a range of entry numbers. */
 
+/** Matches the name of a Raft cluster's WAL segment, such as `101-200.wal`. */
+export const ENTRY_RANGE_PATTERN = '^(?<first>\\d+)-(?<last>\\d+)\\.wal$'
+
 /** The first and last entry number of a log segment, inclusive. */
 export interface EntryRange {
   first: number

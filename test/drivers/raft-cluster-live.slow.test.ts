@@ -3,7 +3,8 @@ import { tmpdir } from 'node:os'
 import { basename, dirname, join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
-import type { InPlaceRestore } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
+import type { StagedData } from '../../src/drivers/raft-cluster/replace-cluster.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
@@ -15,7 +16,9 @@ let source: ClusterSource
 let manifest: Manifest
 let before: string
 const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-const liveOf = async (more?: object) => (await source.driver(more)).inPlace as InPlaceRestore
+type InPlace = NonNullable<Source['inPlace']>
+const liveOf = (more?: object) => source.driver(more).inPlace as InPlace
+const request = () => ({ context: contextFor(), manifest, artifacts: artifacts(), dir: join(source.dir, 'scratch') })
 const kept = async () => (await readdir(join(source.dir, 'cluster'))).filter((name) => name.includes('.pre_restore_')).sort()
 const waitForContentsOnAllNodes = async (contents: string) => {
   for (const node of source.cluster.nodes)
@@ -31,7 +34,7 @@ beforeAll(async () => {
   source = await openClusterSource()
   await fill(source.cluster)
   before = await source.contents()
-  manifest = await takePoint(await source.driver(), repository, nextRequest())
+  manifest = await takePoint(source.driver(), repository, nextRequest())
 })
 afterAll(async () => {
   await source?.remove()
@@ -48,13 +51,13 @@ beforeEach(async () => {
 
 describe('restoring a Raft cluster in place', () => {
   it('restores the snapshot on every node, keeps the old data and accepts writes afterwards', async () => {
-    const live = await liveOf()
-    const confirm = await live.fingerprint()
-    await live.check(manifest, confirm)
+    const live = liveOf()
+    const confirm = await live.fingerprint(contextFor())
+    await live.check(request(), confirm)
     const changed = await source.contents()
-    const { stagedId } = await live.stage(contextFor(), manifest, artifacts())
+    const { staged } = await live.stage(request())
     expect(await source.contents()).toBe(changed)
-    const swapped = await live.commit(manifest, confirm, stagedId)
+    const swapped = await live.commit(request(), confirm, staged)
     for (const node of source.cluster.nodes) expect(await source.contents(node)).toBe(before)
     await put(await source.leader(), 'orders/3', 'after')
     expect((await kept()).map((name) => name.replace(/\d{8}_\d{6}$/, ''))).toEqual(
@@ -64,32 +67,32 @@ describe('restoring a Raft cluster in place', () => {
     expect(dirname(swapped.keptAs ?? '')).toBe(join(source.dir, 'cluster'))
 
     // Repeating the commit changes nothing. This happens if a worker is killed just after it finished.
-    expect(await live.commit(manifest, confirm, stagedId)).toEqual(swapped)
-    await live.rollback(manifest)
+    expect(await live.commit(request(), confirm, staged)).toEqual(swapped)
+    await live.rollback(request())
     expect(await source.contents()).toContain('orders/3=after')
     expect(await source.leftovers()).toEqual(await kept())
   })
 
   it('is rejected without the fingerprint, or if a node has no service commands', async () => {
-    const live = await liveOf()
-    const fingerprint = await live.fingerprint()
-    await expect(live.check(manifest, '')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH', object: fingerprint })
+    const live = liveOf()
+    const fingerprint = await live.fingerprint(contextFor())
+    await expect(live.check(request(), '')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH', object: fingerprint })
     const { service: _, ...without } = source.config().nodes['node-1'] ?? {}
-    const bare = await liveOf({ nodes: { ...source.config().nodes, 'node-1': without } })
-    await expect(bare.check(manifest, fingerprint)).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
+    const bare = liveOf({ nodes: { ...source.config().nodes, 'node-1': without } })
+    await expect(bare.check(request(), fingerprint)).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
   })
 })
 
 describe('an incomplete commit', { timeout: 240_000 }, () => {
-  let live: InPlaceRestore
+  let live: InPlace
   let confirm: string
-  let stagedId: string | undefined
+  let staged: unknown
   let changed: string
   beforeEach(async () => {
-    live = await liveOf()
-    confirm = await live.fingerprint()
+    live = liveOf()
+    confirm = await live.fingerprint(contextFor())
     changed = await source.contents()
-    stagedId = (await live.stage(contextFor(), manifest, artifacts())).stagedId
+    staged = (await live.stage(request())).staged
   })
   const cluster = () => join(source.dir, 'cluster')
 
@@ -98,12 +101,12 @@ describe('an incomplete commit', { timeout: 240_000 }, () => {
     // This shell recreates the log directory after the data was moved away, as a node would if it were restarted meanwhile.
     const raft = join(cluster(), 'node-2', 'raft')
     const shell = ['sh', '-c', `sh -c "$0" && case "$0" in *touch*) mkdir -p ${raft}/log;; esac`]
-    const spoiled = await liveOf({ nodes: { ...nodes, 'node-2': { ...nodes['node-2'], shell } } })
-    await expect(spoiled.commit(manifest, confirm, stagedId)).rejects.toMatchObject({
+    const spoiled = liveOf({ nodes: { ...nodes, 'node-2': { ...nodes['node-2'], shell } } })
+    await expect(spoiled.commit(request(), confirm, staged)).rejects.toMatchObject({
       message: expect.stringContaining('Cannot clear node-2'),
     })
     await waitForContentsOnAllNodes(changed)
-    expect(await live.fingerprint()).toBe(confirm)
+    expect(await live.fingerprint(contextFor())).toBe(confirm)
     expect(await kept()).toEqual([])
   })
 
@@ -116,14 +119,14 @@ describe('an incomplete commit', { timeout: 240_000 }, () => {
         start: ['sh', '-c', `test -e ${join(cluster(), 'node-3', 'raft')} && exec "$@"`, 'sh', ...(nodes['node-3']?.service?.start ?? [])],
       },
     }
-    const spoiled = await liveOf({ nodes: { ...nodes, 'node-3': broken } })
-    await expect(spoiled.commit(manifest, confirm, stagedId)).rejects.toMatchObject({
+    const spoiled = liveOf({ nodes: { ...nodes, 'node-3': broken } })
+    await expect(spoiled.commit(request(), confirm, staged)).rejects.toMatchObject({
       code: 'VERIFY_FAILED',
       message: expect.stringContaining('the old data was put back'),
     })
     await waitForContentsOnAllNodes(changed)
     expect(await kept()).toEqual([])
-    await live.rollback(manifest)
+    await live.rollback(request())
     expect(await source.leftovers()).toEqual([])
   })
 
@@ -131,7 +134,7 @@ describe('an incomplete commit', { timeout: 240_000 }, () => {
     beforeEach(async () => {
       const [first, second] = source.cluster.nodes
       const stamp = '20260101_000000'
-      await writeFile(join(cluster(), 'node-1.restore-under-way.json'), JSON.stringify({ made: stagedId, confirm, stamp }))
+      await writeFile(join(cluster(), 'node-1.restore-under-way.json'), JSON.stringify({ stagedDir: (staged as StagedData).dir, stamp }))
       for (const { id } of source.cluster.nodes)
         await run({ program: source.config().nodes[`node-${id}`]?.service?.stop[0] ?? '', args: ['stop', join(cluster(), `node-${id}`)] })
       // Simulate a kill after all data of the first node and half the data of the second node were moved.
@@ -143,16 +146,16 @@ describe('an incomplete commit', { timeout: 240_000 }, () => {
     })
 
     it('is completed by the next attempt', async () => {
-      await live.commit(manifest, confirm, stagedId)
+      await live.commit(request(), confirm, staged)
       await waitForContentsOnAllNodes(before)
       expect(await kept()).toHaveLength(3)
     })
 
     it('can be rolled back idempotently', async () => {
-      await live.rollback(manifest)
+      await live.rollback(request())
       await waitForContentsOnAllNodes(changed)
-      await live.rollback(manifest)
-      expect(await live.fingerprint()).toBe(confirm)
+      await live.rollback(request())
+      expect(await live.fingerprint(contextFor())).toBe(confirm)
       expect(await source.leftovers()).toEqual([])
     })
   })
@@ -166,21 +169,20 @@ it('restores a lost cluster on new machines with different addresses, using only
   try {
     await fill(old.cluster)
     const contents = await old.contents()
-    const manifest = await takePoint(await old.driver(), repository, { ...nextRequest(), kind: 'full' })
+    const manifest = await takePoint(old.driver(), repository, { ...nextRequest(), kind: 'full' })
     await old.remove()
     const next = await openClusterSource({ start: false })
     cleanup.unshift(() => next.remove())
     for (const node of next.cluster.nodes) await rm(node.dir, { recursive: true })
     const log = join(dir, 'provisioned')
-    const live = (
-      await next.driver({ provision: ['sh', '-c', 'mkdir -p "$2" && echo "$0 $1" >> "$3"', '{node}', '{addr}', '{dataDir}', log] })
-    ).inPlace as InPlaceRestore
-    const confirm = await live.fingerprint()
+    const live = next.driver({ provision: ['sh', '-c', 'mkdir -p "$2" && echo "$0 $1" >> "$3"', '{node}', '{addr}', '{dataDir}', log] })
+      .inPlace as InPlace
+    const confirm = await live.fingerprint(contextFor())
     expect(confirm).toMatch(/:absent$/)
-    await live.check(manifest, confirm)
     const artifacts = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-    const { stagedId } = await live.stage(contextFor(), manifest, artifacts)
-    await live.commit(manifest, confirm, stagedId)
+    const loss = { context: contextFor(), manifest, artifacts, dir: join(dir, 'scratch') }
+    await live.check(loss, confirm)
+    await live.commit(loss, confirm, (await live.stage(loss)).staged)
     expect((await readFile(log, 'utf8')).trim().split('\n')).toEqual(
       next.cluster.nodes.map(({ id, url }) => `node-${id} ${new URL(url).host}`),
     )

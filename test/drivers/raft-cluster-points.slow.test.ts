@@ -7,7 +7,9 @@ import { fileURLToPath } from 'node:url'
 import { afterAll, beforeAll, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
 import { parse } from 'yaml'
 import { configSchema, sourceSchema } from '../../src/config/schema.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
+import { waitForLeader } from '../../src/drivers/raft-cluster/client.ts'
+import { hasRunSnapshot } from '../../src/drivers/raft-cluster/snapshot.ts'
 import type { BackupRequest } from '../../src/drivers/job.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { run } from '../../src/process/run.ts'
@@ -20,7 +22,7 @@ import { type ClusterSource, fill, openClusterSource, put } from '../support/raf
 const CHILD = fileURLToPath(new URL('../support/raft-cluster-child.ts', import.meta.url))
 let repository: Repository
 let source: ClusterSource
-let driver: SourceDriver
+let driver: Source
 let scratch: string
 const cold = (): BackupRequest => ({ ...nextRequest(), kind: 'full' })
 const soon = (check: () => Promise<boolean>, what: string) => until(check, { timeoutMs: 90_000, what })
@@ -43,7 +45,7 @@ afterAll(async () => {
 // The tests share the cluster. Each starts with all nodes running, no fault, no pause, and an entry that no snapshot has.
 beforeEach(async () => {
   const { cluster } = source
-  driver = await source.driver()
+  driver = source.driver()
   for (const node of cluster.nodes) await (node.running ? node.fail({}) : node.start())
   const leader = await cluster.leader()
   if (await source.paused()) await admin('resume-writes')
@@ -71,7 +73,7 @@ describe('a hot snapshot', () => {
   it('fails with a hint about the disk if the disk is full, and leaves no files', async () => {
     const leader = await source.leader()
     await leader.fail({ disk: 'full' })
-    await expect(driver.snapshot?.(contextFor(), nextRequest())).rejects.toMatchObject({
+    await expect(driver.snapshots?.create(contextFor(), nextRequest())).rejects.toMatchObject({
       code: 'PROCESS_FAILED',
       message: expect.stringContaining(`node-${leader.id}`),
       next: expect.stringContaining('disk'),
@@ -95,10 +97,17 @@ describe('a hot snapshot', () => {
     expect(manifest.inventory?.['snapshot']).toMatchObject({ index, 'entries at least': entries, 'entries at most': entries })
   })
 
+  it('is requested again after a conflict, even if the other snapshot has ended before the metrics are read', async () => {
+    const { metrics } = await waitForLeader({ config: source.config() })
+    expect(hasRunSnapshot(metrics, metrics)).toBe(false)
+    expect(hasRunSnapshot({ ...metrics, snapshotInProgress: 1 }, metrics)).toBe(true)
+    expect(hasRunSnapshot(metrics, { ...metrics, snapshotIndex: metrics.snapshotIndex + 1 })).toBe(true)
+  })
+
   it('is not uploaded if its file was modified on the node', async () => {
     const request = nextRequest()
     const context = contextFor()
-    const snapshot = await driver.snapshot?.(context, request)
+    const snapshot = await driver.snapshots?.create(context, request)
     const leader = await source.leader()
     const name = (await readdir(join(leader.dir, 'raft', 'snapshots'))).sort().at(-1) ?? ''
     const file = join(leader.dir, 'raft', 'snapshots', name)
@@ -107,16 +116,16 @@ describe('a hot snapshot', () => {
     await writeFile(file, original.replace('value 7', 'valve 7'))
     const sink = { store: never, storeFile: never, storeStream: never, storeBytes: never }
     await expect(driver.backup(context, { ...request, ...(snapshot && { snapshot }) }, sink)).rejects.toMatchObject({ code: 'INTEGRITY' })
-    await driver.removeSnapshot?.(context, request.id)
+    await driver.snapshots?.remove(context, request.id)
     expect(await source.leftovers()).toEqual([])
   })
 
   it('is reused by a second attempt with the same id', async () => {
     const request = nextRequest()
-    const first = await driver.snapshot?.(contextFor(), request)
+    const first = await driver.snapshots?.create(contextFor(), request)
     await source.cluster.put('later/0', 'value 0')
-    expect(await driver.snapshot?.(contextFor(), { ...request, attempt: 2 })).toEqual(first)
-    await driver.removeSnapshot?.(contextFor(), request.id)
+    expect(await driver.snapshots?.create(contextFor(), { ...request, attempt: 2 })).toEqual(first)
+    await driver.snapshots?.remove(contextFor(), request.id)
   })
 })
 
@@ -140,7 +149,7 @@ describe('a cold backup', () => {
   })
 
   it('is verified only as files if scratch.start is not configured, and the verification reports this', async () => {
-    const offline = await source.driver({ scratch: undefined })
+    const offline = source.driver({ scratch: undefined })
     const manifest = await takePoint(offline, repository, cold())
     const artifacts = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const { target } = await offline.restore(contextFor(), manifest, artifacts, { dir: join(scratch, 'offline') })
@@ -159,21 +168,21 @@ describe('a cold backup', () => {
 
   it('resumes writes if it fails', async () => {
     await (await source.leader()).fail({ snapshot: 'fails' })
-    await expect(driver.snapshot?.(contextFor(), cold())).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
+    await expect(driver.snapshots?.create(contextFor(), cold())).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
     expect(await source.paused()).toBe(false)
   })
 
   it('resumes writes if it is cancelled', async () => {
     await (await source.leader()).fail({ snapshot: 'held' })
     const context = contextFor(({ phase }, count) => phase.startsWith('snapshot on') && count > 5)
-    await expect(driver.snapshot?.(context, cold())).rejects.toMatchObject({ code: 'CANCELLED' })
+    await expect(driver.snapshots?.create(context, cold())).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await source.paused()).toBe(false)
   })
 
   it('resumes writes on the new leader if the leader changes', async () => {
     const first = await source.leader()
     await first.fail({ snapshot: 'held' })
-    const taking = driver.snapshot?.(contextFor(), cold())
+    const taking = driver.snapshots?.create(contextFor(), cold())
     await soon(inProgress, 'a snapshot under way')
     await first.kill()
     await taking
@@ -203,7 +212,7 @@ describe('after a worker is killed while writes are paused', () => {
   it('the cleanup of its run resumes writes and leaves no files', async () => {
     const { id } = cold()
     await killedAt(id)
-    await driver.removeSnapshot?.(contextFor(), id)
+    await driver.snapshots?.remove(contextFor(), id)
     expect(await source.paused()).toBe(false)
     expect(await source.leftovers()).toEqual([])
   })
@@ -224,11 +233,11 @@ describe('after a worker is killed while writes are paused', () => {
     await killedAt(id)
     const mark = join(source.dir, 'cluster', 'node-3.holdfast-orders', id, 'paused')
     const text = await readFile(mark, 'utf8')
-    await driver.removeSnapshot?.(contextFor(), id)
+    await driver.snapshots?.remove(contextFor(), id)
     await admin('pause-writes')
     await mkdir(join(mark, '..'), { recursive: true })
     await writeFile(mark, text)
-    await driver.removeSnapshot?.(contextFor(), id)
+    await driver.snapshots?.remove(contextFor(), id)
     expect(await source.paused()).toBe(true)
     expect(await source.leftovers()).toEqual([])
   })
@@ -271,7 +280,7 @@ it('a cluster of one node passes the preflight, and can be backed up online and 
   const single = await openClusterSource({ nodes: 1 })
   onTestFinished(() => single.remove())
   await fill(single.cluster)
-  const alone = await single.driver()
+  const alone = single.driver()
   expect((await alone.preflight(contextFor())).checks.filter(({ ok, required }) => required && !ok)).toEqual([])
   for (const request of [nextRequest(), cold()]) expect((await takePoint(alone, repository, request)).artifacts).not.toEqual([])
 })
@@ -284,25 +293,31 @@ it('accesses files through the configured shell command of each node, such as ss
   const { nodes } = source.config()
   const through = (...shell: string[]) =>
     source.driver({ nodes: Object.fromEntries(Object.entries(nodes).map(([name, node]) => [name, { ...node, shell }])) })
-  const manifest = await takePoint(await through(ssh, 'backup@node1'), repository, nextRequest())
+  const manifest = await takePoint(through(ssh, 'backup@node1'), repository, nextRequest())
   expect(manifest.warnings).toEqual([])
   expect(new Set((await readFile(log, 'utf8')).trim().split('\n'))).toEqual(new Set(['backup@node1']))
-  await expect((await through('false')).preflight(contextFor())).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE' })
+  await expect(through('false').preflight(contextFor())).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE' })
 })
 
 describe('backups triggered by entry count', () => {
   beforeEach(async () => {
-    driver = await source.driver({ every: { entries: 20 }, keepSnapshots: '7d' })
+    driver = source.driver({ every: { entries: 20 }, keepSnapshots: '7d' })
   })
 
   it('a backup is due at first, and again after the configured number of entries', async () => {
-    expect(await driver.due?.(contextFor(), undefined)).toMatchObject({ due: true })
+    expect(await driver.snapshots?.isDue?.(contextFor(), undefined)).toMatchObject({ due: true })
     const manifest = await takePoint(driver, repository, nextRequest())
-    expect(await driver.due?.(contextFor(), manifest)).toMatchObject({ due: false, detail: expect.stringContaining('0 entries since') })
+    expect(await driver.snapshots?.isDue?.(contextFor(), manifest)).toMatchObject({
+      due: false,
+      detail: expect.stringContaining('0 entries since'),
+    })
     await source.cluster.put('one', 'more')
-    expect(await driver.due?.(contextFor(), manifest)).toMatchObject({ due: false })
+    expect(await driver.snapshots?.isDue?.(contextFor(), manifest)).toMatchObject({ due: false })
     await fill(source.cluster, 'later')
-    expect(await driver.due?.(contextFor(), manifest)).toMatchObject({ due: true, detail: expect.stringContaining('21 entries since') })
+    expect(await driver.snapshots?.isDue?.(contextFor(), manifest)).toMatchObject({
+      due: true,
+      detail: expect.stringContaining('21 entries since'),
+    })
   })
 
   it('a marker for a backup set reports the leader, log index and entry count', async () => {
@@ -319,7 +334,7 @@ describe('backups triggered by entry count', () => {
       ...manifest,
       inventory: { ...manifest.inventory, snapshot: { ...manifest.inventory?.['snapshot'], 'entries at most': 999 } },
     }
-    expect(await driver.due?.(contextFor(), more)).toMatchObject({ due: true })
+    expect(await driver.snapshots?.isDue?.(contextFor(), more)).toMatchObject({ due: true })
   })
 
   it('the schedule checks every minute whether a backup is due', () => {
@@ -344,7 +359,7 @@ describe('backups triggered by entry count', () => {
 // Last, because a node cannot restart once its snapshots are deleted.
 describe('expiring snapshots on the nodes', () => {
   beforeEach(async () => {
-    driver = await source.driver({ every: { entries: 20 }, keepSnapshots: '7d' })
+    driver = source.driver({ every: { entries: 20 }, keepSnapshots: '7d' })
   })
 
   it('deletes old snapshots that a verified recovery point contains, but never the newest', async () => {
@@ -363,7 +378,7 @@ describe('expiring snapshots on the nodes', () => {
     const third = await takePoint(driver, repository, nextRequest())
     const [one = '', two = '', three = ''] = [first, second, third].map(({ consistency }) => consistency.snapshot ?? '')
     expect(await names()).toEqual([one, two, three])
-    const clean = (dryRun = false) => driver.expireSnapshots?.(contextFor(), { keep: '7d', verified: [first, third], dryRun })
+    const clean = (dryRun = false) => driver.snapshots?.prune?.(contextFor(), { keep: '7d', verified: [first, third], dryRun })
     expect(await clean()).toEqual({ removed: 0, unverified: 0 })
     // Set modification times one second apart. With equal times, the directory order would decide which snapshot is the newest.
     for (const [age, name] of [one, two, three].entries()) await utimes(join(folder, name), age + 1, age + 1)

@@ -8,8 +8,8 @@ import { initFolderRepository } from '../../scripts/toolbox/repositories.ts'
 import { configSchema } from '../../src/config/schema.ts'
 import type { PitrTarget } from '../../src/contract/inputs.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { InPlaceRestore, SourceDriver } from '../../src/drivers/legacy.ts'
-import { createDriver } from '../../src/drivers/raft-cluster/driver.ts'
+import type { Source } from '../../src/drivers/source.ts'
+import { driver as raftDriver } from '../../src/drivers/raft-cluster/driver.ts'
 import { buildSegmentChain } from '../../src/drivers/raft-cluster/wal.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { until } from '../../src/process/wait.ts'
@@ -21,16 +21,17 @@ import { replicateWal } from '../../src/repository/wal/replicate.ts'
 import { pushWal } from '../../src/repository/wal/push.ts'
 import { deleteWalFiles } from '../../src/repository/wal/prune.ts'
 import { createServices } from '../../workers/services.ts'
-import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { contextFor, nextRequest, openRepository, openTestSource, type Repository, takePoint } from '../conformance/driver.ts'
 import { inActivity } from '../support/activity.ts'
 import { catalogOn, signer, SIGNING, verifier } from '../support/catalog.ts'
 import { type ClusterSource, fill, openClusterSource, put } from '../support/raft-cluster.ts'
 
+type InPlace = NonNullable<Source['inPlace']>
 let repository: Repository
 let root: string
 let archive: string
 let source: ClusterSource
-let driver: SourceDriver
+let driver: Source
 let manifest: Manifest
 /** The recovery target: the time of the last entry to restore, and the cluster contents at that time. */
 let wanted: { time: string; contents: string }
@@ -50,7 +51,7 @@ beforeAll(async () => {
   await mkdir(archive)
   source = await openClusterSource({ wal: { segment_bytes: 1000, archive_timeout: 1, archive_command: `cp %p ${archive}/%f` } })
   await fill(source.cluster)
-  driver = await source.driver({ wal: { dir: archive } })
+  driver = source.driver({ wal: { dir: archive } })
   manifest = await takePoint(driver, repository, nextRequest())
   await fill(source.cluster, 'later')
   const { time } = await put(await source.leader(), 'orders/1', 'the last one wanted')
@@ -72,7 +73,7 @@ afterAll(async () => {
 describe('point-in-time recovery', { timeout: 240_000 }, () => {
   it('restores the preceding recovery point to a scratch node and stops at the target time', async () => {
     const to = { time: wanted.time }
-    expect(await driver.plan?.(to, [manifest])).toMatchObject({ pointId: manifest.id })
+    expect(await driver.pointInTime?.plan(to, [manifest])).toMatchObject({ pointId: manifest.id })
     const { target, stoppedAt } = await driver.restore(contextFor(), manifest, artifacts(), { dir: scratch(), to })
     expect(stoppedAt).toEqual({ paused: false, time: wanted.time })
     const addr = await readFile(join(scratch(), 'node.json'), 'utf8')
@@ -81,20 +82,25 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
   })
 
   it('rejects a target before the recovery point, beyond the end of the archive or after a gap', async () => {
-    await expect(driver.plan?.({ time: '2001-01-01T00:00:00Z' }, [manifest])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
-    await expect(driver.plan?.({ lsn: '0/1' }, [manifest])).rejects.toMatchObject({ code: 'INPUT_INVALID' })
+    await expect(driver.pointInTime?.plan({ time: '2001-01-01T00:00:00Z' }, [manifest])).rejects.toMatchObject({
+      code: 'TARGET_OUT_OF_RANGE',
+    })
+    await expect(driver.pointInTime?.plan({ lsn: '0/1' }, [manifest])).rejects.toMatchObject({ code: 'INPUT_INVALID' })
     const later = { time: new Date(Date.now() + 3_600_000).toISOString() }
     await expect(driver.restore(contextFor(), manifest, artifacts(), { dir: scratch(), to: later })).rejects.toMatchObject({
       code: 'TARGET_NOT_REACHED',
     })
-    expect(await driver.window?.()).toMatchObject({ windows: [{ to: { time: expect.any(String) } }], gaps: [] })
+    expect(await driver.pointInTime?.window?.()).toMatchObject({ windows: [{ to: { time: expect.any(String) } }], gaps: [] })
     const index = Number(manifest.inventory?.['snapshot']?.['index'])
     const lost = (await readdir(archive)).sort().find((name) => Number(name.slice(0, 20)) > index + 1) ?? ''
     await rm(join(archive, lost))
     const [first, last] = [Number(lost.slice(0, 20)), Number(lost.slice(21, 41))]
-    expect(await driver.window?.()).toMatchObject({ windows: [{}, {}], gaps: [{ missing: last - first + 1, counts: 'entries' }] })
+    expect(await driver.pointInTime?.window?.()).toMatchObject({
+      windows: [{}, {}],
+      gaps: [{ missing: last - first + 1, counts: 'entries' }],
+    })
     for (const to of [{ latest: true }, later])
-      await expect(driver.plan?.(to, [manifest])).rejects.toMatchObject({
+      await expect(driver.pointInTime?.plan(to, [manifest])).rejects.toMatchObject({
         code: 'TARGET_OUT_OF_RANGE',
         message: expect.stringContaining(`entries ${first} to ${last}`),
       })
@@ -122,11 +128,11 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     const shop = { archive: 'shop', store: createMemoryStore(), verifier, identityFile: repository.identity.file }
     const pushing = { ...shop, signer, recipients: [repository.identity.recipient], compressionLevel: 3 }
     for (const name of await readdir(archive)) await pushWal(pushing, join(archive, name))
-    const named = await createDriver(source.config({ wal: { archive: 'shop' } }), { source: 'orders', archive: async () => shop })
+    const named = openTestSource(raftDriver, source.config({ wal: { archive: 'shop' } }), { source: 'orders', archive: async () => shop })
     return { shop, named, taken: { ...manifest, inventory: { ...manifest.inventory, wal: { archive: 'shop' } } } }
   }
   const namesOf = (held: ArchivedWalFile[]) => held.map(({ name }) => name)
-  const restoredOn = async (named: SourceDriver, taken: Manifest) => {
+  const restoredOn = async (named: Source, taken: Manifest) => {
     const to = { time: wanted.time }
     const { target, stoppedAt } = await named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to })
     expect(stoppedAt?.time).toBe(wanted.time)
@@ -142,11 +148,11 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     const { held } = await listWalFiles(shop)
     await replicateWal(shop, copy, namesOf(held), {})
     const wiring = { source: 'orders', archive: async () => ({ ...shop, store: copy, copyIn: 'dr' }) }
-    const named = await createDriver(source.config({ wal: { archive: 'shop' } }), wiring)
+    const named = openTestSource(raftDriver, source.config({ wal: { archive: 'shop' } }), wiring)
     const restored = await named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: { time: wanted.time } })
     expect(restored.stoppedAt?.time).toBe(wanted.time)
     expect(restored.notes).toEqual([
-      expect.stringMatching(/^the log was read from its copy in dr, which ends with entry \d+, archived at /),
+      expect.stringMatching(/^the log was read from its replica in dr, which ends with entry \d+, archived at /),
     ])
     await named.destroy({ dir: restored.target.dir })
     const to = { time: new Date(Date.now() + 600_000).toISOString() }
@@ -165,7 +171,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     await damage(shop.store)
     const places = async () => [shop, { ...shop, store: copy, copyIn: 'dr' }]
     const wiring = { source: 'orders', archive: async () => ({ ...shop, replicas: places }) }
-    const named = await createDriver(source.config({ wal: { archive: 'shop' } }), wiring)
+    const named = openTestSource(raftDriver, source.config({ wal: { archive: 'shop' } }), wiring)
     const { target, warnings } = await named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: { latest: true } })
     expect(warnings).toEqual([expect.stringMatching(/\.zst\.age has .*; it was read from dr$/)])
     await named.destroy({ dir: target.dir })
@@ -187,16 +193,16 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
 
   it('reads an archive written by holdfast wal push, also after unneeded segments were pruned', async () => {
     const { shop, named, taken } = await shipped()
-    expect(await named.window?.()).toMatchObject({ windows: [{}], gaps: [] })
+    expect(await named.pointInTime?.window?.()).toMatchObject({ windows: [{}], gaps: [] })
     await restoredOn(named, taken)
     const { held } = await listWalFiles(shop)
     const keeping = { archive: 'shop', held, points: [taken], before: new Date(Date.now() + 1000) }
-    const { go = [], needed } = named.planLog?.(keeping) ?? {}
+    const { go = [], needed } = named.pointInTime?.planWalPruning?.(keeping) ?? {}
     expect(go.length).toBeGreaterThan(0)
     expect(needed).toEqual({ segments: held.length - go.length, by: taken.id })
     const files = held.filter(({ name }) => go.includes(name))
     expect(await deleteWalFiles(shop, files)).toBeUndefined()
-    expect(await named.window?.()).toMatchObject({
+    expect(await named.pointInTime?.window?.()).toMatchObject({
       windows: [{ from: { label: held.find(({ name }) => !go.includes(name))?.name } }],
       gaps: [],
     })
@@ -204,11 +210,11 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     // Deleting one more segment makes recovery impossible.
     const [needle] = held.filter(({ name }) => !go.includes(name))
     await deleteWalFiles(shop, needle ? [needle] : [])
-    await expect(named.plan?.({ latest: true }, [taken])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
+    await expect(named.pointInTime?.plan({ latest: true }, [taken])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
   })
 
   it('a backup records the name of the WAL archive in its manifest', async () => {
-    const taken = await takePoint(await source.driver({ wal: { archive: 'shop' } }), repository, nextRequest())
+    const taken = await takePoint(source.driver({ wal: { archive: 'shop' } }), repository, nextRequest())
     expect(taken.inventory?.['wal']).toEqual({ archive: 'shop' })
   })
 
@@ -260,14 +266,18 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
       return inActivity(() => later.recoverToPoint({ ...input, ...(repository !== undefined && { repository }) }))
     }
     const report = await recover({ time })
-    expect(report).toMatchObject({ base: manifest.id, stoppedAt: { time }, notes: [expect.stringContaining('read from its copy in dr')] })
+    expect(report).toMatchObject({
+      base: manifest.id,
+      stoppedAt: { time },
+      notes: [expect.stringContaining('read from its replica in dr')],
+    })
     const addr = await readFile(join(dirname(report.connection), 'node.json'), 'utf8')
     expect(await source.contents({ url: `http://${addr}` })).toBe(wanted.contents)
     await driver.destroy({ dir: dirname(report.connection) })
     // The replica may end before the original WAL does, so recovery to the latest entry causes a warning.
     const end = await recover({ latest: true })
     expect(end).not.toHaveProperty('notes')
-    expect(end.warnings).toEqual([expect.stringContaining('read from its copy in dr')])
+    expect(end.warnings).toEqual([expect.stringContaining('read from its replica in dr')])
     await driver.destroy({ dir: dirname(end.connection) })
     const after = new Date(Date.now() + 600_000).toISOString()
     await expect(recover({ time: after })).rejects.toMatchObject({ code: 'TARGET_NOT_REACHED' })
@@ -275,28 +285,22 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
 
   // Last, because it replaces the data and the archive of the cluster.
   it('restores the live cluster in place only after a new archive is configured for later WAL', async () => {
-    const live = driver.inPlace as InPlaceRestore
-    const confirm = await live.fingerprint()
-    const choice = { to: wanted.time }
-    await expect(live.check(manifest, confirm, choice)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: archive })
+    const live = driver.inPlace as InPlace
+    const confirm = await live.fingerprint(contextFor())
+    const request = { context: contextFor(), manifest, artifacts: artifacts(), dir: scratch(), options: { to: wanted.time } }
+    await expect(live.check(request, confirm)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: archive })
     const next = `${archive}-2`
     await mkdir(next)
-    const moved = await source.driver({ wal: { dir: next } })
-    const over = moved.inPlace as InPlaceRestore
-    await expect(over.check(manifest, confirm, choice)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'node-1' })
+    const moved = source.driver({ wal: { dir: next } })
+    const over = moved.inPlace as InPlace
+    await expect(over.check(request, confirm)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'node-1' })
     for (const { dir } of source.cluster.nodes) {
       const file = join(dir, 'etc', 'config.toml')
       await writeFile(file, (await readFile(file, 'utf8')).replaceAll(`${archive}/`, `${next}/`))
     }
-    await over.check(manifest, confirm, choice)
+    await over.check(request, confirm)
     const held = (await readdir(archive)).sort()
-    const { stagedId } = await over.stage(contextFor(), manifest, artifacts(), { dir: scratch(), choice })
-    await over.commit(manifest, confirm, stagedId, {
-      context: contextFor(),
-      source: artifacts(),
-      dir: scratch(),
-      choice,
-    })
+    await over.commit(request, confirm, (await over.stage(request)).staged)
     for (const node of source.cluster.nodes) expect(await source.contents(node)).toBe(wanted.contents)
     await put(await source.leader(), 'orders/1', 'life goes on')
     await until(async () => (await readdir(next)).length > 0, { timeoutMs: 30_000, what: 'the new archive to get segments' })
@@ -307,7 +311,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     expect((await takePoint(moved, repository, nextRequest())).inventory?.['wal']).toEqual({ archive: next })
     const mixed = await takePoint(driver, repository, nextRequest())
     expect(mixed.warnings).toEqual([expect.stringContaining('Set another archive')])
-    await expect(driver.plan?.({ latest: true }, [mixed])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
+    await expect(driver.pointInTime?.plan({ latest: true }, [mixed])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
   })
 })
 

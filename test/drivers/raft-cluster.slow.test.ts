@@ -23,7 +23,7 @@ async function openHarness(): Promise<DriverHarness> {
   const aside = ({ dir }: RestoredInstance) => join(dir, 'aside.snap')
   let moved = ''
   return {
-    driver: await source.driver(),
+    driver: source.driver(),
     scratchRoot,
     state: async () => `${await source.contents()}\npaused ${await source.paused()}`,
     leftovers: () => source.leftovers(),

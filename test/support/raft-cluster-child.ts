@@ -1,7 +1,16 @@
 /** Takes a cold snapshot in a process that the test kills midway. Arguments: the configuration as JSON and the recovery point's id. */
-import { createDriver } from '../../src/drivers/raft-cluster/driver.ts'
+import { driver } from '../../src/drivers/raft-cluster/driver.ts'
 import { raftClusterSource } from '../../src/drivers/raft-cluster/config.ts'
+import { createSilentContext } from '../../src/core/progress.ts'
+import { openSource } from '../../src/drivers/source.ts'
 
-const [, , config = '{}', id = ''] = process.argv
-const driver = await createDriver(raftClusterSource.parse(JSON.parse(config)), { source: 'orders' })
-await driver.snapshot?.({ signal: new AbortController().signal, onProgress() {} }, { id, kind: 'full', attempt: 1 })
+const [, , json = '{}', id = ''] = process.argv
+const config = raftClusterSource.parse(JSON.parse(json))
+const source = openSource(driver, {
+  source: 'orders',
+  config,
+  connection: '',
+  secret: async () => '',
+  orchestrator: { address: '', namespace: '' },
+})
+await source.snapshots?.create(createSilentContext(), { id, kind: 'full', attempt: 1 })

@@ -2,11 +2,12 @@
 import { mkdtemp, readdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { basename, dirname, join } from 'node:path'
-import { createDriver } from '../../src/drivers/raft-cluster/driver.ts'
+import { driver } from '../../src/drivers/raft-cluster/driver.ts'
 import { waitForLeader } from '../../src/drivers/raft-cluster/client.ts'
 import { raftClusterSource, type RaftClusterConfig } from '../../src/drivers/raft-cluster/config.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import { run } from '../../src/process/run.ts'
+import { openTestSource } from '../conformance/driver.ts'
 import { NEUMANN_BIN, type Neumann, type NeumannNode, type NeumannOptions, startNeumann } from './stand-ins/neumann/start.ts'
 
 export const ADMIN = join(NEUMANN_BIN, 'neumann-admin')
@@ -17,7 +18,7 @@ export interface ClusterSource {
   cluster: Neumann
   dir: string
   config(more?: object): RaftClusterConfig
-  driver(more?: object): Promise<SourceDriver>
+  driver(more?: object): Source
   leader(): Promise<NeumannNode>
   /** Returns the keys and values on the given node, or on the leader by default. */
   contents(node?: Pick<NeumannNode, 'url'>): Promise<string>
@@ -61,14 +62,14 @@ export async function openClusterSource(options: NeumannOptions = {}): Promise<C
   const config = (more?: object) => configFor(cluster, more)
   // Find the leader as the driver does, because after a restore the service command has started the nodes.
   const leader = async () => {
-    const { node } = await waitForLeader(config())
+    const { node } = await waitForLeader({ config: config() })
     return cluster.nodes.find(({ url }) => url === node.url) ?? cluster.leader()
   }
   return {
     cluster,
     dir,
     config,
-    driver: (more) => createDriver(config(more), { source: 'orders' }),
+    driver: (more) => openTestSource(driver, config(more)),
     leader,
     contents: async (node) => contentsOf(node ?? (await leader())),
     paused: async () => (await cluster.metric('neumann_writes_paused', await leader())) === 1,

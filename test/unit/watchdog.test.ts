@@ -8,7 +8,7 @@ import { type AttemptContext, withProgress } from '../../activities/runtime/cont
 import { withWatchdog } from '../../activities/runtime/watchdog.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
 import type { RaftNode } from '../../src/drivers/raft-cluster/client.ts'
-import { listStagedFiles } from '../../src/drivers/raft-cluster/snapshot.ts'
+import { listNodeFiles } from '../../src/drivers/raft-cluster/artifacts.ts'
 import { createSemaphore } from '../../src/repository/stream/semaphore.ts'
 import { startDaemon } from '../../src/process/run.ts'
 import { isGroupAlive } from '../../src/process/launch.ts'
@@ -135,5 +135,5 @@ test('detects the CPU usage of a silent program in its child process', async () 
 test('a remote node of a Raft cluster may hash its files for longer than the stall timeout', async () => {
   // Like ssh, this shell uses no CPU time and prints nothing while the node works.
   const node = { shell: ['sh', '-c', 'exec sleep 3'] } as unknown as RaftNode
-  expect(await attempt(({ signal }) => listStagedFiles(node, '/stage', signal), '1s')).toEqual([])
+  expect(await attempt(({ signal }) => listNodeFiles({ ...node, signal }, '/stage'), '1s')).toEqual([])
 })

@@ -1,26 +1,55 @@
-/** Provides access to the cluster's nodes through their admin API, the configured admin commands and a shell. */
-import { basename, dirname, join } from 'node:path'
+/** Provides access to the cluster's nodes through their admin API, the admin program and a shell. */
+import { dirname } from 'node:path'
 import { z } from 'zod'
-import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import type { Command } from '../../process/command.ts'
+import { requestText } from '../../process/http.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { allowSilence, LOCAL_IO_MS } from '../../process/watchdog.ts'
-import type { DriverDependencies } from '../legacy.ts'
+import type { Job } from '../job.ts'
 import type { NodeConfig, RaftClusterConfig } from './config.ts'
 
-const CALL_MS = 10_000
+const REQUEST_MS = 10_000
 const ELECTION_MS = 60_000
-const COMMAND_MS = 120_000
+const ADMIN_COMMAND_MS = 120_000
+const SHELL_PROBE_MS = 20_000
+const MAX_OUTPUT_BYTES = 256 * 1024 * 1024
 
-const infoSchema = z.looseObject({
-  cluster: z.string().nullish(),
-  version: z.string().optional(),
-  members: z.array(z.looseObject({ id: z.union([z.string(), z.number()]), addr: z.string() })).default([]),
-})
-/** The fields that the driver reads from the output of `commands.info`. */
-export type RaftClusterInfo = z.infer<typeof infoSchema>
+export type RaftJob = Job<RaftClusterConfig>
+
+/** A job, or only its configuration for work that must continue after a cancellation. */
+export interface Cluster {
+  config: RaftClusterConfig
+  signal?: AbortSignal
+}
+
+/** A node of a cluster. Every operation on it ends when `signal` is aborted. */
+export interface RaftNode extends NodeConfig, Cluster {
+  name: string
+  /** `host:port` of the node's admin API. */
+  addr: string
+}
+
+export function listNodes({ config, signal }: Cluster): [RaftNode, ...RaftNode[]] {
+  const nodes = Object.entries(config.nodes).map(([name, node]) => ({ ...node, name, addr: new URL(node.url).host, config, signal }))
+  return nodes as [RaftNode, ...RaftNode[]]
+}
+
+/** Returns the nodes whose shell works. The cluster may be running without the others. */
+export async function listReachableNodes(cluster: Cluster): Promise<RaftNode[]> {
+  const nodes = listNodes(cluster)
+  const problems = await Promise.all(nodes.map(getShellError))
+  return nodes.filter((_, index) => problems[index] === undefined)
+}
+
+/** Sends an HTTP request without following redirects. Returns undefined if the connection fails or times out. */
+export const callAdminApi = ({ url, signal }: RaftNode, method: string, path: string) =>
+  requestText(`${url}${path}`, { method, signal, timeoutMs: REQUEST_MS, action: path }).catch((error: unknown) => {
+    if (hasErrorCode(error, 'SOURCE_UNREACHABLE')) return undefined
+    throw error
+  })
 
 export type RaftMetrics = Record<keyof RaftClusterConfig['metrics'], number>
 
@@ -28,204 +57,152 @@ export type RaftMetrics = Record<keyof RaftClusterConfig['metrics'], number>
  * Reads a node's metrics. Returns undefined if the node does not respond successfully.
  * @throws SOURCE_UNFIT if a configured metric is missing.
  */
-export async function readMetrics(config: RaftClusterConfig, node: RaftNode, signal?: AbortSignal): Promise<RaftMetrics | undefined> {
-  const reply = await callAdminApi(`${node.url}${config.endpoints.metrics}`, 'GET', signal)
-  if (!reply?.ok) return undefined
-  const values = new Map<string, number>()
-  for (const [, name = '', value] of (reply.text ?? '').matchAll(/^([a-zA-Z_:][\w:]*)(?:\{[^}]*\})?\s+(\S+)/gm))
-    values.set(name, Number(value))
-  const one = (key: keyof RaftMetrics): [keyof RaftMetrics, number] => [key, values.get(config.metrics[key]) ?? Number.NaN]
-  const metrics = Object.fromEntries((Object.keys(config.metrics) as (keyof RaftMetrics)[]).map(one)) as RaftMetrics
-  const lacking = (Object.keys(metrics) as (keyof RaftMetrics)[]).filter((key) => Number.isNaN(metrics[key]))
-  if (lacking.length === 0) return metrics
-  throw errors.sourceUnfit(`${node.url}${config.endpoints.metrics} has no ${lacking.map((key) => config.metrics[key]).join(', ')}`, {
+export async function readMetrics(node: RaftNode): Promise<RaftMetrics | undefined> {
+  const response = await callAdminApi(node, 'GET', '/metrics')
+  if (!response?.ok) return undefined
+  const values = new Map(response.text.matchAll(/^([a-zA-Z_:][\w:]*)(?:\{[^}]*\})?\s+(\S+)/gm).map(([, name, value]) => [name, value]))
+  const names = Object.entries(node.config.metrics)
+  const missing = names.filter(([, name]) => Number.isNaN(Number(values.get(name))))
+  if (!missing[0]) return Object.fromEntries(names.map(([key, name]) => [key, Number(values.get(name))])) as RaftMetrics
+  throw errors.sourceUnfit(`${node.url}/metrics has no ${missing.map(([, name]) => name).join(', ')}`, {
     object: node.url,
-    next: `set metrics.${lacking[0]} of the source to the name that the node uses`,
+    next: `set metrics.${missing[0][0]} of the source to the name that the node uses`,
   })
-}
-
-export interface AdminApiReply {
-  ok: boolean
-  status: number
-  text: string
-  /** `host:port` of the redirect target. */
-  leader?: string
-}
-
-/** Sends an HTTP request without following redirects. Returns undefined if the connection fails or times out. */
-export async function callAdminApi(url: string, method: string, signal?: AbortSignal): Promise<AdminApiReply | undefined> {
-  const timeout = AbortSignal.timeout(CALL_MS)
-  try {
-    const reply = await fetch(url, { method, redirect: 'manual', signal: signal ? AbortSignal.any([signal, timeout]) : timeout })
-    const text = await reply.text()
-    const location = reply.headers.get('location')
-    return { ok: reply.ok, status: reply.status, text, ...(location && { leader: new URL(location, url).host }) }
-  } catch (error) {
-    if (signal?.aborted) throw errors.cancelled(`${method} ${url} was cancelled`, { object: url, cause: error })
-    return undefined
-  }
 }
 
 /**
  * Waits until exactly one node reports itself as leader. A deposed leader may keep doing so for a while.
  * @throws SOURCE_UNREACHABLE after the timeout.
  */
-export async function waitForLeader(
-  config: RaftClusterConfig,
-  signal?: AbortSignal,
-  timeoutMs = ELECTION_MS,
-): Promise<{ node: RaftNode; metrics: RaftMetrics }> {
+export async function waitForLeader(cluster: Cluster, timeoutMs = ELECTION_MS): Promise<{ node: RaftNode; metrics: RaftMetrics }> {
+  const nodes = listNodes(cluster)
   const findSingleLeader = async () => {
-    const leaders: { node: RaftNode; metrics: RaftMetrics }[] = []
-    for (const node of listNodes(config)) {
-      const metrics = await readMetrics(config, node, signal)
+    const leaders = []
+    for (const node of nodes) {
+      const metrics = await readMetrics(node)
       if (metrics?.isLeader === 1) leaders.push({ node, metrics })
     }
     return leaders.length === 1 && leaders[0]
   }
-  const named = listNodes(config).map(({ addr }) => addr)
-  try {
-    return await until(findSingleLeader, { timeoutMs, everyMs: 200, what: `one of ${named.join(', ')} to lead`, ...(signal && { signal }) })
-  } catch (error) {
-    if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_TIMEOUT') throw error
-    throw errors.sourceUnreachable(`the cluster has no leader: ${messageOf(error)}`, {
-      object: named.join(', '),
+  const addresses = nodes.map(({ addr }) => addr).join(', ')
+  const waiting = { timeoutMs, everyMs: 200, what: `one of ${addresses} to lead`, signal: cluster.signal }
+  return until(findSingleLeader, waiting).catch((cause: unknown) => {
+    if (!hasErrorCode(cause, 'PROCESS_TIMEOUT')) throw cause
+    throw errors.sourceUnreachable(`the cluster has no leader: ${cause.message}`, {
+      object: addresses,
       next: 'check that a majority of the nodes runs; if the cluster is lost: holdfast restore <source> --in-place --no-safety-backup',
-      cause: error,
+      cause,
     })
-  }
+  })
 }
 
-type CommandName = keyof RaftClusterConfig['commands']
-
-/** Builds a configured command with its placeholders replaced. */
-export function buildCommand(config: RaftClusterConfig, name: CommandName, fill: Readonly<Record<string, string>>): Command {
-  const all: Record<string, string> = { admin: config.programs.admin, ...fill }
-  const [program = '', ...args] = config.commands[name].map((word) => fillPlaceholders(word, all))
-  return { program, args }
+/** Runs a subcommand of the admin program on the worker, against a running node. Returns its standard output. */
+export async function runAdminCommand({ config, addr, signal }: RaftNode, ...args: string[]): Promise<string> {
+  return (await run({ program: config.programs.admin, args: ['--addr', addr, ...args] }, { timeoutMs: ADMIN_COMMAND_MS, signal })).stdout
 }
+
+/** Returns the words of a subcommand of the admin program that works on a data directory. */
+export function buildOfflineCommand({ programs }: RaftClusterConfig, dataDir: string, ...args: string[]): string[] {
+  return [programs.admin, '--data-dir', dataDir, ...args]
+}
+
+export const toCommand = ([program = '', ...args]: readonly string[]): Command => ({ program, args })
 
 /** Replaces `{name}` placeholders in a single pass, so inserted values are not expanded again. */
 export const fillPlaceholders = (text: string, values: Readonly<Record<string, string>>): string =>
-  text.replaceAll(/\{(\w+)\}/g, (whole, key: string) => values[key] ?? whole)
+  text.replaceAll(/\{(\w+)\}/g, (placeholder, key: string) => values[key] ?? placeholder)
 
-/** Runs a configured command on the worker and returns its standard output. */
-export async function runAdminCommand(
-  config: RaftClusterConfig,
-  name: CommandName,
-  fill: Readonly<Record<string, string>>,
-  signal?: AbortSignal,
-): Promise<string> {
-  return (await run(buildCommand(config, name, fill), { timeoutMs: COMMAND_MS, ...(signal && { signal }) })).stdout
-}
-
-export async function readClusterInfo(
-  config: RaftClusterConfig,
-  node: Pick<RaftNode, 'addr'>,
-  signal?: AbortSignal,
-): Promise<{ info: RaftClusterInfo; text: string }> {
-  const text = await runAdminCommand(config, 'info', { addr: node.addr }, signal)
+/** Returns the fields of a JSON object, or none if the text is anything else. */
+export function parseJsonObject(text: string): Record<string, unknown> {
   try {
-    return { info: infoSchema.parse(JSON.parse(text)), text }
-  } catch (error) {
-    throw errors.sourceUnfit(`Cannot read the output of commands.info: ${messageOf(error)}`, {
-      object: node.addr,
-      next: 'make it print JSON with cluster and members',
-      cause: error,
-    })
+    return { ...JSON.parse(text) }
+  } catch {
+    return {}
   }
 }
 
-export interface RaftNode extends NodeConfig {
-  name: string
-  /** `host:port` of the node's admin API. */
-  addr: string
+/** The fields that the driver reads from the output of `cluster-info`. */
+export const clusterInfoSchema = z.looseObject({
+  cluster: z.string().nullish(),
+  version: z.string().optional(),
+  members: z.array(z.looseObject({ id: z.union([z.string(), z.number()]), addr: z.string() })).default([]),
+})
+
+/** Returns the parsed output of `cluster-info`, and its `text`. */
+export async function readClusterInfo(node: RaftNode) {
+  const text = await runAdminCommand(node, 'cluster-info')
+  try {
+    return { info: clusterInfoSchema.parse(JSON.parse(text)), text }
+  } catch (cause) {
+    const next = 'set programs.admin to a program whose cluster-info prints JSON with cluster and members'
+    throw errors.sourceUnfit(`Cannot read the output of cluster-info: ${messageOf(cause)}`, { object: node.addr, next, cause })
+  }
 }
 
-export interface RaftContext {
-  config: RaftClusterConfig
-  /** The name of the source. */
-  source: string
-  archive?: DriverDependencies['archive']
-}
+/** Template tag for shell scripts. It quotes each inserted string as one word, and each array as several words. */
+export const sh = (parts: TemplateStringsArray, ...values: (string | string[])[]): string =>
+  String.raw({ raw: parts }, ...values.map((value) => [value].flat().map(quoteShellArg).join(' ')))
 
-export const listNodes = ({ nodes }: Pick<RaftClusterConfig, 'nodes'>): [RaftNode, ...RaftNode[]] =>
-  Object.entries(nodes).map(([name, node]) => ({ ...node, name, addr: new URL(node.url).host })) as [RaftNode, ...RaftNode[]]
+/** Returns the command that runs the lines of a script on a node, with `set -e`. */
+export const buildNodeCommand = ({ shell }: RaftNode, ...lines: string[]): Command => toCommand([...shell, ['set -e', ...lines].join('; ')])
 
-/** Quotes the words and joins them into one shell command line. */
-export const shellLine = (...words: string[]): string => words.map(quoteShellArg).join(' ')
-
-export function buildNodeCommand({ shell }: Pick<RaftNode, 'shell'>, script: string): Command {
-  const [program = '', ...args] = shell
-  return { program, args: [...args, script] }
-}
-
-export interface NodeScriptOptions {
-  signal?: AbortSignal | undefined
-  stdin?: string
-  timeoutMs?: number
-}
-
-/** Runs a script on a node with `set -e` and returns its standard output. */
-export async function runOnNode(node: RaftNode, script: string, { signal, stdin, timeoutMs }: NodeScriptOptions = {}): Promise<string> {
-  const command = { ...buildNodeCommand(node, `set -e; ${script}`), ...(stdin !== undefined && { stdin }) }
-  const options = { ...(signal && { signal }), ...(timeoutMs !== undefined && { timeoutMs }) }
-  return (await run(command, { ...options, maxOutputBytes: 256 * 1024 * 1024 })).stdout
+/** Runs the lines of a script on a node and returns its standard output. */
+export async function runOnNode(node: RaftNode, ...lines: string[]): Promise<string> {
+  return (await run(buildNodeCommand(node, ...lines), { signal: node.signal, maxOutputBytes: MAX_OUTPUT_BYTES })).stdout
 }
 
 /** Like `runOnNode`, for a script that reads or copies all data of the node. The progress watchdog cannot see work on another machine. */
-export const runLongOnNode = (node: RaftNode, script: string, options?: NodeScriptOptions): Promise<string> =>
-  allowSilence(runOnNode(node, script, options), LOCAL_IO_MS)
-
-const SHELL_PROBE_MS = 20_000
+export const runLongOnNode = (node: RaftNode, ...lines: string[]): Promise<string> => allowSilence(runOnNode(node, ...lines), LOCAL_IO_MS)
 
 /** Tests shell access to a node. Returns the error message, or undefined on success. */
-export async function getShellError(node: RaftNode, signal?: AbortSignal): Promise<string | undefined> {
+export async function getShellError(node: RaftNode): Promise<string | undefined> {
   try {
-    await runOnNode(node, 'true', { signal, timeoutMs: SHELL_PROBE_MS })
+    await run(buildNodeCommand(node, 'true'), { signal: node.signal, timeoutMs: SHELL_PROBE_MS })
     return undefined
   } catch (error) {
-    if (signal?.aborted) throw error
+    if (node.signal?.aborted) throw error
     return messageOf(error)
   }
 }
 
-export async function existsOnNode(node: RaftNode, path: string, signal?: AbortSignal): Promise<boolean> {
-  const found = await runOnNode(node, `if [ -e ${quoteShellArg(path)} ]; then echo yes; else echo no; fi`, { signal })
-  return found.trim() === 'yes'
+/** Throws SOURCE_UNREACHABLE unless the node's shell works. `advice` continues the next step in the error. */
+export async function requireShell(node: RaftNode, advice: string): Promise<void> {
+  const { name } = node
+  const problem = await getShellError(node)
+  if (problem === undefined) return
+  throw errors.sourceUnreachable(`Cannot read the files of ${name}: ${problem}`, {
+    object: name,
+    next: `correct nodes.${name}.shell${advice}`,
+  })
 }
 
+export const existsOnNode = async (node: RaftNode, path: string): Promise<boolean> =>
+  (await runOnNode(node, sh`if [ -e ${path} ]; then echo yes; fi`)).trim() === 'yes'
+
 /** Reads a text file on a node. Returns undefined if it does not exist. */
-export async function readNodeFile(node: RaftNode, path: string, signal?: AbortSignal): Promise<string | undefined> {
-  const word = quoteShellArg(path)
-  const found = await runOnNode(node, `if [ -e ${word} ]; then echo yes; cat ${word}; fi`, { signal })
-  return found.startsWith('yes\n') ? found.slice(4) : undefined
+export async function readNodeFile(node: RaftNode, path: string): Promise<string | undefined> {
+  const output = await runOnNode(node, sh`if [ -e ${path} ]; then echo yes; cat ${path}; fi`)
+  return output.startsWith('yes\n') ? output.slice('yes\n'.length) : undefined
 }
 
 /** Writes a file on a node atomically and durably. */
-export async function writeNodeFile(node: RaftNode, path: string, text: string, signal?: AbortSignal): Promise<void> {
-  const word = quoteShellArg(path)
-  await runOnNode(
-    node,
-    `mkdir -p ${quoteShellArg(dirname(path))}; cat > ${word}.new; sync -f ${word}.new; mv -f ${word}.new ${word}; sync -f ${word}`,
-    {
-      stdin: text,
-      signal,
-    },
-  )
+export async function writeNodeFile(node: RaftNode, path: string, text: string): Promise<void> {
+  const script = sh`mkdir -p ${dirname(path)}; cat > ${path}.new; sync -f ${path}.new; mv -f ${path}.new ${path}; sync -f ${path}`
+  await run({ ...buildNodeCommand(node, script), stdin: text }, { signal: node.signal })
 }
 
-/** Returns the path `<dataDir>.<suffix>`, or the same name in `asideDir`. Both are on the file system of `dataDir`. */
-export const siblingPath = ({ dataDir, asideDir }: RaftNode, suffix: string): string =>
-  join(asideDir ?? dirname(dataDir), `${basename(dataDir)}.${suffix}`)
+/** Returns the directory next to `dataDir` that holds the source's staged snapshots, with one subdirectory per recovery point. */
+export const stagingRoot = ({ dataDir }: RaftNode, source: string): string => `${dataDir}.holdfast-${source}`
 
-/** Returns the directory that holds the source's staged snapshots, with one subdirectory per recovery point. */
-export const stagingRoot = (node: RaftNode, source: string): string => siblingPath(node, `holdfast-${source}`)
-
-/** Returns the free bytes on the node's staging file system. */
-export async function getFreeBytes(node: RaftNode, signal?: AbortSignal): Promise<number> {
-  const output = await runOnNode(node, `df -P -B1 ${shellLine(node.asideDir ?? dirname(node.dataDir))}`, { signal })
+/** Throws SPACE_SHORT unless `bytes` fit next to the node's data directory. `action` completes "Cannot …" in the message. */
+export async function requireNodeSpace(node: RaftNode, bytes: number, action: string, next = 'free space there'): Promise<void> {
+  const { name, dataDir } = node
+  const output = await runOnNode(node, sh`df -P -B1 ${dirname(dataDir)}`)
   const free = Number(output.trim().split('\n').at(-1)?.split(/\s+/)[3])
-  if (Number.isFinite(free)) return free
-  throw errors.processFailed(`Cannot read the free space of ${node.name}: df printed ${output}`, { object: node.name })
+  if (!Number.isFinite(free)) throw errors.processFailed(`Cannot read the free space of ${name}: df printed ${output}`, { object: name })
+  if (free > bytes) return
+  throw errors.spaceShort(`Cannot ${action}: ${name} has ${free} bytes free next to ${dataDir}, and ${bytes} are needed`, {
+    object: name,
+    next,
+  })
 }

@@ -1,202 +1,134 @@
 /** Provisions, stops and starts the nodes of a cluster during a restore in place. */
 import { dirname } from 'node:path'
+import { amendError, errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
-import { until, type UntilOptions } from '../../process/wait.ts'
-import { requireManifestPart } from '../kit/manifest.ts'
-import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
-import type { DriverContext } from '../../core/progress.ts'
+import { until } from '../../process/wait.ts'
+import { configPart, getInventoryValue, type RaftRestoreJob, unpackPart } from './artifacts.ts'
 import {
-  buildCommand,
-  buildNodeCommand,
+  buildOfflineCommand,
+  type Cluster,
   callAdminApi,
   existsOnNode,
   fillPlaceholders,
   getShellError,
   listNodes,
-  type RaftContext,
   type RaftNode,
   readClusterInfo,
   readMetrics,
+  requireShell,
   runAdminCommand,
   runLongOnNode,
   runOnNode,
-  shellLine,
-  siblingPath,
+  sh,
+  toCommand,
   waitForLeader,
 } from './client.ts'
-import type { RaftClusterConfig } from './config.ts'
-import { configPart, getInventoryValue, untarScript } from './artifacts.ts'
 
 const SERVICE_MS = 300_000
+const PROVISION_MS = 3 * 3_600_000
 
-async function runServiceCommand(node: RaftNode, action: 'stop' | 'start', signal?: AbortSignal): Promise<void> {
-  const [program, ...args] = node.service?.[action] ?? []
-  if (program === undefined) throw errors.sourceUnfit(`nodes.${node.name} has no service.${action}`, { object: node.name })
-  await run({ program, args }, { timeoutMs: SERVICE_MS, ...(signal && { signal }) })
+/** Returns the commands that stop and start the node. Throws SOURCE_UNFIT if they are not configured. */
+export function requireService({ name, service }: RaftNode) {
+  if (service) return service
+  throw errors.sourceUnfit(`Cannot restore in place: there is no command to stop and start ${name}`, {
+    object: name,
+    next: `set nodes.${name}.service.stop and start, like [ssh, ${name}, systemctl, stop, neumann]`,
+  })
 }
+
+export const controlService = (node: RaftNode, action: 'stop' | 'start') =>
+  run(toCommand(requireService(node)[action]), { timeoutMs: SERVICE_MS, signal: node.signal })
 
 /** Stops all nodes and waits until none of them responds. */
-export async function stopAllNodes(config: RaftClusterConfig, signal?: AbortSignal): Promise<void> {
-  await Promise.all(listNodes(config).map((node) => runServiceCommand(node, 'stop', signal)))
-  for (const node of listNodes(config))
-    await until(async () => (await callAdminApi(`${node.url}${config.endpoints.metrics}`, 'GET', signal)) === undefined, {
-      timeoutMs: SERVICE_MS,
-      everyMs: 200,
-      what: `${node.name} to be stopped: its service.stop ended, and it still answers on ${node.url}`,
-      ...(signal && { signal }),
-    })
-}
-
-export const startNode = (node: RaftNode, signal?: AbortSignal): Promise<void> => runServiceCommand(node, 'start', signal)
-
-/** Waits until the first node has loaded the restored data. Then starts the other nodes and waits until all have the same entry count. */
-export async function startCluster(
-  config: RaftClusterConfig,
-  manifest: Manifest,
-  { first, bootstrap }: { first: RaftNode; bootstrap: boolean },
-  context?: DriverContext,
-): Promise<void> {
-  const signal = context?.signal
-  const waiting = { timeoutMs: parseDurationSeconds(config.startTimeout) * 1000, everyMs: 200, ...(signal && { signal }) }
-  const least = Number(getInventoryValue(manifest, 'snapshot', 'entries at least') ?? 0)
-  const entries = async (node: RaftNode) => (await readMetrics(config, node, signal))?.totalEntries
-  let seen: number | undefined
-  await until(
-    async () => {
-      seen = await entries(first)
-      return seen !== undefined && seen >= least
-    },
-    { ...waiting, what: `${first.name} to hold at least ${least} entries` },
-  ).catch((error: unknown) => {
-    throw addTimeoutDetail(error, seen === undefined ? `${first.name} does not answer` : `${first.name} holds ${seen}`)
-  })
-  if (bootstrap) await bootstrapCluster(config, first, waiting)
-  for (const node of listNodes(config)) {
-    if (node.name === first.name) continue
-    context?.onProgress({ phase: `start ${node.name}` })
-    await startNode(node, signal)
+export async function stopAllNodes(cluster: Cluster): Promise<void> {
+  await Promise.all(listNodes(cluster).map((node) => controlService(node, 'stop')))
+  for (const node of listNodes(cluster)) {
+    const isDown = async () => (await callAdminApi(node, 'GET', '/metrics')) === undefined
+    const what = `${node.name} to be stopped: its service.stop ended, and it still answers on ${node.url}`
+    await until(isDown, { timeoutMs: SERVICE_MS, everyMs: 200, what, signal: cluster.signal })
   }
-  context?.onProgress({ phase: 'the nodes sync' })
-  await waitForLeader(config, signal, waiting.timeoutMs)
-  const counts = new Map<string, number | undefined>()
-  await until(
-    async () => {
-      for (const node of listNodes(config)) counts.set(node.name, await entries(node))
-      return [...counts.values()].every((count) => count !== undefined && count >= least && count === counts.get(first.name))
-    },
-    { ...waiting, what: 'all nodes to hold the same entries' },
-  ).catch((error: unknown) => {
-    throw addTimeoutDetail(error, [...counts].map(([name, count]) => `${name} ${count ?? 'does not answer'}`).join(', '))
-  })
-  await requireHealthy(config, first, waiting)
 }
 
-/** Runs the engine's own checks: the cluster status and each node's checksums. */
-async function requireHealthy(config: RaftClusterConfig, first: RaftNode, waiting: Omit<UntilOptions, 'what'>): Promise<void> {
-  const { signal } = waiting
-  const status = buildCommand(config, 'status', { addr: first.addr })
-  let lastError = ''
-  const healthy = async () => {
-    try {
-      await run(status, { timeoutMs: SERVICE_MS, ...(signal && { signal }) })
-      return true
-    } catch (error) {
-      if (signal?.aborted) throw error
-      lastError = messageOf(error)
-      return false
+/** Starts the first node on the restored data, and then the other nodes. Waits until all have the same entry count and are healthy. */
+export async function startCluster(job: RaftRestoreJob, first: RaftNode): Promise<void> {
+  const { config, signal, onProgress } = job
+  const nodes = listNodes(job)
+  const timeoutMs = parseDurationSeconds(config.startTimeout) * 1000
+  /** Polls until `findProblem` returns undefined. A timeout reports the last problem. */
+  const waitFor = async (what: string, findProblem: () => Promise<string | undefined>) => {
+    let problem: string | undefined
+    const isSolved = async () => {
+      problem = await findProblem()
+      return problem === undefined
     }
+    await until(isSolved, { timeoutMs, everyMs: 200, what, signal }).catch((error: unknown) => {
+      throw hasErrorCode(error, 'PROCESS_TIMEOUT') && problem ? amendError(error, { message: `${error.message}: ${problem}` }) : error
+    })
   }
-  await until(healthy, { ...waiting, what: 'the cluster to be healthy' }).catch((error: unknown) => {
-    throw addTimeoutDetail(error, lastError)
-  })
-  for (const node of listNodes(config)) {
-    const { program, args } = buildCommand(config, 'verifyChecksums', { dataDir: node.dataDir })
-    await runLongOnNode(node, shellLine(program, ...args), { signal })
+  const minEntries = Number(getInventoryValue(job.manifest, 'snapshot', 'entries at least') ?? 0)
+  const compareEntryCounts = async (compared: RaftNode[]) => {
+    const counts = await Promise.all(compared.map(async (node) => (await readMetrics(node))?.totalEntries))
+    if (counts.every((count) => count !== undefined && count >= minEntries && count === counts[0])) return undefined
+    return compared.map(({ name }, index) => `${name} ${counts[index] ?? 'does not answer'}`).join(', ')
   }
-}
 
-/** Bootstraps a new cluster from the first node after member addresses have changed. Does nothing if an earlier attempt already did. */
-async function bootstrapCluster(config: RaftClusterConfig, first: RaftNode, { signal }: { signal?: AbortSignal }): Promise<void> {
-  const before = (await readClusterInfo(config, first, signal)).info
-  if (before.initialized === true) return
-  await runAdminCommand(config, 'bootstrap', { addr: first.addr }, signal)
+  onProgress({ phase: `start ${first.name}` })
+  await controlService(first, 'start')
+  await waitFor(`${first.name} to hold at least ${minEntries} entries`, () => compareEntryCounts([first]))
+  // Changed addresses need a new cluster, which an earlier attempt may have bootstrapped already.
+  if (listAddressChanges(job).length > 0 && (await readClusterInfo(first)).info['initialized'] !== true)
+    await runAdminCommand(first, 'init-cluster', '--bootstrap')
+  for (const node of nodes.filter(({ name }) => name !== first.name)) {
+    onProgress({ phase: `start ${node.name}` })
+    await controlService(node, 'start')
+  }
+  onProgress({ phase: 'the nodes sync' })
+  await waitForLeader(job, timeoutMs)
+  await waitFor('all nodes to hold the same entries', () => compareEntryCounts(nodes))
+  await waitFor('the cluster to be healthy', () => runAdminCommand(first, 'cluster-status').then(() => undefined, messageOf))
+  for (const node of nodes) await runLongOnNode(node, sh`${buildOfflineCommand(config, node.dataDir, 'verify-checksums')}`)
 }
-
-function addTimeoutDetail(error: unknown, detail: string): unknown {
-  if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_TIMEOUT') return error
-  return errors.processTimeout(`${messageOf(error)}: ${detail}`, { object: error.object ?? '', cause: error })
-}
-
-const HOOK_MS = 3 * 3_600_000
 
 /**
  * Runs the `provision` hook for missing machines and restores missing configuration directories with the current addresses. Existing
  * configuration is not changed.
  */
-export async function provisionNodes(
-  origin: RaftContext,
-  context: DriverContext,
-  manifest: Manifest,
-  source: ArtifactSource,
-): Promise<void> {
-  const { config } = origin
-  const { signal, onProgress } = context
-  for (const node of listNodes(config)) {
-    if (config.provision && ((await getShellError(node, signal)) !== undefined || !(await existsOnNode(node, node.dataDir, signal)))) {
-      onProgress({ phase: `provision ${node.name}` })
-      const [program = '', ...args] = config.provision.map((word) =>
-        fillPlaceholders(word, { node: node.name, addr: node.addr, dataDir: node.dataDir }),
-      )
-      await run({ program, args }, { signal, timeoutMs: HOOK_MS })
+export async function provisionNodes(job: RaftRestoreJob): Promise<void> {
+  const { provision } = job.config
+  for (const node of listNodes(job)) {
+    const { name, addr, dataDir } = node
+    if (provision && ((await getShellError(node)) !== undefined || !(await existsOnNode(node, dataDir)))) {
+      job.onProgress({ phase: `provision ${name}` })
+      const command = toCommand(provision.map((word) => fillPlaceholders(word, { node: name, addr, dataDir })))
+      await run(command, { signal: job.signal, timeoutMs: PROVISION_MS })
     }
-    const why = await getShellError(node, signal)
-    if (why !== undefined)
-      throw errors.sourceUnreachable(`Cannot read the files of ${node.name}: ${why}`, {
-        object: node.name,
-        next: `correct nodes.${node.name}.shell; if the machine is gone, let provision create another one`,
-      })
-    if (!(await existsOnNode(node, node.configDir, signal))) await restoreNodeConfig(origin, context, manifest, source, node)
+    await requireShell(node, '; if the machine is gone, let provision create a new machine')
+    if (!(await existsOnNode(node, node.configDir))) await restoreNodeConfig(job, node)
   }
 }
 
-async function restoreNodeConfig(
-  origin: RaftContext,
-  { signal, onProgress }: DriverContext,
-  manifest: Manifest,
-  source: ArtifactSource,
-  node: RaftNode,
-): Promise<void> {
+async function restoreNodeConfig(job: RaftRestoreJob, node: RaftNode): Promise<void> {
+  const { id, artifacts } = job.manifest
   const part = configPart(node.name)
-  if (!manifest.artifacts.some((artifact) => artifact.part === part))
-    throw errors.sourceUnfit(`Cannot start ${node.name}: it has no configuration, and ${manifest.id} has none for it`, {
+  if (!artifacts.some((artifact) => artifact.part === part))
+    throw errors.sourceUnfit(`Cannot start ${node.name}: it has no configuration, and ${id} has none for it`, {
       object: node.name,
       next: `put its configuration into ${node.configDir}, then start the restore again`,
     })
-  onProgress({ phase: `configuration of ${node.name}` })
-  const stagingDir = siblingPath(node, `restore-${manifest.id}-config`)
-  await runOnNode(node, `${shellLine('rm', '-rf', '--', stagingDir)}; ${shellLine('mkdir', '-p', stagingDir, dirname(node.configDir))}`, {
-    signal,
-  })
-  await source.feed(requireManifestPart(manifest, part), buildNodeCommand(node, `set -e; ${untarScript(stagingDir)}`))
-  const edits = addressEdits(origin, manifest)
-  if (edits.length > 0)
-    await runOnNode(
-      node,
-      `${shellLine('find', stagingDir, '-type', 'f', '-exec', 'sed', '-i', ...edits.flatMap((edit) => ['-e', edit]))} {} +`,
-      {
-        signal,
-      },
-    )
-  await runOnNode(node, shellLine('mv', '-T', stagingDir, node.configDir), { signal })
+  job.onProgress({ phase: `configuration of ${node.name}` })
+  const stagingDir = `${node.dataDir}.restore-${id}-config`
+  await runOnNode(node, sh`rm -rf -- ${stagingDir}; mkdir -p ${dirname(node.configDir)}`)
+  await unpackPart(job, node, part, stagingDir)
+  const edits = buildAddressEdits(job).flatMap((edit) => ['-e', edit])
+  if (edits.length > 0) await runOnNode(node, sh`find ${stagingDir} -type f -exec sed -i ${edits} {} +`)
+  await runOnNode(node, sh`mv -T ${stagingDir} ${node.configDir}`)
 }
 
 /** Returns the old and new address of each node whose address has changed since the backup. */
-export function listAddressChanges({ config }: RaftContext, manifest: Manifest): { from: string; to: string }[] {
-  return listNodes(config).flatMap(({ name, addr }) => {
-    const from = getInventoryValue(manifest, 'members', name)
+function listAddressChanges(job: RaftRestoreJob): { from: string; to: string }[] {
+  return listNodes(job).flatMap(({ name, addr }) => {
+    const from = getInventoryValue(job.manifest, 'members', name)
     return typeof from === 'string' && from !== addr ? [{ from, to: addr }] : []
   })
 }
@@ -205,11 +137,11 @@ export function listAddressChanges({ config }: RaftContext, manifest: Manifest):
  * Returns `sed` expressions that update the addresses. They substitute placeholders first, because a node may now have another node's old
  * address. Longer addresses are replaced first, because a shorter address may be their prefix.
  */
-function addressEdits(origin: RaftContext, manifest: Manifest): string[] {
-  const moved = listAddressChanges(origin, manifest).sort((a, b) => b.from.length - a.from.length)
-  const literally = (text: string) => text.replaceAll(/[.[\]*^$\\/|]/g, '\\$&')
+function buildAddressEdits(job: RaftRestoreJob): string[] {
+  const changes = listAddressChanges(job).sort((a, b) => b.from.length - a.from.length)
+  const escapeForSed = (text: string) => text.replaceAll(/[.[\]*^$\\/|]/g, '\\$&')
   return [
-    ...moved.map(({ from }, index) => `s|${literally(from)}|@holdfast-${index}@|g`),
-    ...moved.map(({ to }, index) => `s|@holdfast-${index}@|${literally(to)}|g`),
+    ...changes.map(({ from }, index) => `s|${escapeForSed(from)}|@holdfast-${index}@|g`),
+    ...changes.map(({ to }, index) => `s|@holdfast-${index}@|${escapeForSed(to)}|g`),
   ]
 }

@@ -1,95 +1,54 @@
 /** Read-only checks that a Raft cluster backup can succeed. */
-import { join } from 'node:path'
-import { errors } from '../../core/errors.ts'
 import type { PreflightResult } from '../job.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import { measureNodeBytes } from './backup.ts'
+import { requiredCheck, warningCheck } from '../kit/checks.ts'
+import { SNAPSHOTS_DIR } from './artifacts.ts'
 import {
   existsOnNode,
   getShellError,
   listNodes,
-  type RaftClusterInfo,
-  type RaftContext,
-  type RaftNode,
+  type RaftJob,
   readClusterInfo,
+  requireShell,
+  runOnNode,
+  sh,
   waitForLeader,
 } from './client.ts'
 
-type PreflightCheck = PreflightResult['checks'][number]
-
-export async function preflight(origin: RaftContext, { signal, onProgress }: DriverContext): Promise<PreflightResult> {
-  onProgress({ phase: 'preflight' })
-  const { config } = origin
-  const { node: leader, metrics } = await waitForLeader(config, signal)
-  const why = await getShellError(leader, signal)
-  if (why !== undefined)
-    throw errors.sourceUnreachable(`Cannot read the files of the leader ${leader.name}: ${why}`, {
-      object: leader.name,
-      next: `correct nodes.${leader.name}.shell: it runs a line of shell on that node`,
-    })
-  const { info } = await readClusterInfo(config, leader, signal)
-  return {
-    versions: { engine: info.version ?? 'unknown' },
-    estimateBytes: Math.max(1, await measureNodeBytes(leader, origin, signal)),
-    checks: [
-      checkMembers(info, listNodes(config)),
-      await checkDataDir(origin, leader, signal),
-      ...(await checkFollowerShells(origin, leader, signal)),
-      checkWritesAccepted(metrics.writesPaused),
-    ],
+export async function preflight(job: RaftJob): Promise<PreflightResult> {
+  job.onProgress({ phase: 'preflight' })
+  const nodes = listNodes(job)
+  const { node: leader, metrics } = await waitForLeader(job)
+  await requireShell(leader, ': it runs a line of shell on the leader')
+  const { version = 'unknown', members } = (await readClusterInfo(leader)).info
+  // A restore would not stop or clear an unlisted node, which would bring its old data back.
+  const unlisted = members.map(({ addr }) => addr).filter((addr) => !nodes.some((node) => node.addr === addr))
+  const raftDir = `${leader.dataDir}/raft`
+  const hasRaftDir = await existsOnNode(leader, raftDir)
+  const checks = [
+    requiredCheck(
+      'members',
+      unlisted.length === 0,
+      unlisted.length === 0
+        ? `all ${members.length} members are in the configuration`
+        : `${unlisted.join(', ')}: in the cluster, but not in nodes`,
+      'add every node of the cluster to nodes, with the address that the cluster uses for it',
+    ),
+    requiredCheck(
+      'data folder',
+      hasRaftDir,
+      hasRaftDir ? raftDir : `there is no ${raftDir} on ${leader.name}`,
+      `correct nodes.${leader.name}.dataDir`,
+    ),
+  ]
+  for (const node of nodes.filter(({ name }) => name !== leader.name)) {
+    const problem = await getShellError(node)
+    if (problem !== undefined) checks.push(warningCheck(`files of ${node.name}`, false, problem, `correct nodes.${node.name}.shell`))
   }
-}
-
-/** Checks that every member is configured. A restore would not stop or clear an unlisted node, which would bring its old data back. */
-function checkMembers({ members: there }: RaftClusterInfo, nodes: readonly RaftNode[]): PreflightCheck {
-  const unknown = there.filter(({ addr }) => !nodes.some((node) => node.addr === addr)).map(({ addr }) => addr)
-  return {
-    name: 'members',
-    ok: unknown.length === 0,
-    required: true,
-    detail:
-      unknown.length === 0
-        ? `all ${there.length} members are in the configuration`
-        : `${unknown.join(', ')}: in the cluster, but not in nodes`,
-    next: 'add every node of the cluster to nodes, with the address that the cluster uses for it',
-  }
-}
-
-async function checkDataDir({ config }: RaftContext, leader: RaftNode, signal: AbortSignal): Promise<PreflightCheck> {
-  const folder = join(leader.dataDir, config.folders.raft)
-  const ok = await existsOnNode(leader, folder, signal)
-  return {
-    name: 'data folder',
-    ok,
-    required: true,
-    detail: ok ? folder : `there is no ${folder} on ${leader.name}`,
-    next: `correct nodes.${leader.name}.dataDir, or folders.raft`,
-  }
-}
-
-async function checkFollowerShells({ config }: RaftContext, leader: RaftNode, signal: AbortSignal): Promise<PreflightCheck[]> {
-  const found: PreflightCheck[] = []
-  for (const node of listNodes(config)) {
-    if (node.name === leader.name) continue
-    const why = await getShellError(node, signal)
-    if (why !== undefined)
-      found.push({
-        name: `files of ${node.name}`,
-        ok: false,
-        required: false,
-        detail: why,
-        next: `correct nodes.${node.name}.shell`,
-      })
-  }
-  return found
-}
-
-function checkWritesAccepted(paused: number): PreflightCheck {
-  return {
-    name: 'writes',
-    ok: paused !== 1,
-    required: false,
-    detail: paused === 1 ? 'writes are paused' : 'writes are accepted',
-    next: 'find out why; if nobody knows, resume them',
-  }
+  const isPaused = metrics.writesPaused === 1
+  checks.push(
+    warningCheck('writes', !isPaused, `writes are ${isPaused ? 'paused' : 'accepted'}`, 'resume them, unless the pause is intended'),
+  )
+  const sizes = await runOnNode(leader, sh`cd ${leader.dataDir}; du -sb ${SNAPSHOTS_DIR} store 2>/dev/null | cut -f1 || true`)
+  const bytes = sizes.split('\n').reduce((sum, size) => sum + Number(size), 0)
+  return { versions: { engine: version }, estimateBytes: Math.max(1, bytes), checks }
 }

@@ -4,69 +4,49 @@ import { parseDurationSeconds } from '../../core/format.ts'
 import { findEntryGaps, planLogExpiry } from '../../core/log-segments.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { LogRetentionPlan, LogRetentionRequest, SnapshotRetentionRequest } from '../capabilities.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import { runLongOnNode, runOnNode, shellLine, type RaftNode, listNodes, type RaftContext, getShellError } from './client.ts'
-import type { RaftClusterConfig } from './config.ts'
-import { digestFiles, getInventoryValue, listingScript, parseListing } from './artifacts.ts'
-import { getArchiveName, getSegmentPattern, parseSegments } from './wal.ts'
+import { digestFiles, getInventoryValue, listNodeFiles, SNAPSHOTS_DIR } from './artifacts.ts'
+import { type Cluster, listReachableNodes, type RaftJob, type RaftNode, runOnNode, sh } from './client.ts'
+import { getArchiveName, parseSegments } from './wal.ts'
 
-/** Deletes snapshots that are older than `keep` and contained in a verified recovery point. Always keeps each node's newest snapshot. */
-export async function expireSnapshots(
-  { config }: RaftContext,
-  { signal, onProgress }: DriverContext,
-  { keep, verified, dryRun }: SnapshotRetentionRequest,
-): Promise<SnapshotExpiry> {
-  const verifiedDigests = new Set(verified.map((manifest) => getSnapshotDigest(manifest)))
-  const found: SnapshotExpiry = { removed: 0, unverified: 0 }
-  for (const node of listNodes(config)) {
-    onProgress({ phase: `snapshots on ${node.name}` })
-    // Skip unreachable nodes until the next run. The cluster may be running without them.
-    if ((await getShellError(node, signal)) !== undefined) continue
-    const folder = `${node.dataDir}/${config.folders.snapshots}`
-    for (const name of await listOldSnapshots(node, folder, parseDurationSeconds(keep), signal)) {
-      const files = parseListing(await runLongOnNode(node, listingScript(folder, name), { signal }))
-      const isVerified = verifiedDigests.has(digestFiles(files))
-      if (!isVerified) found.unverified += 1
-      else if (!dryRun) await runOnNode(node, shellLine('rm', '-rf', '--', `${folder}/${name}`), { signal })
-      if (isVerified) found.removed += 1
+/**
+ * Deletes snapshots that are older than `keep` and contained in a verified recovery point. Always keeps each node's newest snapshot.
+ * Unreachable nodes are skipped until the next run.
+ */
+export async function pruneSnapshots(job: RaftJob, { keep, verified, dryRun }: SnapshotRetentionRequest): Promise<SnapshotExpiry> {
+  const verifiedDigests = new Set(verified.map((manifest) => getInventoryValue(manifest, 'snapshot', 'sha256')))
+  const result: SnapshotExpiry = { removed: 0, unverified: 0 }
+  for (const node of await listReachableNodes(job)) {
+    job.onProgress({ phase: `snapshots on ${node.name}` })
+    const folder = `${node.dataDir}/${SNAPSHOTS_DIR}`
+    for (const name of await listOldSnapshots(node, folder, parseDurationSeconds(keep))) {
+      const isVerified = verifiedDigests.has(digestFiles(await listNodeFiles(node, folder, name)))
+      if (isVerified && !dryRun) await runOnNode(node, sh`rm -rf -- ${folder}/${name}`)
+      result[isVerified ? 'removed' : 'unverified'] += 1
     }
   }
-  return found
+  return result
 }
 
-/** Returns the digest of a recovery point's snapshot files, as `digestFiles` computes it. */
-const getSnapshotDigest = (manifest: Manifest) => getInventoryValue(manifest, 'snapshot', 'sha256')
-
-async function listOldSnapshots(node: RaftNode, folder: string, keepSeconds: number, signal: AbortSignal): Promise<string[]> {
+async function listOldSnapshots(node: RaftNode, folder: string, keepSeconds: number): Promise<string[]> {
   const output = await runOnNode(
     node,
-    `if [ -d ${shellLine(folder)} ]; then date +%s; ${shellLine('find', folder, '-mindepth', '1', '-maxdepth', '1', '-printf', '%T@ %f\\n')}; fi`,
-    { signal },
+    sh`if [ -d ${folder} ]; then date +%s; find ${folder} -mindepth 1 -maxdepth 1 -printf '%T@ %f\\n'; fi`,
   )
-  const [now = '0', ...lines] = output.split('\n').filter((text) => text !== '')
-  const all = lines.map((text) => ({ at: Number(text.slice(0, text.indexOf(' '))), name: text.slice(text.indexOf(' ') + 1) }))
+  const [now = '0', ...lines] = output.split('\n').filter(Boolean)
+  const snapshots = lines.map((line) => ({ at: Number.parseFloat(line), name: line.slice(line.indexOf(' ') + 1) }))
   // Keep the newest snapshot by name and the newest by time, because the node cannot start without its latest snapshot.
-  const newest = [
-    all
-      .map(({ name }) => name)
-      .sort()
-      .at(-1),
-    [...all].sort((a, b) => a.at - b.at).at(-1)?.name,
-  ]
-  return all.filter(({ at, name }) => Number(now) - at > keepSeconds && !newest.includes(name)).map(({ name }) => name)
+  const newest = [snapshots.toSorted((a, b) => (a.name < b.name ? -1 : 1)).at(-1), snapshots.toSorted((a, b) => a.at - b.at).at(-1)]
+  return snapshots.filter((snapshot) => Number(now) - snapshot.at > keepSeconds && !newest.includes(snapshot)).map(({ name }) => name)
 }
 
 /** Selects the WAL segments to prune: the segments that precede the oldest recovery point that uses the archive. */
-export function planWalPruning(
-  { wal }: Pick<RaftClusterConfig, 'wal'>,
-  { archive, held, points, before }: LogRetentionRequest,
-): LogRetentionPlan {
+export function planWalPruning({ config: { wal } }: Cluster, { archive, held, points, before }: LogRetentionRequest): LogRetentionPlan {
   const [oldest] = points
     .filter((manifest) => getInventoryValue(manifest, 'wal', 'archive') === archive)
     .sort((a, b) => getLastEntry(a) - getLastEntry(b) || (a.id < b.id ? -1 : 1))
   // Keep the current archive even if no recovery point uses it yet. An unused archive from before a restore can be pruned entirely.
   if (!oldest && wal && getArchiveName(wal) === archive) return { go: [], left: 'no recovery point uses it yet' }
-  const segments = parseSegments(getSegmentPattern(wal), held)
+  const segments = parseSegments(held)
   const { go, needed } = planLogExpiry(segments, oldest ? getLastEntry(oldest) : Number.POSITIVE_INFINITY, before)
   const gaps = oldest ? findEntryGaps(segments, getLastEntry(oldest)) : []
   return {

@@ -2,173 +2,138 @@
  * Commits or rolls back a restore in place of a Raft cluster.
  *
  * The commit stops all nodes, moves their data away and starts the first node on the staged data. The other nodes start empty and replicate
- * from it. A journal on the first node allows a retry to resume and a rollback to undo the commit.
+ * from it. A journal on the first node allows a retry to resume and a rollback to undo the commit. The nodes are remote, so `sync -f` makes
+ * the renames durable.
  */
 import { dirname, join } from 'node:path'
-import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/ids.ts'
-import type { Manifest } from '../../core/records.ts'
-import type { InPlaceCommitResult } from '../driver.ts'
-import type { DriverContext } from '../../core/progress.ts'
+import type { ConfirmedJob, InPlaceCommitResult } from '../driver.ts'
+import { type RaftRestoreJob, STATE_DIRS } from './artifacts.ts'
+import { existsOnNode, listNodes, listReachableNodes, type RaftNode, readNodeFile, runOnNode, sh, writeNodeFile } from './client.ts'
+import type { RaftClusterConfig } from './config.ts'
+import { controlService, startCluster, stopAllNodes } from './node-lifecycle.ts'
 import { markRestored } from './wal.ts'
-import { listAddressChanges, startCluster, startNode, stopAllNodes } from './node-lifecycle.ts'
-import {
-  siblingPath,
-  runOnNode,
-  existsOnNode,
-  shellLine,
-  type RaftNode,
-  listNodes,
-  type RaftContext,
-  readNodeFile,
-  getShellError,
-  writeNodeFile,
-} from './client.ts'
 
-export interface ReplaceClusterOptions {
-  confirm: string
-  /** `<node>/<directory>` of the staged data. Only this directory is committed. */
-  made: string
-  /** Throws unless the live cluster matches the confirmation. */
-  confirmed(): Promise<void>
+/** The node and the path of a staging directory. Only this directory is committed. */
+export interface StagedData {
+  node: string
+  dir: string
 }
 
 interface CommitJournal {
-  made: string
-  confirm: string
+  stagedDir: string
   /** Timestamp suffix of the directories that keep the old data. All attempts use the same value. */
   stamp: string
 }
 
-const journalPath = (node: RaftNode): string => siblingPath(node, 'restore-under-way.json')
-const oldDataDir = (node: RaftNode, journal: Pick<CommitJournal, 'stamp'>): string => siblingPath(node, `pre_restore_${journal.stamp}`)
+const journalPath = ({ dataDir }: RaftNode): string => `${dataDir}.restore-under-way.json`
+const oldDataDir = ({ dataDir }: RaftNode, stamp: string): string => `${dataDir}.pre_restore_${stamp}`
 /** Marker file in the old data directory, created after all data has been moved there. */
 const MOVED_MARKER = '.moved'
 /** Marker file in the first node's old data directory, created when the commit is complete. */
 const DONE_MARKER = '.replaced-by'
 
-export async function replaceCluster(
-  origin: RaftContext,
-  manifest: Manifest,
-  options: ReplaceClusterOptions,
-  context?: DriverContext,
-): Promise<InPlaceCommitResult> {
-  const { config } = origin
-  const [name] = options.made.split('/')
-  const first = listNodes(config).find((node) => node.name === name) ?? listNodes(config)[0]
-  const done = await findCompletedCommit(first, options.made)
-  if (done) return buildCommitResult(origin, manifest, first, done)
-  const existing = await readJournal(first)
-  if (existing && existing.made !== options.made) throw concurrentRestoreError(first, existing)
-  if (!existing) await options.confirmed()
-  const note = existing ?? {
-    made: options.made,
-    confirm: options.confirm,
-    stamp: formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_'),
+export async function replaceCluster(job: ConfirmedJob<RaftClusterConfig>, staged: StagedData): Promise<InPlaceCommitResult> {
+  // These nodes have no signal, so that a cancellation does not interrupt the bookkeeping.
+  const nodes = listNodes({ config: job.config })
+  const first = nodes.find(({ name }) => name === staged.node) ?? nodes[0]
+  const stamp = (await findCompletedCommit(first, staged)) ?? (await commit(job, first, staged))
+  if ((await readJournal(first))?.stagedDir === staged.dir) await removeJournal(first)
+  const commands = nodes.map((node) => `on ${node.name}: ${sh`rm -r ${oldDataDir(node, stamp)}`}`)
+  return {
+    database: job.manifest.source,
+    keptAs: oldDataDir(first, stamp),
+    notes: [`the old data of each node is kept next to its folder until you delete it: ${commands.join('; ')}`],
   }
-  const stagingDir = join(dirname(siblingPath(first, '')), options.made.slice(first.name.length + 1))
-  if (!existing && !(await existsOnNode(first, stagingDir)))
-    throw errors.notFound(
-      `Cannot put the restored data in place: ${stagingDir} on ${first.name} is missing, or belongs to another attempt`,
-      { object: stagingDir, next: 'start the restore again' },
-    )
-  await writeNodeFile(first, journalPath(first), JSON.stringify(note))
-  try {
-    await replaceDataAndRestart(origin, manifest, { first, filled: stagingDir, note }, context)
-  } catch (error) {
-    const back = await rollBackCommit(origin).then(
-      () => 'the old data was put back',
-      (second: unknown) => `putting the old data back failed: ${messageOf(second)}`,
-    )
-    if (context?.signal.aborted) throw error
-    throw errors.verifyFailed(`the cluster did not start with the restored data: ${messageOf(error)}; ${back}`, {
+}
+
+/** Returns the timestamp of a completed commit of the same staging directory, if any. */
+async function findCompletedCommit(first: RaftNode, { dir }: StagedData): Promise<string | undefined> {
+  const prefix = oldDataDir(first, '')
+  const script = sh`for mark in ${prefix}*/${DONE_MARKER}; do if [ -e "$mark" ] && [ "$(cat "$mark")" = ${dir} ]; then echo "$mark"; fi; done`
+  const [marker] = (await runOnNode(first, script)).split('\n')
+  return marker ? dirname(marker).slice(prefix.length) : undefined
+}
+
+/** Starts or resumes the commit, and rolls it back on failure. Returns its timestamp. */
+async function commit(job: ConfirmedJob<RaftClusterConfig>, first: RaftNode, { dir }: StagedData): Promise<string> {
+  const existing = await readJournal(first)
+  if (existing && existing.stagedDir !== dir)
+    throw errors.storeConflict(`another restore of this cluster, from ${existing.stagedDir}, has not finished`, {
       object: first.name,
-      cause: error,
+      next: `make sure that it no longer runs. The old data is next to dataDir of each node, as *.pre_restore_${existing.stamp}. When the cluster is as you want it, delete ${journalPath(first)}`,
+    })
+  if (!existing) await job.requireConfirmed()
+  if (!existing && !(await existsOnNode(first, dir)))
+    throw errors.notFound(`Cannot put the restored data in place: ${dir} on ${first.name} is missing, or belongs to another attempt`, {
+      object: dir,
+      next: 'start the restore again',
+    })
+  const journal = existing ?? { stagedDir: dir, stamp: formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_') }
+  await writeNodeFile(first, journalPath(first), JSON.stringify(journal))
+  try {
+    await replaceDataAndRestart(job, { ...first, signal: job.signal }, journal)
+  } catch (cause) {
+    const outcome = await rollBackCommit(job.config).then(
+      () => 'the old data was put back',
+      (error: unknown) => `putting the old data back failed: ${messageOf(error)}`,
+    )
+    throw errors.verifyFailed(`the cluster did not start with the restored data: ${messageOf(cause)}; ${outcome}`, {
+      object: first.name,
+      cause,
       next: 'read the logs of the nodes, then start the restore again',
     })
   }
-  await writeNodeFile(first, join(oldDataDir(first, note), DONE_MARKER), note.made)
-  await removeJournal(first)
-  return buildCommitResult(origin, manifest, first, note)
+  await writeNodeFile(first, join(oldDataDir(first, journal.stamp), DONE_MARKER), dir)
+  return journal.stamp
 }
 
-interface CommitState {
-  first: RaftNode
-  filled: string
-  note: CommitJournal
+/** Returns a script that moves each state directory that exists in `from` to `to`, durably. */
+function moveStateScript(from: string, to: string): string {
+  const moves = STATE_DIRS.map((name) => sh`if [ -e ${join(from, name)} ]; then mv -T ${join(from, name)} ${join(to, name)}; fi`)
+  return [sh`mkdir -p ${to}`, ...moves, sh`sync -f ${to}`].join('; ')
 }
 
-async function replaceDataAndRestart(
-  origin: RaftContext,
-  manifest: Manifest,
-  { first, filled, note }: CommitState,
-  context?: DriverContext,
-): Promise<void> {
-  const { config } = origin
-  const signal = context?.signal
-  context?.onProgress({ phase: 'stop the nodes' })
-  await stopAllNodes(config, signal)
-  for (const node of listNodes(config)) {
-    context?.onProgress({ phase: `move aside on ${node.name}` })
-    await moveOldData(origin, node, note, signal)
+async function replaceDataAndRestart(job: RaftRestoreJob, first: RaftNode, { stagedDir, stamp }: CommitJournal): Promise<void> {
+  const nodes = listNodes(job)
+  job.onProgress({ phase: 'stop the nodes' })
+  await stopAllNodes(job)
+  for (const node of nodes) {
+    job.onProgress({ phase: `move the old data on ${node.name}` })
+    const oldDir = oldDataDir(node, stamp)
+    // The marker prevents a retry from moving the restored data too.
+    const marker = sh`${join(oldDir, MOVED_MARKER)}`
+    await runOnNode(
+      node,
+      `if [ ! -e ${marker} ]; then ${moveStateScript(node.dataDir, oldDir)}; touch ${marker}; fi`,
+      sh`sync -f ${oldDir}`,
+    )
   }
-  const take = listStateDirs(origin).map(
-    (part) =>
-      `if [ -e ${shellLine(join(filled, part))} ]; then ${shellLine('mv', '-T', join(filled, part), join(first.dataDir, part))}; fi`,
-  )
-  await runOnNode(
-    first,
-    `${shellLine('mkdir', '-p', first.dataDir)}; ${take.join('; ')}; ${syncScript(first.dataDir)}; ${shellLine('rm', '-rf', '--', filled)}`,
-    { signal },
-  )
-  await requireCleared(origin, first, signal)
-  await markRestored(origin, manifest, signal)
-  context?.onProgress({ phase: `start ${first.name}` })
-  await startNode(first, signal)
-  await startCluster(config, manifest, { first, bootstrap: listAddressChanges(origin, manifest).length > 0 }, context)
+  await runOnNode(first, moveStateScript(stagedDir, first.dataDir), sh`rm -rf -- ${stagedDir}`)
+  for (const node of nodes) if (node.name !== first.name) await requireCleared(node)
+  await markRestored(job)
+  await startCluster(job, first)
 }
 
-/** Moves a node's data to its old data directory. The marker prevents a retry from moving the restored data too. */
-async function moveOldData(origin: RaftContext, node: RaftNode, journal: CommitJournal, signal: AbortSignal | undefined): Promise<void> {
-  const kept = oldDataDir(node, journal)
-  const moves = listStateDirs(origin).map(
-    (part) =>
-      `if [ -e ${shellLine(join(node.dataDir, part))} ]; then ${shellLine('mv', '-T', join(node.dataDir, part), join(kept, part))}; fi`,
-  )
-  const moved = shellLine(join(kept, MOVED_MARKER))
-  await runOnNode(
-    node,
-    `${shellLine('mkdir', '-p', kept)}; if [ ! -e ${moved} ]; then ${moves.join('; ')}; ${syncScript(kept)}; touch ${moved}; fi; ${syncScript(kept)}`,
-    { signal },
-  )
+/** Checks that a node is empty. A remaining Raft log could be longer than the restored log and override it. */
+async function requireCleared(node: RaftNode): Promise<void> {
+  for (const path of STATE_DIRS.map((name) => join(node.dataDir, name)))
+    if (await existsOnNode(node, path))
+      throw errors.sourceUnfit(`Cannot clear ${node.name}: something created ${path} again`, {
+        object: node.name,
+        next: `stop the store on ${node.name}, then start the restore again`,
+      })
 }
 
-/** Returns the directories that hold a node's state, relative to `dataDir`. */
-const listStateDirs = ({ config: { folders } }: RaftContext): string[] => [folders.raft, folders.store]
-
-/** Checks that the other nodes are empty. A remaining Raft log could be longer than the restored log and override it. */
-async function requireCleared(origin: RaftContext, first: RaftNode, signal: AbortSignal | undefined): Promise<void> {
-  for (const node of listNodes(origin.config)) {
-    if (node.name === first.name) continue
-    for (const part of listStateDirs(origin))
-      if (await existsOnNode(node, join(node.dataDir, part), signal))
-        throw errors.sourceUnfit(`Cannot clear ${node.name}: something created ${join(node.dataDir, part)} again`, {
-          object: node.name,
-          next: `stop the store on ${node.name}, then start the restore again`,
-        })
-  }
-}
-
-/** Rolls back an unfinished commit and restarts the nodes. Does nothing unless a reachable node has a journal. */
-export async function rollBackCommit(origin: RaftContext): Promise<void> {
-  const { config } = origin
-  for (const first of listNodes(config)) {
-    if ((await getShellError(first)) !== undefined) continue
+/** Rolls back an unfinished commit and restarts the nodes. Does nothing unless a reachable node has a journal. Ignores cancellation. */
+export async function rollBackCommit(config: RaftClusterConfig): Promise<void> {
+  for (const first of await listReachableNodes({ config })) {
     const journal = await readJournal(first)
     if (!journal) continue
-    await stopAllNodes(config)
-    for (const node of listNodes(config)) await restoreOldData(origin, node, journal)
-    for (const node of listNodes(config)) await startNode(node)
+    await stopAllNodes({ config })
+    for (const node of listNodes({ config })) await restoreOldData(node, oldDataDir(node, journal.stamp))
+    for (const node of listNodes({ config })) await controlService(node, 'start')
     await removeJournal(first)
   }
 }
@@ -177,66 +142,20 @@ export async function rollBackCommit(origin: RaftContext): Promise<void> {
  * Moves a node's old data back. It first deletes new directories that have no old counterpart, then the marker, and then moves the old
  * directories. With this order, a retry never mistakes old data for new data and deletes it.
  */
-async function restoreOldData(origin: RaftContext, node: RaftNode, journal: CommitJournal): Promise<void> {
-  const kept = oldDataDir(node, journal)
-  const moved = shellLine(join(kept, MOVED_MARKER))
-  const each = (act: (now: string, before: string) => string) =>
-    listStateDirs(origin)
-      .map((part) => act(join(node.dataDir, part), join(kept, part)))
-      .join('; ')
-  const removeNew = each((now, before) => `if [ ! -e ${shellLine(before)} ]; then ${shellLine('rm', '-rf', '--', now)}; fi`)
-  const bring = each(
-    (now, before) => `if [ -e ${shellLine(before)} ]; then ${shellLine('rm', '-rf', '--', now)}; ${shellLine('mv', '-T', before, now)}; fi`,
-  )
-  await runOnNode(
-    node,
-    `if [ -d ${shellLine(kept)} ]; then if [ -e ${moved} ]; then ${removeNew}; ${syncScript(kept)}; rm -f ${moved}; ${syncScript(kept)}; fi; ${bring}; ${syncScript(kept)}; ${shellLine('rmdir', kept)}; fi`,
-  )
+async function restoreOldData(node: RaftNode, oldDir: string): Promise<void> {
+  if (!(await existsOnNode(node, oldDir))) return
+  const marker = join(oldDir, MOVED_MARKER)
+  const sync = sh`sync -f ${oldDir}`
+  const pairs = STATE_DIRS.map((name) => ({ live: join(node.dataDir, name), old: join(oldDir, name) }))
+  const removeNew = pairs.map(({ live, old }) => sh`if [ ! -e ${old} ]; then rm -rf -- ${live}; fi`)
+  const moveBack = pairs.map(({ live, old }) => sh`if [ -e ${old} ]; then rm -rf -- ${live}; mv -T ${old} ${live}; fi`)
+  if (await existsOnNode(node, marker)) await runOnNode(node, ...removeNew, sync, sh`rm -f ${marker}`, sync)
+  await runOnNode(node, ...moveBack, sync, sh`rmdir ${oldDir}`)
 }
 
-/** Shell command that makes the preceding renames durable. The nodes are remote, so src/repository/stores/durable-files.ts cannot be used. */
-const syncScript = (folder: string): string => shellLine('sync', '-f', folder)
-
-async function removeJournal(node: RaftNode): Promise<void> {
-  await runOnNode(node, `${shellLine('rm', '-f', '--', journalPath(node))}; ${syncScript(dirname(journalPath(node)))}`)
-}
+const removeJournal = (node: RaftNode) => runOnNode(node, sh`rm -f -- ${journalPath(node)}; sync -f ${dirname(node.dataDir)}`)
 
 async function readJournal(node: RaftNode): Promise<CommitJournal | undefined> {
   const text = await readNodeFile(node, journalPath(node))
   return text === undefined ? undefined : (JSON.parse(text) as CommitJournal)
-}
-
-function concurrentRestoreError(node: RaftNode, note: CommitJournal): HoldfastError {
-  return errors.storeConflict(`another restore of this cluster began at ${note.made}, and has not finished`, {
-    object: node.name,
-    next: `make sure that it no longer runs. What it moved is next to dataDir of each node, as *.pre_restore_${note.stamp}. When the cluster is as you want it, delete ${journalPath(node)}`,
-  })
-}
-
-/** Returns the timestamp of a completed commit of the same staging directory, if any. */
-async function findCompletedCommit(first: RaftNode, made: string): Promise<Pick<CommitJournal, 'stamp'> | undefined> {
-  const all = siblingPath(first, 'pre_restore_')
-  const found = await runOnNode(
-    first,
-    `for mark in ${shellLine(all)}*/${DONE_MARKER}; do if [ -e "$mark" ] && [ "$(cat "$mark")" = ${shellLine(made)} ]; then echo "$mark"; fi; done`,
-  )
-  const kept = found
-    .trim()
-    .split('\n')[0]
-    ?.slice(0, -DONE_MARKER.length - 1)
-  return kept ? { stamp: kept.slice(all.length) } : undefined
-}
-
-function buildCommitResult(
-  { config }: RaftContext,
-  manifest: Manifest,
-  first: RaftNode,
-  note: Pick<CommitJournal, 'stamp'>,
-): InPlaceCommitResult {
-  const kept = listNodes(config).map((node) => `on ${node.name}: rm -r ${shellLine(oldDataDir(node, note))}`)
-  return {
-    database: manifest.source,
-    keptAs: oldDataDir(first, note),
-    notes: [`the old data of each node is kept next to its folder until you delete it: ${kept.join('; ')}`],
-  }
 }

@@ -1,162 +1,56 @@
 /** Verifies restored Raft data: file checksums, the engine's own check, and queries on a scratch node. */
-import { stat } from 'node:fs/promises'
-import { join } from 'node:path'
-import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import type { VerificationCheck, Manifest } from '../../core/records.ts'
+import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
+import type { VerificationCheck } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
-import type { RestoredInstance, UserDefinedCheck } from '../job.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import { buildCommand, listNodes, type RaftContext, runAdminCommand } from './client.ts'
+import { LOCAL_IO_MS } from '../../process/watchdog.ts'
+import type { VerifyJob } from '../job.ts'
+import { equalCheck, runCheck } from '../kit/checks.ts'
+import { digestFiles, getInventoryValue, listStateFiles, restoredDataDir, sumFileBytes } from './artifacts.ts'
+import { buildOfflineCommand, type RaftNode, runAdminCommand, toCommand } from './client.ts'
 import type { RaftClusterConfig } from './config.ts'
-import {
-  digestFiles,
-  getInventoryValue,
-  getStateLayout,
-  type ListedNodeFile,
-  listingScript,
-  parseListing,
-  restoredDataDir,
-  sumFileBytes,
-} from './artifacts.ts'
-import { type ScratchClusterConfig, startScratchNode } from './scratch.ts'
+import { describeLocalNode, startScratchNode } from './scratch.ts'
 
-export interface RaftVerifyOptions {
-  depth: 'restore' | 'full'
-  checks: readonly UserDefinedCheck[]
-}
+const FILES_ONLY = 'only the files were checked, because the source has no scratch.start'
+const NODE_STARTS = 'it starts on a copy and leads'
+const EXITS_WITH_ZERO = 'exit code 0'
 
-export async function verify(
-  { config }: RaftContext,
-  context: DriverContext,
-  manifest: Manifest,
-  { dir }: RestoredInstance,
-  { checks }: RaftVerifyOptions,
-): Promise<VerificationCheck[]> {
-  const found = [
-    ...(await checkFiles(config, context, manifest, restoredDataDir(dir))),
-    await checkEngineChecksums(config, context, restoredDataDir(dir)),
+export async function verify(job: VerifyJob<RaftClusterConfig>): Promise<VerificationCheck[]> {
+  const { config, signal } = job
+  // A missing program is a problem of the worker, and must not fail the recovery point.
+  const describeFailure = (error: unknown) => {
+    if (signal.aborted || hasErrorCode(error, 'TOOL_MISSING')) throw error
+    return messageOf(error)
+  }
+  job.onProgress({ phase: 'compare' })
+  const dataDir = restoredDataDir(job.dir)
+  const files = await listStateFiles(describeLocalNode(job), dataDir)
+  const { count, bytes, sha256 } = job.manifest.inventory?.['files'] ?? {}
+  const verifying = run(toCommand(buildOfflineCommand(config, dataDir, 'verify-checksums')), { signal, timeoutMs: LOCAL_IO_MS })
+  const checks = [
+    equalCheck('files', `${count} files, ${bytes} bytes`, `${files.length} files, ${sumFileBytes(files)} bytes`),
+    equalCheck('checksum', String(sha256), digestFiles(files)),
+    equalCheck('verify-checksums', EXITS_WITH_ZERO, await verifying.then(() => EXITS_WITH_ZERO, describeFailure)),
   ]
-  if (!config.scratch) return [...found, NOT_STARTED, ...checks.map(({ name }) => skippedUserCheck(name))]
-  const node = await tryStartNode(config, context, dir)
-  if (!('alone' in node)) return [...found, node.red, ...checks.map(({ name }) => ({ ...node.red, name }))]
-  found.push({ name: 'node', ok: true, expected: 'it starts on a copy and leads', actual: 'it starts on a copy and leads' })
-  found.push(await checkEntryCount(node.alone, context, manifest))
-  for (const check of checks) found.push(await runUserCheck(node.alone, context, check))
-  return found
-}
+  const failUserChecks = (reason: string) => job.checks.map(({ name }) => equalCheck(name, 'an answer', `not run: ${reason}`))
+  if (!config.scratch) return [...checks, equalCheck('node', FILES_ONLY, FILES_ONLY), ...failUserChecks(FILES_ONLY)]
 
-const FILES_ONLY_MESSAGE = 'only the files were checked, because the source has no scratch.start'
-const NOT_STARTED: VerificationCheck = { name: 'node', ok: true, expected: FILES_ONLY_MESSAGE, actual: FILES_ONLY_MESSAGE }
-const skippedUserCheck = (name: string): VerificationCheck => ({
-  name,
-  ok: false,
-  expected: 'an answer',
-  actual: `not asked: ${FILES_ONLY_MESSAGE}`,
-})
-
-/** Compares the count, total size and checksums of the restored files with the manifest. */
-async function checkFiles(
-  config: RaftClusterConfig,
-  { signal, onProgress }: DriverContext,
-  manifest: Manifest,
-  data: string,
-): Promise<VerificationCheck[]> {
-  onProgress({ phase: 'compare' })
-  const files = await listData(config, data, signal)
-  const [count, bytes, sha256] = ['count', 'bytes', 'sha256'].map((name) => String(getInventoryValue(manifest, 'files', name)))
-  const summary = `${files.length} files, ${sumFileBytes(files)} bytes`
-  const expected = `${count} files, ${bytes} bytes`
-  const actual = digestFiles(files)
-  return [
-    { name: 'files', ok: summary === expected, expected, actual: summary },
-    { name: 'checksum', ok: actual === sha256, expected: String(sha256), actual },
-  ]
-}
-
-/** Lists the restored files under the paths that they have in the state archive. */
-export async function listData(config: RaftClusterConfig, data: string, signal: AbortSignal): Promise<ListedNodeFile[]> {
-  const files: ListedNodeFile[] = []
-  for (const [part, place] of Object.entries(getStateLayout(config))) {
-    const folder = join(data, place)
-    const there = await stat(folder).catch(() => undefined)
-    if (!there) continue
-    const { stdout } = await run(
-      { program: 'sh', args: ['-c', `set -e; ${listingScript(folder)}`] },
-      { signal, maxOutputBytes: LISTING_BYTES },
-    )
-    files.push(...parseListing(stdout).map((file) => ({ ...file, name: `${part}/${file.name}` })))
-  }
-  return files.sort((a, b) => (a.name < b.name ? -1 : 1))
-}
-const LISTING_BYTES = 256 * 1024 * 1024
-
-/** Runs `commands.verifyChecksums` on the restored files. */
-async function checkEngineChecksums(config: RaftClusterConfig, { signal }: DriverContext, data: string): Promise<VerificationCheck> {
-  const name = 'verify-checksums'
-  const expected = 'ends with 0'
-  try {
-    await run(buildCommand(config, 'verifyChecksums', { dataDir: data }), { signal, timeoutMs: CHECKSUM_TIMEOUT_MS })
-    return { name, ok: true, expected, actual: expected }
-  } catch (error) {
-    if (signal.aborted || (error instanceof HoldfastError && error.code === 'TOOL_MISSING')) throw error
-    return { name, ok: false, expected, actual: messageOf(error) }
-  }
-}
-const CHECKSUM_TIMEOUT_MS = 6 * 3_600_000
-
-async function tryStartNode(
-  config: RaftClusterConfig,
-  { signal, onProgress }: DriverContext,
-  dir: string,
-): Promise<{ alone: ScratchClusterConfig } | { red: VerificationCheck }> {
-  onProgress({ phase: 'start a node' })
-  try {
-    return { alone: await startScratchNode(config, dir, signal) }
-  } catch (error) {
-    if (signal.aborted || (error instanceof HoldfastError && error.code === 'TOOL_MISSING')) throw error
-    return { red: { name: 'node', ok: false, expected: 'it starts on a copy and leads', actual: messageOf(error) } }
-  }
+  const node = await startScratchNode(job, config.scratch.start).catch(describeFailure)
+  if (typeof node === 'string') return [...checks, equalCheck('node', NODE_STARTS, node), ...failUserChecks(node)]
+  checks.push(equalCheck('node', NODE_STARTS, NODE_STARTS), await checkEntryCount(job, node))
+  for (const { name, query, equals } of job.checks)
+    checks.push(await runCheck(job, name, String(equals), async () => (await runAdminCommand(node, 'query', String(query))).trim()))
+  return checks
 }
 
 /** Checks that the entry count is between the counts before and after the snapshot. They are equal for a cold backup. */
-async function checkEntryCount(
-  scratchConfig: ScratchClusterConfig,
-  { signal }: DriverContext,
-  manifest: Manifest,
-): Promise<VerificationCheck> {
-  const [least, most] = ['entries at least', 'entries at most'].map((name) => Number(getInventoryValue(manifest, 'snapshot', name)))
-  const expected = least === most ? String(least) : `${least} to ${most}`
-  const name = 'total_entries'
-  try {
-    const actual = await readEntryCount(scratchConfig, listNodes(scratchConfig)[0].addr, signal)
-    return { name, ok: actual >= (least ?? 0) && actual <= (most ?? 0), expected, actual: String(actual) }
-  } catch (error) {
-    if (signal.aborted) throw error
-    return { name, ok: false, expected, actual: messageOf(error) }
-  }
-}
-
-/** Returns the `total_entries` value that `commands.stats` prints for a node. */
-export async function readEntryCount(config: RaftClusterConfig, addr: string, signal?: AbortSignal): Promise<number> {
-  const output = await runAdminCommand(config, 'stats', { addr }, signal)
-  const entries = /^total_entries[\s:=]+(\d+)\s*$/m.exec(output)?.[1]
-  if (entries !== undefined) return Number(entries)
-  throw errors.sourceUnfit(`commands.stats printed no total_entries: ${output.slice(0, 300)}`, { object: addr })
-}
-
-async function runUserCheck(
-  scratchConfig: ScratchClusterConfig,
-  { signal }: DriverContext,
-  { name, query, equals }: UserDefinedCheck,
-): Promise<VerificationCheck> {
-  const expected = String(equals)
-  try {
-    const actual = (
-      await runAdminCommand(scratchConfig, 'query', { addr: listNodes(scratchConfig)[0].addr, sql: String(query) }, signal)
-    ).trim()
-    return { name, ok: actual === expected, expected, actual }
-  } catch (error) {
-    if (signal.aborted) throw error
-    return { name, ok: false, expected, actual: messageOf(error) }
-  }
+async function checkEntryCount(job: VerifyJob<RaftClusterConfig>, node: RaftNode): Promise<VerificationCheck> {
+  const min = Number(getInventoryValue(job.manifest, 'snapshot', 'entries at least'))
+  const max = Number(getInventoryValue(job.manifest, 'snapshot', 'entries at most'))
+  const check = await runCheck(job, 'total_entries', min === max ? min : `${min} to ${max}`, async () => {
+    const output = await runAdminCommand(node, 'stats')
+    const entries = /^total_entries[\s:=]+(\d+)\s*$/m.exec(output)?.[1]
+    if (entries === undefined) throw errors.sourceUnfit(`stats printed no total_entries: ${output.slice(0, 300)}`)
+    return entries
+  })
+  return { ...check, ok: Number(check.actual) >= min && Number(check.actual) <= max }
 }

@@ -8,11 +8,11 @@ import type { Services } from '../../../activities/runtime/services.ts'
 import { manifestKey } from '../../../src/repository/catalog/layout.ts'
 import { configSchema } from '../../../src/config/schema.ts'
 import type { LogPrunePlan } from '../../../src/core/log-segments.ts'
-import { fromLegacy } from '../../../src/drivers/legacy.ts'
-import { createDriver } from '../../../src/drivers/raft-cluster/driver.ts'
+import { driver } from '../../../src/drivers/raft-cluster/driver.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
 import { listWalFiles } from '../../../src/repository/wal/list.ts'
 import { parseWalName, walFilePrefix, walRecordKey } from '../../../src/repository/wal/layout.ts'
+import { openTestSource } from '../../conformance/driver.ts'
 import { inActivity } from '../../support/activity.ts'
 import { addPoint, catalogOn, buildTestVerificationRecord, signer, stranger } from '../../support/catalog.ts'
 import { pagesSource } from '../../support/pages.ts'
@@ -63,7 +63,7 @@ const services = {
   store: async (name: string) => (name === 'logs' ? log : points),
   catalog: async () => catalogOn(points),
   driver: async () => ({ preflight: () => preflight() }),
-  repositoryDriver: async (name: string) => fromLegacy(await createDriver(config.sources[name] as never, { source: name })),
+  repositoryDriver: async (name: string) => openTestSource(driver, config.sources[name] as never, { source: name }),
 } as unknown as Services
 const activities = createRetentionActivities(services)
 const request = (archive: string) => ({ source: 'pages', archive, keep: '30d' })

@@ -3,7 +3,7 @@
  */
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
-import { DEFAULT_SEGMENT_PATTERN } from '../../../src/drivers/raft-cluster/config.ts'
+import { ENTRY_RANGE_PATTERN } from '../../../src/core/log-segments.ts'
 import { detectSeries } from '../../../src/repository/wal/name-series.ts'
 
 const gapsOf = (names: string[], expression?: string) =>
@@ -69,20 +69,20 @@ describe('sequentially numbered segments', () => {
 
 describe('a configured segment pattern', () => {
   it('is applied even if entry ranges overlap or none are consecutive', () => {
-    expect(gapsOf(['1-5.wal', '3-9.wal', '6-9.wal', '12-14.wal'], DEFAULT_SEGMENT_PATTERN)).toEqual([
-      [DEFAULT_SEGMENT_PATTERN, 'entries', [{ from: '10', to: '11', missing: 2 }]],
+    expect(gapsOf(['1-5.wal', '3-9.wal', '6-9.wal', '12-14.wal'], ENTRY_RANGE_PATTERN)).toEqual([
+      [ENTRY_RANGE_PATTERN, 'entries', [{ from: '10', to: '11', missing: 2 }]],
     ])
     expect(detectSeries(['1-5.wal', '3-9.wal', '6-9.wal', '12-14.wal']).unread).toHaveLength(4)
-    expect(gapsOf(['1-9.wal', '2-3.wal', '10-12.wal'], DEFAULT_SEGMENT_PATTERN)).toEqual([[DEFAULT_SEGMENT_PATTERN, 'entries', []]])
-    expect(gapsOf(['1-5.wal', '20-25.wal'], DEFAULT_SEGMENT_PATTERN)).toEqual([
-      [DEFAULT_SEGMENT_PATTERN, 'entries', [{ from: '6', to: '19', missing: 14 }]],
+    expect(gapsOf(['1-9.wal', '2-3.wal', '10-12.wal'], ENTRY_RANGE_PATTERN)).toEqual([[ENTRY_RANGE_PATTERN, 'entries', []]])
+    expect(gapsOf(['1-5.wal', '20-25.wal'], ENTRY_RANGE_PATTERN)).toEqual([
+      [ENTRY_RANGE_PATTERN, 'entries', [{ from: '6', to: '19', missing: 14 }]],
     ])
   })
 
   it('leaves names that do not match to automatic detection', () => {
-    const { series, unread } = detectSeries(['1-5.wal', '6-9.wal', 'seg-1', 'seg-2', 'notes'], DEFAULT_SEGMENT_PATTERN)
+    const { series, unread } = detectSeries(['1-5.wal', '6-9.wal', 'seg-1', 'seg-2', 'notes'], ENTRY_RANGE_PATTERN)
     expect(series.map(({ form, files }) => [form, files])).toEqual([
-      [DEFAULT_SEGMENT_PATTERN, 2],
+      [ENTRY_RANGE_PATTERN, 2],
       ['seg-*', 2],
     ])
     expect(unread).toEqual(['notes'])
