@@ -21,6 +21,8 @@ export interface HttpRequest {
   timeoutMs?: number
   /** The longest time without any transferred data. */
   idleMs?: number
+  /** Replaces `idleMs` until the response headers arrive. */
+  headersMs?: number
   /** The trusted certificate authority in PEM format, instead of the system's. */
   ca?: string
   /** Opens a connection for this request alone, which resolves the host name again. `lookup` replaces the resolver. */
@@ -54,7 +56,7 @@ const MAX_REDIRECTS = 20
  * @throws SOURCE_UNREACHABLE, or `errorCode`, if the connection fails or times out.
  */
 export async function withResponse<T>(url: string, options: HttpRequest, read: (response: HttpResponse) => Promise<T> | T): Promise<T> {
-  const { method, json, idleMs = 0, ca, newConnection } = options
+  const { method, json, idleMs = 0, headersMs = idleMs, ca, newConnection } = options
   const address = new URL(url)
   const { signal, toError } = startRequest({ ...options, peer: options.peer ?? address.origin })
   const agent = newConnection ? new Agent({ connect: { ca, ...newConnection } }) : getConnectionPool(ca)
@@ -74,7 +76,7 @@ export async function withResponse<T>(url: string, options: HttpRequest, read: (
   let response: Dispatcher.ResponseData | undefined
   try {
     if (signal.aborted) fail(signal.reason)
-    response = await request(url, { method, headers, body, signal, dispatcher, headersTimeout: idleMs, bodyTimeout: idleMs }).catch(fail)
+    response = await request(url, { method, headers, body, signal, dispatcher, headersTimeout: headersMs, bodyTimeout: idleMs }).catch(fail)
     const status = response.statusCode
     return await read({ status, ok: status >= 200 && status < 300, headers: response.headers, body: readBody(response.body) })
   } finally {
@@ -114,7 +116,7 @@ export function getConnectionPool(ca: string | undefined, bodyTimeout = 0): Agen
  * @returns The signal to send the request with, and a function that converts its failure to a `HoldfastError`.
  */
 export function startRequest(options: HttpRequest & { peer: string }) {
-  const { peer, action, timeoutMs, idleMs, timeoutKey, errorCode = 'SOURCE_UNREACHABLE' } = options
+  const { peer, action, timeoutMs, idleMs, headersMs = idleMs, timeoutKey, errorCode = 'SOURCE_UNREACHABLE' } = options
   const timeout = timeoutMs === undefined ? undefined : AbortSignal.timeout(timeoutMs)
   const detail = action === undefined ? '' : `: ${action}`
   const toError = (cause: unknown): HoldfastError => {
@@ -124,8 +126,8 @@ export function startRequest(options: HttpRequest & { peer: string }) {
     const reason = cause instanceof Error && cause.cause instanceof Error ? cause.cause : cause
     if (reason instanceof HoldfastError) return reason
     const { code } = reason as NodeJS.ErrnoException
-    const isIdle = code === 'UND_ERR_HEADERS_TIMEOUT' || code === 'UND_ERR_BODY_TIMEOUT'
-    const expiredMs = timeout?.aborted ? timeoutMs : isIdle && idleMs
+    const idleLimits: Record<string, number | undefined> = { UND_ERR_HEADERS_TIMEOUT: headersMs, UND_ERR_BODY_TIMEOUT: idleMs }
+    const expiredMs = timeout?.aborted ? timeoutMs : idleLimits[code ?? '']
     if (expiredMs) {
       const next = timeoutKey && `check the load of the server; if it only needs more time, raise ${timeoutKey} of the source`
       return new HoldfastError(errorCode, `${peer} did not answer within ${expiredMs / 1000} s${detail}`, { object: peer, cause, next })
@@ -135,6 +137,10 @@ export function startRequest(options: HttpRequest & { peer: string }) {
   }
   return { signal: AbortSignal.any([options.signal, timeout].filter((signal) => signal !== undefined)), toError }
 }
+
+/** True if requests to the URL leave this machine without TLS. */
+export const isUnencryptedRemoteUrl = (url: string | undefined): boolean =>
+  url?.startsWith('http:') === true && !/^(127\.|localhost$|\[::1\])/.test(new URL(url).hostname)
 
 /**
  * Reads the certificate authority that `tls.caFile` names, if it is set.

@@ -19,8 +19,9 @@ beforeEach(async () => {
 })
 afterEach(() => stage.close())
 
-const snapshot = async (request: BackupRequest): Promise<SnapshotHandle> => (await stage.driver.snapshot?.(contextFor(), request)) ?? {}
-const remove = ({ id }: BackupRequest) => stage.driver.removeSnapshot?.(contextFor(), id)
+const snapshot = async (request: BackupRequest): Promise<SnapshotHandle> =>
+  (await stage.driver.snapshots?.create(contextFor(), request)) ?? {}
+const remove = ({ id }: BackupRequest) => stage.driver.snapshots?.remove(contextFor(), id)
 const capture = async (request: BackupRequest, snapshot: SnapshotHandle) => {
   const { store, identity } = stage.repository
   const sink = createArtifactSink({

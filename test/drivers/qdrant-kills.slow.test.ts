@@ -25,8 +25,8 @@ afterEach(async () => {
   await stage.close()
 })
 
-const snapshot = (request: BackupRequest) => stage.driver.snapshot?.(contextFor(), request)
-const remove = ({ id }: BackupRequest) => stage.driver.removeSnapshot?.(contextFor(), id)
+const snapshot = (request: BackupRequest) => stage.driver.snapshots?.create(contextFor(), request)
+const remove = ({ id }: BackupRequest) => stage.driver.snapshots?.remove(contextFor(), id)
 const names = async (collection: string) => (await stage.client.listSnapshots(collection)).map(({ name }) => name).sort()
 const FOREIGN_SNAPSHOT = 'by-hand.snapshot'
 const writeForeignSnapshot = (name = FOREIGN_SNAPSHOT) => writeFile(join(stage.server.dir, 'snapshots/docs', name), 'theirs')
@@ -134,7 +134,7 @@ describe('snapshots of a killed worker', () => {
     const request = nextRequest()
     const today = { ...request, id: `${new Date().toISOString().slice(0, 19).replace(/[-:]/g, '').replace('T', '_')}_manual` }
     await snapshot(today)
-    expect((await leftOn(stage.client)).filter((name) => name.startsWith('holdfast_'))).toEqual([`holdfast_capture_vectors_${today.id}`])
+    expect((await leftOn(stage.client)).filter((name) => name.startsWith('holdfast_'))).toEqual([`holdfast_backup_vectors_${today.id}`])
     await remove(today)
     expect(await leftOn(stage.client)).toEqual([])
   })
@@ -145,7 +145,7 @@ describe('snapshots of a killed worker', () => {
     const frozen = expect(snapshot(request)).rejects.toMatchObject({ code: 'NOT_FOUND' })
     await held.arrived()
     // Delete the attempt's bookkeeping collection while the attempt waits for the response.
-    await stage.client.deleteCollection(`holdfast_capture_vectors_${request.id}`)
+    await stage.client.deleteCollection(`holdfast_backup_vectors_${request.id}`)
     await held.release()
     await frozen
     expect(await leftOn(stage.client)).toEqual([])
@@ -218,7 +218,7 @@ describe('restoring Qdrant in place', () => {
   it('does not overwrite data if a stale attempt resumes after another attempt has committed', async () => {
     const manifest = await stage.initialPoint()
     const { swap } = await stage.aside(manifest, { parts: ['images'] })
-    const aside = (await leftOn(stage.client)).find((name) => name.startsWith('holdfast_aside_') && !name.includes('/')) ?? ''
+    const aside = (await leftOn(stage.client)).find((name) => name.startsWith('holdfast_staging_') && !name.includes('/')) ?? ''
     await stage.client.upsert('images', { wait: true, points: [{ id: 800, vector: [1, 2, 3, 4] }] })
     const { artifacts } = stage
     const frozen = withHookBeforeStreamEnd(() => stage.client.deleteCollection(aside))
@@ -264,20 +264,16 @@ describe('restoring Qdrant in place', () => {
   it('rejects a missing, outdated or wrong fingerprint', async () => {
     const manifest = await stage.initialPoint()
     const live = stage.driver.inPlace
-    await expect(live?.check(manifest, '')).rejects.toMatchObject({
+    const request = { context: contextFor(), manifest, artifacts: stage.artifacts(), dir: join(stage.scratchRoot, 'refused') }
+    await expect(live?.check(request, '')).rejects.toMatchObject({
       code: 'CONFIRM_MISMATCH',
       details: { fingerprint: expect.stringMatching(/^127\.0\.0\.1:\d+\/\d+\/[0-9a-f]{12}$/) },
     })
-    const confirm = (await live?.fingerprint()) ?? ''
-    await live?.check(manifest, confirm)
+    const confirm = (await live?.fingerprint(contextFor())) ?? ''
+    await live?.check(request, confirm)
     await stage.client.createCollection('another', { vectors: { size: 2, distance: 'Dot' } })
-    await expect(live?.check(manifest, confirm)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
-    const swapping = live?.commit(manifest, confirm.replace(/\/\d+\//, '/1/'), '[]', {
-      context: contextFor(),
-      source: stage.artifacts(),
-      dir: stage.scratchRoot,
-      choice: {},
-    })
+    await expect(live?.check(request, confirm)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+    const swapping = live?.commit(request, confirm.replace(/\/\d+\//, '/1/'), [])
     await expect(swapping).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
   })
 })

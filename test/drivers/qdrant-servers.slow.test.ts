@@ -43,7 +43,7 @@ describe('an API key', () => {
     const refused = await stage.driver.preflight(contextFor()).catch((error: unknown) => error)
     expect(refused).toMatchObject({ code: 'SOURCE_UNREACHABLE', retryable: false, message: expect.stringContaining(said) })
     expect(String(refused)).not.toContain('another key')
-    const manifestless = stage.driver.snapshot?.(contextFor(), nextRequest())
+    const manifestless = stage.driver.snapshots?.create(contextFor(), nextRequest())
     await expect(manifestless).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE', retryable: false })
   })
 
@@ -133,8 +133,8 @@ describe('a cluster with several nodes', () => {
     await second.stop()
     await expect(stage.driver.preflight(contextFor())).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE', retryable: true })
     const request = nextRequest()
-    await expect(stage.driver.snapshot?.(contextFor(), request)).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE' })
-    await stage.driver.removeSnapshot?.(contextFor(), request.id)
+    await expect(stage.driver.snapshots?.create(contextFor(), request)).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE' })
+    await stage.driver.snapshots?.remove(contextFor(), request.id)
     expect(await leftOn(stage.client)).toEqual([])
   })
 
@@ -151,7 +151,7 @@ describe('a cluster with several nodes', () => {
     const manifest = await stage.point()
     await expect(stage.verification(manifest)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'scratch.url' })
     const dir = join(stage.scratchRoot, 'export')
-    const { target } = await stage.driver.restore(contextFor(), manifest, stage.artifacts(), { dir, choice: { mode: 'upsert' } })
+    const { target } = await stage.driver.restore(contextFor(), manifest, stage.artifacts(), { dir, options: { mode: 'upsert' } })
     expect(failures(await stage.driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
     await stage.driver.destroy({ dir })
   })

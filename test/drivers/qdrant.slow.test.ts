@@ -30,7 +30,7 @@ async function openHarness(given: string): Promise<DriverHarness> {
   const made = async () =>
     (await client.getCollections()).collections.map(({ name }) => name).filter((name) => name.startsWith('holdfast_'))
   return {
-    driver: await qdrantDriver(qdrantConfig(url, scratchRoot, { ...wanted, ...(key && { apiKey: key }) })),
+    driver: qdrantDriver(qdrantConfig(url, scratchRoot, { ...wanted, ...(key && { apiKey: key }) })),
     scratchRoot,
     state: () => contentsOf(client, [NAMES.rich, NAMES.plain]),
     leftovers: () => leftOn(client),

@@ -5,7 +5,7 @@
 import { createHash } from 'node:crypto'
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../../src/core/errors.ts'
-import { withServer } from '../../src/drivers/qdrant/client.ts'
+import { openServer } from '../../src/drivers/qdrant/client.ts'
 import { downloadSnapshot, uploadSnapshot } from '../../src/drivers/qdrant/snapshot-transfer.ts'
 import { qdrantConfig } from './qdrant.ts'
 
@@ -20,21 +20,15 @@ function* noise() {
     yield Buffer.from(block)
   }
 }
-const reach = { config: qdrantConfig(url, '/tmp'), secret: async (reference: string) => reference }
-await withServer(reach, { url, apiKey: undefined }, undefined, async (server) => {
-  const stream = Readable.from(noise(), { objectMode: false })
-  const refused = await uploadSnapshot(server, {
-    collection: 'docs',
-    file: 'probe.snapshot',
-    bytes: size,
-    sha256: undefined,
-    stream,
-  }).catch((error: unknown) => error)
-  if (!(refused instanceof HoldfastError) || refused.code !== 'INTEGRITY')
-    throw new Error('the noise was taken for a snapshot', { cause: refused })
-  let came = 0
-  const body = await downloadSnapshot(server, 'docs', { name: 'probe.snapshot', size, checksum: hash.digest('hex') })
-  for await (const chunk of body as AsyncIterable<Buffer>) came += chunk.length
-  if (came !== size) throw new Error(`${came} bytes came back`)
+const job = { config: qdrantConfig(url, '/tmp'), secret: async (reference: string) => reference, signal: new AbortController().signal }
+const server = await openServer(job, { url })
+const upload = { collection: 'docs', file: 'probe.snapshot', bytes: size, stream: Readable.from(noise(), { objectMode: false }) }
+const refused = await uploadSnapshot(server, upload).catch((error: unknown) => error)
+if (!(refused instanceof HoldfastError) || refused.code !== 'INTEGRITY')
+  throw new Error('the noise was taken for a snapshot', { cause: refused })
+let received = 0
+await downloadSnapshot(server, 'docs', { name: 'probe.snapshot', size, checksum: hash.digest('hex') }, async (body) => {
+  for await (const chunk of body as AsyncIterable<Buffer>) received += chunk.length
 })
+if (received !== size) throw new Error(`${received} bytes came back`)
 process.stdout.write(String(Math.round(process.resourceUsage().maxRSS / 1024)))

@@ -2,5 +2,5 @@
 import { qdrantConfig, qdrantDriver } from './qdrant.ts'
 
 const [url, id] = process.argv.slice(2) as [string, string]
-const driver = await qdrantDriver(qdrantConfig(url, '/tmp'))
-await driver.snapshot?.({ signal: new AbortController().signal, onProgress() {} }, { id, kind: 'manual', attempt: 1 })
+const driver = qdrantDriver(qdrantConfig(url, '/tmp'))
+await driver.snapshots?.create({ signal: new AbortController().signal, onProgress() {} }, { id, kind: 'manual', attempt: 1 })

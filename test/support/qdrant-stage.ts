@@ -6,7 +6,7 @@ import type { QdrantClient } from '@qdrant/js-client-rest'
 import { afterAll, beforeAll } from 'vitest'
 import type { VerificationCheck, Manifest } from '../../src/core/records.ts'
 import type { InPlaceCommitResult } from '../../src/drivers/driver.ts'
-import type { InPlaceRestore, SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { until } from '../../src/process/wait.ts'
@@ -19,9 +19,9 @@ export interface Stage {
   client: QdrantClient
   repository: Repository
   scratchRoot: string
-  driver: SourceDriver
+  driver: Source
   /** Replaces `driver` with a driver that has these additional settings. */
-  configure(more: Record<string, unknown>, at?: string | string[]): Promise<SourceDriver>
+  configure(more: Record<string, unknown>, at?: string | string[]): Promise<Source>
   point(): Promise<Manifest>
   /** A recovery point of the initial data, taken once. Call it before changing the data or the configuration. */
   initialPoint(): Promise<Manifest>
@@ -78,9 +78,9 @@ async function openStage(server: QdrantStandIn, repository: Repository, options:
     client,
     repository,
     scratchRoot,
-    driver: await qdrantDriver(qdrantConfig(server.url, scratchRoot, options)),
+    driver: qdrantDriver(qdrantConfig(server.url, scratchRoot, options)),
     async configure(more, at = server.url) {
-      stage.driver = await qdrantDriver(qdrantConfig(at, scratchRoot, { ...options, ...more }))
+      stage.driver = qdrantDriver(qdrantConfig(at, scratchRoot, { ...options, ...more }))
       return stage.driver
     },
     point: () => takePoint(stage.driver, repository, nextRequest()),
@@ -94,15 +94,13 @@ async function openStage(server: QdrantStandIn, repository: Repository, options:
       return checks
     },
     async aside(manifest, choice = {}) {
-      const live = stage.driver.inPlace as InPlaceRestore
-      const confirm = await live.fingerprint()
-      await live.check(manifest, confirm, choice)
-      const place = { dir: join(scratchRoot, `restore-${++runs}`), choice }
-      const { stagedId } = await live.stage(contextFor(), manifest, stage.artifacts(), place)
-      return {
-        swap: () => live.commit(manifest, confirm, stagedId, { context: contextFor(), source: stage.artifacts(), ...place }),
-        remove: () => live.rollback(manifest, place),
-      }
+      const live = stage.driver.inPlace as NonNullable<Source['inPlace']>
+      const confirm = await live.fingerprint(contextFor())
+      const dir = join(scratchRoot, `restore-${++runs}`)
+      const request = () => ({ context: contextFor(), manifest, artifacts: stage.artifacts(), dir, options: choice })
+      await live.check(request(), confirm)
+      const { staged } = await live.stage(request())
+      return { swap: () => live.commit(request(), confirm, staged), remove: () => live.rollback(request()) }
     },
     async snapshotFiles() {
       const entries = await readdir(join(server.dir, 'snapshots'), { recursive: true, withFileTypes: true })

@@ -1,9 +1,9 @@
 /** Helpers that fill and inspect Qdrant servers. The servers are stand-ins unless QDRANT_URL names a real server. */
 import { QdrantClient } from '@qdrant/js-client-rest'
 import { type QdrantSourceConfig, qdrantSource } from '../../src/drivers/qdrant/config.ts'
-import { createDriver } from '../../src/drivers/qdrant/driver.ts'
+import { driver } from '../../src/drivers/qdrant/driver.ts'
 import { canonicalJson, normalizePoint } from '../../src/drivers/qdrant/points.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import { openSource, type Source } from '../../src/drivers/source.ts'
 
 export const clientOf = (url: string, apiKey?: string): QdrantClient =>
   new QdrantClient({ url, checkCompatibility: false, ...(apiKey && { headers: { 'api-key': apiKey } }) })
@@ -13,8 +13,11 @@ export function qdrantConfig(at: string | string[], scratchDir: string, more: Re
   return qdrantSource.parse({ driver: 'qdrant', repository: 'hot', scratchDir, ...place, ...more })
 }
 
-export const qdrantDriver = (config: QdrantSourceConfig): Promise<SourceDriver> =>
-  createDriver(config, { source: 'vectors', secret: async (reference) => reference })
+/** Does not use `openTestSource`, because the probes import this file outside the test runner. */
+export function qdrantDriver(config: QdrantSourceConfig): Source {
+  const orchestrator = { address: '', namespace: '' }
+  return openSource(driver, { source: 'vectors', config, connection: '', secret: async (reference) => reference, orchestrator })
+}
 
 export const uuid = (n: number): string => `6f1e7d5c-0000-4000-8000-${String(n).padStart(12, '0')}`
 

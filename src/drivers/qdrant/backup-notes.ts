@@ -5,17 +5,16 @@
  */
 import type { OmissionReason } from '../../core/omissions.ts'
 import { parsePointId } from '../../core/ids.ts'
-import type { CollectionContent, QdrantPointId } from './points.ts'
+import { getHttpStatus, ignoreNotFound, type QdrantServer } from './client.ts'
 import {
-  ignoreNotFound,
   type CollectionAlias,
-  type CollectionInfo,
-  collectionNames,
-  deleteCollection,
+  type CollectionSettings,
+  createEmptyCollection,
   INTERNAL_PREFIX,
-  type SnapshotDescription,
+  listCollections,
+  type SnapshotFile,
 } from './collections.ts'
-import { isStatus, type QdrantServer } from './client.ts'
+import { type CollectionContent, type PointDigest, scrollPoints } from './points.ts'
 
 /** A snapshot request. The note is written before the request is sent, so that it survives a killed attempt. */
 export interface SnapshotNote {
@@ -28,7 +27,7 @@ export interface SnapshotNote {
   sentAt: string
   /** Names of the snapshots that existed before the request. */
   seen: string[]
-  made?: Pick<SnapshotDescription, 'name' | 'size' | 'checksum'>
+  created?: SnapshotFile
   /** True if the snapshot is known not to have been created. */
   refused?: true
 }
@@ -37,91 +36,55 @@ export interface SnapshotNote {
 export interface CollectionNote {
   kind: 'collection'
   collection: string
-  info: Pick<CollectionInfo, 'config' | 'payload_schema'>
+  settings: CollectionSettings
   from: number
   to: number
   content?: CollectionContent
-  /** IDs and digests of the sample points. */
-  sample: [QdrantPointId, string][]
+  sample: PointDigest[]
 }
 
-export interface AliasesNote {
-  kind: 'aliases'
-  aliases: CollectionAlias[]
-}
+type BackupNote =
+  | SnapshotNote
+  | CollectionNote
+  | { kind: 'aliases'; aliases: CollectionAlias[] }
+  | { kind: 'warning'; text: string }
+  | { kind: 'omission'; reason: OmissionReason; names: string[] }
+type StoredNote = BackupNote & { attempt: number }
 
-/** A warning to include in the recovery point. */
-export interface WarningNote {
-  kind: 'warning'
-  text: string
-}
+/**
+ * Writes a note and waits until it is applied, even if the backup is cancelled. Returns its key, with which it can be replaced.
+ * @throws NOT_FOUND if the notes collection has been deleted.
+ */
+export type NoteWriter = (note: BackupNote, key?: string) => Promise<string>
 
-/** Collections that the backup does not contain. */
-export interface OmissionNote {
-  kind: 'omission'
-  reason: OmissionReason
-  names: string[]
-}
-
-export type BackupNote = { attempt: number } & (SnapshotNote | CollectionNote | AliasesNote | WarningNote | OmissionNote)
-/** A note with its point ID, which is needed to update it. */
-export type StoredNote<T = BackupNote> = T & { key: string }
-
-const PREFIX = `${INTERNAL_PREFIX}capture_`
-
-export const notesCollectionName = (source: string, id: string): string => `${PREFIX}${source}_${id}`
+export const notesCollectionName = (source: string, id: string): string => `${INTERNAL_PREFIX}backup_${source}_${id}`
 
 /** Returns the IDs of this source's recovery points that still have notes on the server. */
 export async function listIdsWithNotes(server: QdrantServer, source: string): Promise<string[]> {
   const prefix = notesCollectionName(source, '')
-  const names = await collectionNames(server)
-  return names.filter((name) => name.startsWith(prefix) && parsePointId(name.slice(prefix.length))).map((name) => name.slice(prefix.length))
+  const names = (await listCollections(server)).filter((name) => name.startsWith(prefix))
+  return names.map((name) => name.slice(prefix.length)).filter((id) => parsePointId(id))
 }
 
-export async function openNotes(server: QdrantServer, collection_name: string): Promise<void> {
-  await server
-    .ask(`the notes ${collection_name}`, (api, init) => api.createCollection({ collection_name, vectors: {} }, init))
-    .catch((error: unknown) => {
-      if (!isStatus(error, 409)) throw error
-    })
-}
-
-/**
- * Writes a note and waits until it is applied, even if the backup is cancelled.
- * @throws NOT_FOUND if the notes collection has been deleted.
- */
-export async function writeNote(
-  server: QdrantServer,
-  collection_name: string,
-  note: BackupNote,
-  key: string = crypto.randomUUID(),
-): Promise<StoredNote> {
-  const point = { id: key, vector: {}, payload: { ...note } }
-  await server.ask(
-    `the notes ${collection_name}`,
-    (api, init) => api.upsertPoints({ collection_name, wait: true, points: [point] }, init),
-    {
-      always: true,
-    },
-  )
-  return { ...note, key }
-}
-
-/** Reads all notes. Returns undefined if the notes collection does not exist. */
-export async function readNotes(server: QdrantServer, collection_name: string): Promise<StoredNote[] | undefined> {
-  const notes: StoredNote[] = []
-  let offset: string | undefined
-  do {
-    const found = await ignoreNotFound(
-      server.ask(`the notes ${collection_name}`, (api, init) =>
-        api.scrollPoints({ collection_name, limit: 50, with_payload: true, ...(offset !== undefined && { offset }) }, init),
-      ),
+/** Creates the notes collection unless it exists, and returns the writer of one attempt. */
+export async function createNotes(server: QdrantServer, collection_name: string, attempt: number): Promise<NoteWriter> {
+  await createEmptyCollection(server, collection_name).catch((error: unknown) => {
+    if (getHttpStatus(error) !== 409) throw error
+  })
+  return async (note, key = crypto.randomUUID()) => {
+    const points = [{ id: key, vector: {}, payload: { ...note, attempt } }]
+    await server.request(
+      `the notes ${collection_name}`,
+      'upsertPoints',
+      { collection_name, wait: true, points },
+      { ignoresCancellation: true },
     )
-    if (!found) return undefined
-    notes.push(...found.points.map(({ id, payload }) => ({ ...(payload as unknown as BackupNote), key: String(id) })))
-    offset = (found.next_page_offset ?? undefined) as string | undefined
-  } while (offset !== undefined)
-  return notes
+    return key
+  }
 }
 
-export const removeNotes = (server: QdrantServer, collection_name: string): Promise<void> => deleteCollection(server, collection_name)
+/** Reads the notes of all attempts. Returns undefined if the notes collection does not exist. */
+export async function readNotes(server: QdrantServer, collection: string): Promise<StoredNote[] | undefined> {
+  const points = await ignoreNotFound(Array.fromAsync(scrollPoints(server, { collection, batchSize: 50 })))
+  return points?.map(({ payload }) => payload as unknown as StoredNote)
+}

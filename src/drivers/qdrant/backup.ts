@@ -1,200 +1,154 @@
 /** Backs up Qdrant: stores the snapshots in the repository, exports the points and builds the inventory for verification. */
 import { Readable } from 'node:stream'
-import { createOmissions, type OmissionCollector, VANISHED } from '../../core/omissions.ts'
 import { errors, messageOf } from '../../core/errors.ts'
+import { createOmissions, type OmissionCollector, VANISHED } from '../../core/omissions.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
+import type { BackupJob, BackupOutput } from '../job.ts'
 import { sumFacts } from '../kit/manifest.ts'
-import type { BackupOutput, BackupRequest } from '../job.ts'
-import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
-import type { DriverContext } from '../../core/progress.ts'
+import { type CollectionNote, readNotes, type SnapshotNote } from './backup-notes.ts'
+import { getHttpStatus, openNodes, type QdrantNodes } from './client.ts'
+import { hasCollection } from './collections.ts'
+import type { QdrantSourceConfig } from './config.ts'
+import { ALIASES, collectionInventoryKey, digestSettings, exportInventoryKey, partName } from './manifest.ts'
 import {
-  canonicalJson,
   type CollectionContent,
+  canonicalJson,
   createContentDigest,
   digestCollection,
+  digestJson,
   filterUnchangedPoints,
   scrollPoints,
+  toJsonLine,
 } from './points.ts'
-import { findCollection } from './collections.ts'
-import { isStatus, type QdrantContext, type QdrantNodes, type QdrantServer, withNodes } from './client.ts'
-import {
-  ALIASES,
-  aliasFacts,
-  buildCollectionFacts,
-  collectionInventoryKey,
-  exportInventoryKey,
-  partName,
-  type SnapshotFacts,
-} from './manifest.ts'
-import { type AliasesNote, type CollectionNote, readNotes, type SnapshotNote } from './backup-notes.ts'
 import { downloadSnapshot } from './snapshot-transfer.ts'
 
-interface BackupState {
-  work: QdrantContext
-  context: DriverContext
+/** A backup job with its nodes, and the results that it has collected so far. */
+interface Upload extends BackupJob<QdrantSourceConfig> {
   nodes: QdrantNodes
-  sink: ArtifactSink
+  artifacts: Artifact[]
+  inventory: Inventory
   warnings: string[]
   omissions: OmissionCollector
 }
 
-interface BackupPart {
-  artifacts: Artifact[]
-  inventory: Inventory
-}
-
-export async function backupCollections(
-  work: QdrantContext,
-  context: DriverContext,
-  request: BackupRequest,
-  sink: ArtifactSink,
-): Promise<BackupOutput> {
-  return withNodes(work, context.signal, async (nodes) => {
-    const { collections, snapshots, aliases, warnings, omissions } = await readAttemptNotes(nodes[0], request)
-    const capturing: BackupState = { work, context, nodes, sink, warnings, omissions }
-    const taken: BackupPart[] = [await storeAliases(capturing, aliases)]
-    for (const note of collections) {
-      const own = snapshots.filter(({ collection }) => collection === note.collection)
-      taken.push((await backupCollection(capturing, note, own)) ?? { artifacts: [], inventory: {} })
-    }
-    const artifacts = taken.flatMap((one) => one.artifacts)
-    const inventory: Inventory = Object.assign({}, ...taken.map((one) => one.inventory))
-    const times = snapshots.map(({ sentAt }) => sentAt).sort()
-    return {
-      artifacts,
-      inventory,
-      consistency: {
-        time: times[0] ?? new Date().toISOString(),
-        // Collections are snapshotted one after another. This is the time of the last snapshot request.
-        ...(times.length > 0 && { until: times.at(-1) }),
-        nodes: [...new Map(snapshots.map(({ node, peer }) => [peer, node]))].map(([peer, node]) => ({ node, peer })),
-      },
-      counts: { points: sumFacts(inventory, collectionInventoryKey(''), 'points', 'points from') },
-      sizeBytes: artifacts.reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0),
-      fileCount: artifacts.length,
-      warnings,
-      omissions: omissions.list(),
-    }
-  })
-}
-
-async function readAttemptNotes(server: QdrantServer, { id, snapshot }: BackupRequest) {
-  const { notes, attempt } = snapshot ?? {}
-  const written = typeof notes === 'string' ? await readNotes(server, notes) : undefined
-  if (!written)
-    throw errors.notFound(`Cannot upload ${id}: its snapshots are no longer on ${server.url}`, {
+export async function backup(job: BackupJob<QdrantSourceConfig>): Promise<BackupOutput> {
+  const nodes = await openNodes(job)
+  const { id, snapshot: handle = {} } = job.request
+  const allNotes = typeof handle['notes'] === 'string' ? await readNotes(nodes[0], handle['notes']) : undefined
+  if (!allNotes)
+    throw errors.notFound(`Cannot upload ${id}: its snapshots are no longer on ${nodes[0].url}`, {
       object: id,
       next: 'start the backup again',
     })
-  const own = written.filter((note) => note.attempt === attempt)
+  const notes = allNotes.filter(({ attempt }) => attempt === handle['attempt'])
   const omissions = createOmissions()
-  for (const note of own) if (note.kind === 'omission') omissions.add(note.reason, note.names)
-  const byName = (a: { collection: string }, b: { collection: string }) => (a.collection < b.collection ? -1 : 1)
+  for (const note of notes) if (note.kind === 'omission') omissions.add(note.reason, note.names)
+  const warnings = notes.filter((note) => note.kind === 'warning').map(({ text }) => text)
+  const snapshots = notes.filter((note) => note.kind === 'snapshot').filter(({ created }) => created)
+  const collections = notes.filter((note) => note.kind === 'collection').sort((a, b) => (a.collection < b.collection ? -1 : 1))
+
+  const aliases = notes.find((note) => note.kind === 'aliases')?.aliases ?? []
+  const artifacts = [
+    await job.sink.storeBytes({ part: ALIASES, role: ALIASES, required: true, bytes: Buffer.from(canonicalJson(aliases)) }),
+  ]
+  const inventory: Inventory = { aliases: { count: aliases.length, digest: digestJson(aliases) } }
+  for (const note of collections) {
+    const ownSnapshots = snapshots.filter(({ collection }) => collection === note.collection)
+    await storeCollection({ ...job, nodes, artifacts, inventory, warnings, omissions }, note, ownSnapshots).catch(
+      async (error: unknown) => {
+        if (getHttpStatus(error) !== 404 || (await hasCollection(nodes[0], note.collection))) throw error
+        omissions.add(VANISHED, [note.collection])
+      },
+    )
+  }
+  const times = snapshots.map(({ sentAt }) => sentAt).sort()
   return {
-    collections: own.filter((note): note is typeof note & CollectionNote => note.kind === 'collection').sort(byName),
-    snapshots: own.filter((note): note is typeof note & SnapshotNote => note.kind === 'snapshot' && note.made !== undefined),
-    warnings: own.flatMap((note) => (note.kind === 'warning' ? [note.text] : [])),
-    omissions,
-    aliases: own.find((note): note is typeof note & AliasesNote => note.kind === 'aliases')?.aliases ?? [],
+    artifacts,
+    inventory,
+    consistency: {
+      time: times[0] ?? new Date().toISOString(),
+      // Collections are snapshotted one after another. This is the time of the last snapshot request.
+      ...(times.length > 0 && { until: times.at(-1) }),
+      nodes: [...new Map(snapshots.map(({ node, peer }) => [peer, { node, peer }])).values()],
+    },
+    counts: { points: sumFacts(inventory, collectionInventoryKey(''), 'points', 'points from') },
+    sizeBytes: artifacts.reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0),
+    fileCount: artifacts.length,
+    warnings,
+    omissions: omissions.list(),
   }
 }
 
-async function storeAliases({ sink }: BackupState, aliases: AliasesNote['aliases']): Promise<BackupPart> {
-  const artifact = await sink.storeBytes({ part: ALIASES, role: ALIASES, required: true, bytes: Buffer.from(canonicalJson(aliases)) })
-  return { artifacts: [artifact], inventory: { aliases: aliasFacts(aliases) } }
-}
+/** Stores one collection. It is added to the results only after all its parts are stored, because it may be deleted meanwhile. */
+async function storeCollection(upload: Upload, note: CollectionNote, snapshots: SnapshotNote[]): Promise<void> {
+  const { collection, settings, content: before } = note
+  const artifacts: Artifact[] = []
+  for (const snapshot of snapshots) artifacts.push(await storeSnapshot(upload, snapshot, snapshots.length > 1))
+  const { content: after, exported } = await scanPoints(upload, note)
+  // Keep only the sample points that are the same before and after the snapshot.
+  const sample = await filterUnchangedPoints(upload.nodes[0], collection, note.sample)
+  const store = (role: 'config' | 'sample', text: string) =>
+    upload.sink.storeBytes({ part: partName(collection, role), role, required: true, bytes: Buffer.from(text) })
+  artifacts.push(await store('config', canonicalJson(settings)))
+  if (sample.length > 0) artifacts.push(await store('sample', sample.map(toJsonLine).join('')))
 
-/** Backs up one collection. Records an omission and returns undefined if the collection was deleted meanwhile. */
-async function backupCollection(capturing: BackupState, note: CollectionNote, snapshots: SnapshotNote[]): Promise<BackupPart | undefined> {
-  const { collection, info } = note
-  const { nodes, sink, warnings } = capturing
-  try {
-    const files: Artifact[] = []
-    for (const snapshot of snapshots) files.push(await storeSnapshot(capturing, snapshot, snapshots.length > 1))
-    const scan = await scanPoints(capturing, note)
-    // Keep only the sample points that are the same before and after the snapshot.
-    const sample = await filterUnchangedPoints(nodes[0], collection, note.sample)
-    const store = (role: 'config' | 'sample', text: string) =>
-      sink.storeBytes({ part: partName(collection, role), role, required: true, bytes: Buffer.from(text) })
-    const facts = buildCollectionFacts(note, scan.content, sample.length)
-    if (facts['payloads'] === undefined) warnings.push(describeLimitedVerification(capturing.work, note))
-    return {
-      artifacts: [
-        ...files,
-        await store('config', canonicalJson(info)),
-        ...(sample.length > 0 ? [await store('sample', sample.map((point) => `${canonicalJson(point)}\n`).join(''))] : []),
-        ...scan.artifacts,
-      ],
-      inventory: { [collectionInventoryKey(collection)]: facts, ...scan.inventory },
-    }
-  } catch (error) {
-    if (!isStatus(error, 404) || (await findCollection(nodes[0], collection))) throw error
-    capturing.omissions.add(VANISHED, [collection])
-    return undefined
+  // The digests describe the snapshot only if the scans before and after it agree.
+  const content = canonicalJson(before) === canonicalJson(after) ? before : undefined
+  if (!content) upload.warnings.push(describeLimitedVerification(upload.config, note))
+  upload.inventory[collectionInventoryKey(collection)] = {
+    ...(content ?? describeCounts(note)),
+    ...digestSettings(settings),
+    sampled: sample.length,
   }
+  upload.artifacts.push(...artifacts)
+  if (!exported) return
+  upload.artifacts.push(exported)
+  upload.inventory[exportInventoryKey(collection)] = { ...after }
 }
 
-function describeLimitedVerification({ config }: QdrantContext, { collection, content }: CollectionNote): string {
+const describeCounts = ({ from, to }: CollectionNote): Inventory[string] =>
+  from === to ? { points: from } : { 'points from': Math.min(from, to), 'points to': Math.max(from, to) }
+
+function describeLimitedVerification({ compare }: QdrantSourceConfig, { collection, content }: CollectionNote): string {
   return content
     ? `${collection} changed during the backup, so a verification compares only the number of points and a sample`
-    : `${collection} has more than ${config.compare.digestUpTo} points, so a verification compares only their number and a sample. To compare all, raise compare.digestUpTo`
+    : `${collection} has more than ${compare.digestUpTo} points, so a verification compares only their number and a sample. To compare all, raise compare.digestUpTo`
 }
 
-async function storeSnapshot({ nodes, sink, context }: BackupState, note: SnapshotNote, several: boolean): Promise<Artifact> {
-  const { collection, made, peer, shards } = note
+async function storeSnapshot({ nodes, sink, onProgress }: Upload, note: SnapshotNote, isCluster: boolean): Promise<Artifact> {
+  const { collection, created, peer, shards } = note
   const node = nodes.find(({ url }) => url === note.node)
-  if (!node || !made) throw errors.sourceUnfit(`${note.node} is no longer a node of the source`, { object: note.node })
-  context.onProgress({ phase: `snapshot of ${collection}`, totalBytes: made.size })
-  const stream = await downloadSnapshot(node, collection, made)
-  const artifact = await sink.storeStream({
-    part: partName(collection, 'snapshot', several ? peer : undefined),
-    role: 'snapshot',
-    required: true,
-    stream,
-  })
-  const facts: SnapshotFacts = { snapshot: made.name, ...(made.checksum && { sha256: made.checksum }), peer, shards }
-  return { ...artifact, ...facts }
-}
-
-interface PointScan {
-  artifacts: Artifact[]
-  inventory: Inventory
-  content?: CollectionContent
+  if (!node || !created) throw errors.sourceUnfit(`${note.node} is no longer a node of the source`, { object: note.node })
+  onProgress({ phase: `snapshot of ${collection}`, totalBytes: created.size })
+  const part = partName(collection, 'snapshot', isCluster ? peer : undefined)
+  const artifact = await downloadSnapshot(node, collection, created, (stream) =>
+    sink.storeStream({ part, role: 'snapshot', required: true, stream }),
+  )
+  return { ...artifact, snapshot: created.name, ...(created.checksum && { sha256: created.checksum }), peer, shards }
 }
 
 /** Reads all points again after the snapshot, to detect changes. If the export is enabled, the same pass writes it. */
-async function scanPoints(capturing: BackupState, note: CollectionNote): Promise<PointScan> {
-  const { work, context, nodes, omissions } = capturing
-  const { collection, content: before } = note
-  const { enabled, optional, batchSize } = work.config.export
-  const onPoints = (points: number) => context.onProgress({ phase: `read ${points} of ${note.to} points of ${collection}` })
-  const options = { collection, batchSize, onPoints }
+async function scanPoints(upload: Upload, note: CollectionNote): Promise<{ content?: CollectionContent; exported?: Artifact }> {
+  const { collection } = note
+  const [server] = upload.nodes
+  const { enabled, optional, batchSize } = upload.config.export
+  const onPoints = (points: number) => upload.onProgress({ phase: `read ${points} of ${note.to} points of ${collection}` })
+  const digest = createContentDigest()
+  async function* exportLines() {
+    for await (const point of scrollPoints(server, { collection, batchSize, onPoints })) {
+      digest.add(point)
+      yield toJsonLine(point)
+    }
+  }
   if (enabled) {
     try {
-      return await exportPoints(capturing, options, !optional)
+      const stream = Readable.from(exportLines(), { objectMode: false })
+      const exported = await upload.sink.storeStream({ part: partName(collection, 'export'), role: 'export', required: !optional, stream })
+      return { content: digest.content(), exported }
     } catch (error) {
-      if (!optional || context.signal.aborted || isStatus(error, 404)) throw error
-      omissions.add({ cause: 'unavailable', reason: messageOf(error) }, [`the export of ${collection}`])
+      if (!optional || upload.signal.aborted || getHttpStatus(error) === 404) throw error
+      upload.omissions.add({ cause: 'unavailable', reason: messageOf(error) }, [`the export of ${collection}`])
     }
   }
-  return { artifacts: [], inventory: {}, ...(before && { content: await digestCollection(nodes[0], options) }) }
-}
-
-async function exportPoints(
-  { nodes, sink }: BackupState,
-  options: Parameters<typeof scrollPoints>[1],
-  required: boolean,
-): Promise<PointScan> {
-  const { collection } = options
-  const digest = createContentDigest()
-  async function* lines() {
-    for await (const point of scrollPoints(nodes[0], options)) {
-      digest.add(point)
-      yield `${canonicalJson(point)}\n`
-    }
-  }
-  const stream = Readable.from(lines(), { objectMode: false })
-  const artifact = await sink.storeStream({ part: partName(collection, 'export'), role: 'export', required, stream })
-  const content = digest.content()
-  return { artifacts: [artifact], inventory: { [exportInventoryKey(collection)]: { ...content } }, content }
+  return { content: note.content && (await digestCollection(server, { collection, batchSize, onPoints })) }
 }

@@ -1,112 +1,108 @@
 /** Qdrant API calls for collections, aliases and snapshots, and the selection of a source's collections. */
 import type { Schemas } from '@qdrant/js-client-rest'
+import { ignoreNotFound, type QdrantServer } from './client.ts'
 import type { QdrantSourceConfig } from './config.ts'
-import { isStatus, type QdrantServer } from './client.ts'
 
-export type CollectionInfo = Schemas['CollectionInfo']
-export type SnapshotDescription = Schemas['SnapshotDescription']
-export interface CollectionAlias {
-  alias_name: string
-  collection_name: string
-}
+export type CollectionSettings = Pick<Schemas['CollectionInfo'], 'config' | 'payload_schema'>
+export type SnapshotFile = Pick<Schemas['SnapshotDescription'], 'name' | 'size' | 'checksum'>
+export type CollectionAlias = Schemas['AliasDescription']
 
 /** Name prefix of Holdfast's temporary collections and aliases. They are never backed up. */
 export const INTERNAL_PREFIX = 'holdfast_'
+/** The options of a request whose duration grows with the data. */
+export const SLOW = { timeout: 'snapshot' } as const
 
 const globToRegExp = (pattern: string): RegExp =>
   new RegExp(`^${pattern.replace(/[.+?^${}()|[\]\\]/g, '\\$&').replaceAll('*', '.*')}$`, 's')
 
+/** Returns the names of the aliases that point to a collection. */
+export const findAliasNames = (aliases: readonly CollectionAlias[], collection: string): string[] =>
+  aliases.filter(({ collection_name }) => collection_name === collection).map(({ alias_name }) => alias_name)
+
 /** Returns the collections that the source selects. A pattern matches a collection's name or any of its current aliases. */
 export function selectCollections(
-  { collections }: Pick<QdrantSourceConfig, 'collections'>,
+  { collections: { include, exclude } }: Pick<QdrantSourceConfig, 'collections'>,
   names: readonly string[],
   aliases: readonly CollectionAlias[],
 ): string[] {
-  const matches = (patterns: readonly string[], calls: readonly string[]) =>
-    patterns.some((one) => calls.some((call) => globToRegExp(one).test(call)))
   return names.filter((name) => {
-    const knownNames = [name, ...aliases.filter(({ collection_name }) => collection_name === name).map(({ alias_name }) => alias_name)]
-    return !name.startsWith(INTERNAL_PREFIX) && matches(collections.include, knownNames) && !matches(collections.exclude, knownNames)
+    const matches = (pattern: string) => [name, ...findAliasNames(aliases, name)].some((candidate) => globToRegExp(pattern).test(candidate))
+    return !name.startsWith(INTERNAL_PREFIX) && include.some(matches) && !exclude.some(matches)
   })
 }
 
-export async function getServerVersion(server: QdrantServer): Promise<string> {
-  const { version } = await server.ask('its version', async (api, init) => ({ data: { result: (await api.root({}, init)).data } }))
-  return version
+/** Lists `all` collections and the user's `aliases`, and those that the source selects. */
+export async function listSourceCollections(config: QdrantSourceConfig, server: QdrantServer) {
+  const all = await listCollections(server)
+  const aliases = await listUserAliases(server)
+  const selected = selectCollections(config, all, aliases)
+  return { all, aliases, selected, selectedAliases: aliases.filter(({ collection_name }) => selected.includes(collection_name)) }
 }
 
-export async function collectionNames(server: QdrantServer): Promise<string[]> {
-  const { collections } = await server.ask('its collections', (api, init) => api.getCollections({}, init))
+export const getServerVersion = async (server: QdrantServer): Promise<string> => (await server.request('its version', 'root', {})).version
+
+export async function listCollections(server: QdrantServer): Promise<string[]> {
+  const { collections } = await server.request('its collections', 'getCollections', {})
   return collections.map(({ name }) => name).sort()
 }
 
-/** Lists all aliases except Holdfast's temporary ones. */
+/** True if a collection has this name. Aliases are not resolved. */
+export const hasCollection = async (server: QdrantServer, name: string): Promise<boolean> => (await listCollections(server)).includes(name)
+
+/** Lists all aliases except Holdfast's temporary aliases. */
 export async function listUserAliases(server: QdrantServer): Promise<CollectionAlias[]> {
   return (await listAllAliases(server)).filter(({ alias_name }) => !alias_name.startsWith(INTERNAL_PREFIX))
 }
 
 export async function listAllAliases(server: QdrantServer): Promise<CollectionAlias[]> {
-  const { aliases } = await server.ask('its aliases', (api, init) => api.getCollectionsAliases({}, init))
+  const { aliases } = await server.request('its aliases', 'getCollectionsAliases', {})
   return aliases
     .map(({ alias_name, collection_name }) => ({ alias_name, collection_name }))
     .sort((a, b) => (a.alias_name < b.alias_name ? -1 : 1))
 }
 
-/** Returns the collection's info, or undefined if it does not exist. Does not resolve aliases. */
-export async function findCollection(server: QdrantServer, collection_name: string): Promise<CollectionInfo | undefined> {
-  if (!(await collectionNames(server)).includes(collection_name)) return undefined
-  return ignoreNotFound(collectionInfo(server, collection_name))
+export async function changeAliases(server: QdrantServer, actions: Schemas['AliasOperations'][]): Promise<void> {
+  if (actions.length > 0) await server.request('the change of aliases', 'updateAliases', { actions })
 }
 
-export const collectionInfo = (server: QdrantServer, collection_name: string): Promise<CollectionInfo> =>
-  server.ask(`the collection ${collection_name}`, (api, init) => api.getCollection({ collection_name }, init))
+export const getCollectionInfo = (server: QdrantServer, collection_name: string) =>
+  server.request(`the collection ${collection_name}`, 'getCollection', { collection_name })
 
-export async function exactCount(server: QdrantServer, collection_name: string, filter?: Record<string, unknown>): Promise<number> {
-  const { count } = await server.ask(
-    `the points of ${collection_name}`,
-    (api, init) => api.countPoints({ collection_name, exact: true, ...(filter && { filter }) }, init),
-    { timeout: 'snapshot' },
-  )
-  return count
+export async function countPoints(server: QdrantServer, collection_name: string, filter?: Record<string, unknown>): Promise<number> {
+  return (await server.request(`the points of ${collection_name}`, 'countPoints', { collection_name, exact: true, filter }, SLOW)).count
 }
 
-/** Returns the node's peer ID and its shards of the collection. */
-export const getShardInfo = (server: QdrantServer, collection_name: string): Promise<Schemas['CollectionClusterInfo']> =>
-  server.ask(`the shards of ${collection_name}`, (api, init) => api.collectionClusterInfo({ collection_name }, init))
+/** Returns the node's peer ID and its `local` shards of the collection. `shards` has their sorted IDs as JSON. */
+export async function getShardInfo(server: QdrantServer, collection_name: string) {
+  const { peer_id, local_shards: local } = await server.request(`the shards of ${collection_name}`, 'collectionClusterInfo', {
+    collection_name,
+  })
+  return { peer: String(peer_id), local, shards: JSON.stringify(local.map(({ shard_id }) => shard_id).sort((a, b) => a - b)) }
+}
+
+export const createEmptyCollection = (server: QdrantServer, collection_name: string) =>
+  server.request(`the collection ${collection_name}`, 'createCollection', { collection_name, vectors: {} })
 
 /** Deletes a collection. Succeeds if it does not exist. */
-export async function deleteCollection(server: QdrantServer, collection_name: string): Promise<void> {
-  await server.ask(`the removal of ${collection_name}`, (api, init) => api.deleteCollection({ collection_name }, init), {
-    timeout: 'snapshot',
-  })
+export const deleteCollection = (server: QdrantServer, collection_name: string) =>
+  server.request(`the removal of ${collection_name}`, 'deleteCollection', { collection_name }, SLOW)
+
+/** Deletes a collection and its snapshots. If `hasUpload` is true, deletes the snapshots even if the collection was never created. */
+export async function removeTemporaryCollection(server: QdrantServer, name: string, hasUpload = false): Promise<void> {
+  const exists = await hasCollection(server, name)
+  if (!exists && !hasUpload) return
+  // The API lists snapshots only for an existing collection.
+  if (!exists) await createEmptyCollection(server, name)
+  for (const snapshot of await listSnapshots(server, name)) await deleteSnapshot(server, name, snapshot)
+  await deleteCollection(server, name)
 }
 
-/** Lists a collection's snapshots. Returns an empty list for a deleted collection, whose snapshots the API cannot reach. */
-export async function listSnapshots(server: QdrantServer, collection_name: string): Promise<SnapshotDescription[]> {
-  const found = await ignoreNotFound(
-    server.ask(`the snapshots of ${collection_name}`, (api, init) => api.listSnapshots({ collection_name }, init)),
-  )
-  return found ?? []
+/** Lists the names of a collection's snapshots. Returns none for a deleted collection, whose snapshots the API cannot reach. */
+export async function listSnapshots(server: QdrantServer, collection_name: string): Promise<string[]> {
+  const snapshots = await ignoreNotFound(server.request(`the snapshots of ${collection_name}`, 'listSnapshots', { collection_name }))
+  return (snapshots ?? []).map(({ name }) => name)
 }
 
 /** Deletes a snapshot. Succeeds if it does not exist. */
-export async function deleteSnapshot(server: QdrantServer, collection_name: string, snapshot_name: string): Promise<void> {
-  await ignoreNotFound(
-    server.ask(
-      `the removal of the snapshot ${snapshot_name}`,
-      (api, init) => api.deleteSnapshot({ collection_name, snapshot_name }, init),
-      { timeout: 'snapshot' },
-    ),
-  )
-}
-
-export async function changeAliases(server: QdrantServer, actions: Schemas['AliasOperations'][]): Promise<void> {
-  if (actions.length > 0) await server.ask('the change of aliases', (api, init) => api.updateAliases({ actions }, init))
-}
-
-export async function ignoreNotFound<T>(request: Promise<T>): Promise<T | undefined> {
-  return request.catch((error: unknown) => {
-    if (isStatus(error, 404)) return undefined
-    throw error
-  })
-}
+export const deleteSnapshot = (server: QdrantServer, collection_name: string, snapshot_name: string) =>
+  ignoreNotFound(server.request(`the removal of the snapshot ${snapshot_name}`, 'deleteSnapshot', { collection_name, snapshot_name }, SLOW))

@@ -34,7 +34,7 @@ const shape = z.strictObject({
   apiKey: secret.optional().describe('API key with write access; a secret reference'),
   tls: z
     .strictObject({
-      caFile: z.string().optional().describe('certificate of the authority that signed those of the servers, in PEM format'),
+      caFile: z.string().optional().describe('CA certificate that signed the server certificates, in PEM format'),
     })
     .prefault({}),
   collections: z
@@ -46,7 +46,7 @@ const shape = z.strictObject({
   export: z
     .strictObject({
       enabled: z.boolean().default(true).describe('also back up every point as JSON, which any version of Qdrant can import'),
-      batchSize: z.number().int().min(1).max(10_000).default(1000).describe('most points in one request'),
+      batchSize: z.number().int().min(1).max(10_000).default(1000).describe('maximum number of points in one request'),
       optional: z.boolean().default(true).describe('only warn if the export fails'),
     })
     .prefault({}),
@@ -69,9 +69,9 @@ const shape = z.strictObject({
     .prefault({}),
   timeouts: z
     .strictObject({
-      request: duration.default('1m').describe('for one request'),
-      snapshot: duration.default('2h').describe('for creating or restoring one snapshot'),
-      idle: duration.default('2m').describe('without any data during a transfer'),
+      request: duration.default('1m').describe('timeout of one request'),
+      snapshot: duration.default('2h').describe('timeout for creating or restoring one snapshot'),
+      idle: duration.default('2m').describe('longest time without data during a transfer'),
     })
     .prefault({}),
 })

@@ -1,102 +1,98 @@
 /** Loads a collection from its snapshots, which need a compatible server version, or from its export, which any version accepts. */
+import { blake3 } from '@napi-rs/blake-hash'
 import type { Schemas } from '@qdrant/js-client-rest'
 import { errors } from '../../core/errors.ts'
-import type { Artifact, Manifest } from '../../core/records.ts'
-import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import { type CollectionAlias, type CollectionInfo, findCollection } from './collections.ts'
-import { ALIASES, requireArtifact, findArtifacts, requirePlainBytes } from './manifest.ts'
-import { type QdrantPoint, parseJson } from './points.ts'
-import type { QdrantServer } from './client.ts'
+import type { Manifest } from '../../core/records.ts'
+import type { RestoreJob } from '../job.ts'
+import { readPart } from '../kit/manifest.ts'
+import type { QdrantNodes, QdrantServer } from './client.ts'
+import { type CollectionSettings, getShardInfo, hasCollection, SLOW } from './collections.ts'
+import type { QdrantSourceConfig } from './config.ts'
+import { findArtifacts, partName, requireArtifact } from './manifest.ts'
+import { parseJson } from './points.ts'
 import { uploadSnapshot } from './snapshot-transfer.ts'
 
-export interface CollectionLoadContext {
-  context: DriverContext
-  manifest: Manifest
-  source: ArtifactSource
-}
+export type QdrantRestoreJob = RestoreJob<QdrantSourceConfig>
 
-export interface SnapshotLoadTarget {
-  /** Name of the target collection. */
-  name: string
-  /** File name of the uploaded snapshot. The server keeps the file until it is deleted. */
-  file: string
-  /** Returns the server that receives this peer's snapshot. */
-  serverOf(peer: string): QdrantServer
-  last?: () => Promise<void>
-}
+export const isExportRestore = ({ options }: Pick<QdrantRestoreJob, 'options'>): boolean => options.mode === 'upsert'
 
+/** Returns the part of all temporary names that identifies a restore. It is unique because each run has its own directory. */
+export const getRunTag = ({ manifest, dir }: QdrantRestoreJob): string => `${manifest.id}_${blake3(dir).toString('hex').slice(0, 12)}`
+
+/** The name of the run's uploaded snapshots. The server keeps such a file until it is deleted. */
+export const uploadFileName = (job: QdrantRestoreJob): string => `holdfast-${getRunTag(job)}.snapshot`
+
+/**
+ * Restores the snapshots of `collection` under `name`. With several nodes, each snapshot is sent to the node that created it.
+ *
+ * @param beforeEnd - Called before the end of each upload. If it throws, the server does not apply the snapshot.
+ */
 export async function loadFromSnapshots(
-  { context, manifest, source }: CollectionLoadContext,
+  job: QdrantRestoreJob,
+  nodes: QdrantNodes,
   collection: string,
-  into: SnapshotLoadTarget,
+  name: string,
+  beforeEnd?: () => Promise<void>,
 ): Promise<void> {
-  for (const artifact of findArtifacts(manifest, collection, 'snapshot')) {
-    const bytes = requirePlainBytes(artifact)
-    context.onProgress({ phase: `restore ${collection}`, totalBytes: bytes })
-    context.signal.throwIfAborted()
-    await uploadSnapshot(into.serverOf(String(artifact['peer'])), {
-      collection: into.name,
-      file: into.file,
-      bytes,
-      sha256: artifact['sha256'] as string | undefined,
-      stream: await source.read(artifact),
-      ...(into.last && { last: into.last }),
-    })
+  const peers = nodes.length > 1 ? await Promise.all(nodes.map(async (node) => (await getShardInfo(node, name)).peer)) : []
+  for (const artifact of findArtifacts(job.manifest, collection, 'snapshot')) {
+    const { key, plainBytes: bytes } = artifact
+    if (bytes === undefined) throw errors.integrity(`the manifest does not say how large ${key} is`, { object: key })
+    job.onProgress({ phase: `restore ${collection}`, totalBytes: bytes })
+    job.signal.throwIfAborted()
+    const server = nodes[peers.indexOf(String(artifact['peer']))] ?? nodes[0]
+    const upload = { collection: name, file: uploadFileName(job), bytes, sha256: artifact['sha256'] as string | undefined, beforeEnd }
+    await uploadSnapshot(server, { ...upload, stream: await job.artifacts.read(artifact) })
   }
 }
 
 /** Maximum size of an upsert batch. Qdrant accepts 32 MB per request by default. */
-const REQUEST_BYTES = 8 * 1024 * 1024
+const BATCH_BYTES = 8 * 1024 * 1024
+const BATCH_POINTS = 1000
 
 /**
- * Upserts all exported points and keeps existing points with other IDs. If the collection is missing, creates it and calls `made` before
- * writing any point.
+ * Upserts all exported points of `collection` into `name`, and keeps existing points with other IDs.
+ *
+ * @param onCreated - Called before any point is written, if the collection was missing and has been created.
  */
 export async function loadFromExport(
-  filling: CollectionLoadContext,
-  collection: string,
+  job: QdrantRestoreJob,
   server: QdrantServer,
-  { name, made }: { name: string; made?: () => Promise<void> },
+  collection: string,
+  name: string,
+  onCreated?: () => Promise<void>,
 ): Promise<void> {
-  const { context, manifest, source } = filling
-  const artifact = requireArtifact(manifest, collection, 'export')
-  if (!(await findCollection(server, name))) {
-    await createCollectionFromConfig(server, name, await readCollectionConfig(filling, collection))
-    await made?.()
+  const artifact = requireArtifact(job.manifest, collection, 'export')
+  if (!(await hasCollection(server, name))) {
+    const settings = await readPart(job.manifest, job.artifacts, partName(collection, 'config'))
+    await createCollection(server, name, parseJson(settings) as CollectionSettings)
+    await onCreated?.()
   }
-  let batch: QdrantPoint[] = []
+  let points: Schemas['PointStruct'][] = []
   let bytes = 0
   let written = 0
   const flush = async () => {
-    if (batch.length > 0) await upsert(server, name, batch)
-    written += batch.length
-    context.onProgress({ phase: `restore ${collection}`, parts: written })
-    batch = []
+    if (points.length > 0) await server.request(`points into ${name}`, 'upsertPoints', { collection_name: name, wait: true, points }, SLOW)
+    written += points.length
+    job.onProgress({ phase: `restore ${collection}`, parts: written })
+    points = []
     bytes = 0
   }
-  for await (const line of splitLines((await source.read(artifact)) as AsyncIterable<Buffer>)) {
-    batch.push(parseJson(line) as QdrantPoint)
+  for await (const line of splitLines(await job.artifacts.read(artifact))) {
+    points.push(parseJson(line) as Schemas['PointStruct'])
     bytes += line.length
-    if (bytes > REQUEST_BYTES || batch.length >= 1000) await flush()
+    if (bytes > BATCH_BYTES || points.length >= BATCH_POINTS) await flush()
   }
   await flush()
 }
 
-async function upsert(server: QdrantServer, collection_name: string, batch: readonly QdrantPoint[]): Promise<void> {
-  const points = batch as unknown as Schemas['PointStruct'][]
-  await server.ask(`points into ${collection_name}`, (api, init) => api.upsertPoints({ collection_name, wait: true, points }, init), {
-    timeout: 'snapshot',
-  })
-}
-
 /** Creates an empty collection with the recorded vectors, settings and payload indexes. */
-async function createCollectionFromConfig(
+async function createCollection(
   server: QdrantServer,
   collection_name: string,
-  { config, payload_schema }: RecordedCollectionInfo,
+  { config, payload_schema }: CollectionSettings,
 ): Promise<void> {
-  const { params, hnsw_config, optimizer_config, wal_config, quantization_config, ...rest } = config
+  const { params, hnsw_config, optimizer_config, wal_config, quantization_config, metadata } = config
   if (params.sharding_method === 'custom')
     throw errors.inputInvalid(`Cannot restore ${collection_name} from its export: it has named shards`, {
       object: collection_name,
@@ -107,58 +103,29 @@ async function createCollectionFromConfig(
     hnsw_config,
     // Qdrant reports this setting as `optimizer_config` but accepts it as `optimizers_config`.
     optimizers_config: optimizer_config,
-    ...(wal_config && { wal_config }),
-    ...(quantization_config && { quantization_config }),
-    ...('metadata' in rest && rest.metadata ? { metadata: rest.metadata } : {}),
+    wal_config: wal_config ?? undefined,
+    quantization_config: quantization_config ?? undefined,
+    metadata: metadata ?? undefined,
   } as unknown as Schemas['CreateCollection']
-  const what = `the collection ${collection_name}`
-  await server.ask(what, (api, init) => api.createCollection({ collection_name, ...settings }, init), { timeout: 'snapshot' })
+  await server.request(`the collection ${collection_name}`, 'createCollection', { collection_name, ...settings }, SLOW)
   for (const [field_name, index] of Object.entries(payload_schema)) {
     const field_schema = (index?.params ?? index?.data_type) as Schemas['PayloadFieldSchema']
-    await server.ask(`the index ${field_name} of ${collection_name}`, (api, init) =>
-      api.createFieldIndex({ collection_name, wait: true, field_name, field_schema }, init),
-    )
+    await server.request(`the index ${field_name} of ${collection_name}`, 'createFieldIndex', {
+      collection_name,
+      wait: true,
+      field_name,
+      field_schema,
+    })
   }
 }
 
-export type RecordedCollectionInfo = Pick<CollectionInfo, 'config' | 'payload_schema'>
-
-export async function readCollectionConfig(
-  { manifest, source }: Pick<CollectionLoadContext, 'manifest' | 'source'>,
-  collection: string,
-): Promise<RecordedCollectionInfo> {
-  return parseJson(await readArtifactText(source, requireArtifact(manifest, collection, 'config'))) as RecordedCollectionInfo
+/** Returns the sample points of a collection as JSON lines. They describe the snapshot, so an export has none. */
+export async function readStoredSample(job: QdrantRestoreJob, collection: string): Promise<string> {
+  const [artifact] = findArtifacts(job.manifest, collection, 'sample')
+  return artifact && !isExportRestore(job) ? readPart(job.manifest, job.artifacts, artifact.part) : ''
 }
 
-/** Returns the aliases that pointed to these collections at backup time. */
-export async function recordedAliases(
-  { manifest, source }: Pick<CollectionLoadContext, 'manifest' | 'source'>,
-  collections: readonly string[],
-): Promise<CollectionAlias[]> {
-  const artifact = manifest.artifacts.find(({ role }) => role === ALIASES)
-  const aliases = artifact ? (parseJson(await readArtifactText(source, artifact)) as CollectionAlias[]) : []
-  return aliases.filter(({ collection_name }) => collections.includes(collection_name))
-}
-
-/** Reads a collection's sample points from the recovery point. */
-export async function readStoredSample(
-  { manifest, source }: Pick<CollectionLoadContext, 'manifest' | 'source'>,
-  collection: string,
-): Promise<QdrantPoint[]> {
-  const [artifact] = findArtifacts(manifest, collection, 'sample')
-  if (!artifact) return []
-  return (await readArtifactText(source, artifact))
-    .split('\n')
-    .filter(Boolean)
-    .map((line) => parseJson(line) as QdrantPoint)
-}
-
-async function readArtifactText(source: ArtifactSource, artifact: Artifact): Promise<string> {
-  const chunks: Buffer[] = []
-  for await (const chunk of await source.read(artifact)) chunks.push(chunk as Buffer)
-  return Buffer.concat(chunks).toString('utf8')
-}
-
+/** Unlike `node:readline`, this splits only at line feeds. JSON may contain other line separators. */
 async function* splitLines(stream: AsyncIterable<Buffer>): AsyncGenerator<string> {
   const decoder = new TextDecoder()
   let rest = ''
@@ -170,9 +137,10 @@ async function* splitLines(stream: AsyncIterable<Buffer>): AsyncGenerator<string
   if (rest !== '') yield rest
 }
 
-const parseVersion = (version: string): [number, number, number] => {
-  const [major = 0, minor = 0, patch = 0] = version.split('.').map((part) => Number.parseInt(part, 10) || 0)
-  return [major, minor, patch]
+/** Returns the differences of the server's major, minor and patch number from the version that took the backup. */
+function compareVersions(manifest: Manifest, server: string): number[] {
+  const read = (version: string, index: number) => Number.parseInt(version.split('.')[index] ?? '', 10) || 0
+  return [0, 1, 2].map((index) => read(server, index) - read(getBackupVersion(manifest), index))
 }
 
 export const getBackupVersion = ({ versions }: Manifest): string => versions['qdrant'] ?? ''
@@ -182,10 +150,8 @@ export const getBackupVersion = ({ versions }: Manifest): string => versions['qd
  * @throws VERSION_UNFIT if the server is older than the snapshots.
  */
 export function requireSameOrNewerVersion(manifest: Manifest, server: string, url: string): void {
-  const [had, has] = [parseVersion(getBackupVersion(manifest)), parseVersion(server)]
-  const place = had.findIndex((number, index) => number !== has[index])
-  if (place < 0 || (has[place] ?? 0) > (had[place] ?? 0)) return
-  throw versionError(manifest, server, url)
+  const [major, minor, patch = 0] = compareVersions(manifest, server)
+  if ((major || minor || patch) < 0) throw versionError(manifest, server, url)
 }
 
 /**
@@ -193,9 +159,8 @@ export function requireSameOrNewerVersion(manifest: Manifest, server: string, ur
  * @throws VERSION_UNFIT otherwise.
  */
 export function requireCompatibleVersion(manifest: Manifest, server: string, url: string): void {
-  const [had, has] = [parseVersion(getBackupVersion(manifest)), parseVersion(server)]
-  if (had[0] === has[0] && had[1] === has[1] && has[2] >= had[2]) return
-  throw versionError(manifest, server, url)
+  const [major, minor, patch = 0] = compareVersions(manifest, server)
+  if (major !== 0 || minor !== 0 || patch < 0) throw versionError(manifest, server, url)
 }
 
 const versionError = (manifest: Manifest, server: string, url: string) =>
@@ -203,6 +168,6 @@ const versionError = (manifest: Manifest, server: string, url: string) =>
     `Cannot restore ${manifest.id} to ${url}: its snapshots are from Qdrant ${getBackupVersion(manifest)}, and the server is ${server}`,
     {
       object: url,
-      next: 'restore the export with --mode upsert, or use a server of the same minor version with the same patch or a later one',
+      next: 'restore the export with --mode upsert, or use a server of the same minor version with the same patch or later',
     },
   )

@@ -3,6 +3,22 @@ import { blake3 } from '@napi-rs/blake-hash'
 import { createUnorderedDigest } from '../kit/digest.ts'
 import type { QdrantServer } from './client.ts'
 
+export type QdrantPointId = number | bigint | string
+
+export interface QdrantPoint {
+  id: QdrantPointId
+  payload: Record<string, unknown>
+  vector: unknown
+  /** Set only in collections with custom sharding. */
+  shard_key?: unknown
+}
+
+/** The ID of a point, and the result of `digestJson` for it. */
+export interface PointDigest {
+  id: QdrantPointId
+  digest: string
+}
+
 export interface ScrollOptions {
   collection: string
   batchSize: number
@@ -10,7 +26,7 @@ export interface ScrollOptions {
 }
 
 /** Order-independent digests of a collection's points. */
-export interface CollectionContent {
+export type CollectionContent = {
   points: number
   /** Digest of IDs and payloads. `vectors` is separate because another server version may round vectors differently. */
   payloads: string
@@ -26,60 +42,60 @@ export async function* scrollPoints(server: QdrantServer, { collection, batchSiz
   let offset: QdrantPointId | undefined
   let seen = 0
   do {
-    const page = await readPage(server, collection, { limit, offset })
-    yield* page.points
-    seen += page.points.length
+    const page = await readPage(server, collection, { limit, offset, with_payload: true, with_vector: true })
+    const points = page.points.map(normalizePoint)
+    yield* points
+    seen += points.length
     onPoints?.(seen)
-    offset = page.next
-    limit = Math.max(1, Math.min(batchSize, limit * 8, Math.floor(PAGE_BYTES / estimatePointBytes(page.points))))
+    offset = (page.next_page_offset ?? undefined) as QdrantPointId | undefined
+    limit = Math.max(1, Math.min(batchSize, limit * 8, Math.floor(PAGE_BYTES / estimatePointBytes(points))))
   } while (offset !== undefined)
 }
 
 /** Estimates the average point size from every eighth point, to size the next page. Points range from a few bytes to megabytes. */
 function estimatePointBytes(points: readonly QdrantPoint[]): number {
-  const some = points.filter((_, place) => place % 8 === 0)
-  return some.reduce((sum, point) => sum + canonicalJson(point).length, 1) / Math.max(1, some.length)
+  const measured = points.filter((_, index) => index % 8 === 0)
+  return measured.reduce((sum, point) => sum + canonicalJson(point).length, 1) / Math.max(1, measured.length)
 }
 
 /** Reads one page of points starting at `offset`. Numeric IDs sort before UUIDs. */
-async function readPage(
+function readPage(
   server: QdrantServer,
   collection_name: string,
-  { limit, offset }: { limit: number; offset: QdrantPointId | undefined },
-): Promise<{ points: QdrantPoint[]; next: QdrantPointId | undefined }> {
-  const found = await server.ask(`the points of ${collection_name}`, (api, init) =>
-    api.scrollPoints(
-      { collection_name, limit, with_payload: true, with_vector: true, ...(offset !== undefined && { offset: offset as string }) },
-      init,
-    ),
-  )
-  return { points: found.points.map(normalizePoint), next: (found.next_page_offset ?? undefined) as QdrantPointId | undefined }
+  page: { limit: number; offset?: QdrantPointId; with_payload: boolean; with_vector: boolean },
+) {
+  return server.request(`the points of ${collection_name}`, 'scrollPoints', { collection_name, ...page, offset: page.offset as string })
 }
 
-export async function pointsById(server: QdrantServer, collection_name: string, ids: readonly QdrantPointId[]): Promise<QdrantPoint[]> {
-  if (ids.length === 0) return []
-  const found = await server.ask(`points of ${collection_name}`, (api, init) =>
-    api.getPoints({ collection_name, ids: ids as string[], with_payload: true, with_vector: true }, init),
-  )
-  return found.map(normalizePoint)
+const IDS_PER_REQUEST = 20
+
+/** Reads the points that exist among these IDs. */
+export async function getPoints(server: QdrantServer, collection_name: string, allIds: readonly QdrantPointId[]): Promise<QdrantPoint[]> {
+  const points: QdrantPoint[] = []
+  for (let start = 0; start < allIds.length; start += IDS_PER_REQUEST) {
+    const ids = allIds.slice(start, start + IDS_PER_REQUEST) as string[]
+    const batch = await server.request(`points of ${collection_name}`, 'getPoints', {
+      collection_name,
+      ids,
+      with_payload: true,
+      with_vector: true,
+    })
+    points.push(...batch.map(normalizePoint))
+  }
+  return points
 }
 
-export interface ContentDigest {
-  add(point: QdrantPoint): void
-  content(): CollectionContent
-}
-
-export function createContentDigest(): ContentDigest {
+export function createContentDigest() {
   const payloads = createUnorderedDigest()
   const vectors = createUnorderedDigest()
   let points = 0
   return {
-    add({ vector, ...rest }) {
+    add({ vector, ...rest }: QdrantPoint) {
       points += 1
       payloads.add(canonicalJson(rest))
       vectors.add(canonicalJson({ id: rest.id, vector }))
     },
-    content: () => ({ points, payloads: payloads.hex(), vectors: vectors.hex() }),
+    content: (): CollectionContent => ({ points, payloads: payloads.hex(), vectors: vectors.hex() }),
   }
 }
 
@@ -92,42 +108,19 @@ export async function digestCollection(server: QdrantServer, options: ScrollOpti
 // Node supports `JSON.rawJSON`, but the TypeScript library types do not declare it yet.
 const { rawJSON } = JSON as unknown as { rawJSON(text: string): unknown }
 
-export type QdrantPointId = number | bigint | string
-
-export interface QdrantPoint {
-  id: QdrantPointId
-  payload: Record<string, unknown>
-  vector: unknown
-  /** Set only in collections with custom sharding. */
-  shard_key?: unknown
-}
-
 /**
  * Serializes a value with keys sorted at every depth, because Qdrant returns named vectors in any order. Preserves 64-bit integers, which
  * the client returns as BigInts and the canonical JSON package does not support.
  */
 export const canonicalJson = (value: unknown): string => JSON.stringify(sortKeys(value))
 
+export const toJsonLine = (value: unknown): string => `${canonicalJson(value)}\n`
+
 export const digestJson = (value: unknown): string => blake3(canonicalJson(value)).toString('hex')
 
 /** Normalizes a point returned by the API. */
-export function normalizePoint({
-  id,
-  payload,
-  vector,
-  shard_key,
-}: {
-  id: unknown
-  payload?: unknown
-  vector?: unknown
-  shard_key?: unknown
-}): QdrantPoint {
-  return {
-    id: id as QdrantPointId,
-    payload: (payload ?? {}) as QdrantPoint['payload'],
-    vector: sortSparseVectors(vector ?? {}),
-    ...(shard_key !== undefined && shard_key !== null && { shard_key }),
-  }
+export function normalizePoint({ id, payload, vector, shard_key }: { [Field in keyof QdrantPoint]?: unknown }): QdrantPoint {
+  return { id, payload: payload ?? {}, vector: sortSparseVectors(vector ?? {}), shard_key: shard_key ?? undefined } as QdrantPoint
 }
 
 export function parseJson(text: string): unknown {
@@ -142,24 +135,20 @@ function sortKeys(value: unknown): unknown {
   if (typeof value === 'bigint') return rawJSON(String(value))
   if (typeof value !== 'object' || value === null) return value
   // Fast path for vectors, which make up most of the data.
-  if (Array.isArray(value)) return value.every((one) => typeof one === 'number') ? value : value.map(sortKeys)
-  const entries = Object.entries(value).filter(([, one]) => one !== undefined)
-  return Object.fromEntries(entries.sort(([a], [b]) => (a < b ? -1 : 1)).map(([key, one]) => [key, sortKeys(one)]))
+  if (Array.isArray(value)) return value.every((item) => typeof item === 'number') ? value : value.map(sortKeys)
+  const entries = Object.entries(value).filter(([, field]) => field !== undefined)
+  return Object.fromEntries(entries.sort(([a], [b]) => (a < b ? -1 : 1)).map(([key, field]) => [key, sortKeys(field)]))
 }
 
-interface SparseVector {
-  indices: number[]
-  values: number[]
-}
-const isSparse = (vector: unknown): vector is SparseVector =>
+const isSparse = (vector: unknown): vector is { indices: number[]; values: number[] } =>
   typeof vector === 'object' && vector !== null && 'indices' in vector && Array.isArray(vector.indices)
 
 /** Sorts sparse vectors by index, because the order of their index-value pairs has no meaning. */
 function sortSparseVectors(vector: unknown): unknown {
   if (typeof vector !== 'object' || vector === null || Array.isArray(vector)) return vector
-  const named = Object.entries(vector as Record<string, unknown>).map(([name, one]) => {
-    if (!isSparse(one)) return [name, one] as const
-    const pairs = one.indices.map((index, place) => [index, one.values[place]] as const).sort(([a], [b]) => a - b)
+  const named = Object.entries(vector as Record<string, unknown>).map(([name, entry]) => {
+    if (!isSparse(entry)) return [name, entry] as const
+    const pairs = entry.indices.map((index, position) => [index, entry.values[position]] as const).sort(([a], [b]) => a - b)
     return [name, { indices: pairs.map(([index]) => index), values: pairs.map(([, value]) => value) }] as const
   })
   return Object.fromEntries(named)
@@ -181,69 +170,30 @@ export async function takeSample(server: QdrantServer, collection: string, size:
   const found = new Map<string, QdrantPointId>()
   for (const offset of SAMPLE_OFFSETS) {
     const limit = offset === undefined ? size : Math.ceil(size / 10)
-    for (const id of await listPointIds(server, collection, { limit, offset })) found.set(blake3(String(id)).toString('hex'), id)
+    const { points } = await readPage(server, collection, { limit, offset, with_payload: false, with_vector: false })
+    for (const { id } of points) found.set(blake3(String(id)).toString('hex'), id)
   }
-  const chosen = [...found].sort(([a], [b]) => (a < b ? -1 : 1)).slice(0, size)
-  return getPointsInBatches(
-    server,
-    collection,
-    chosen.map(([, id]) => id),
-  )
-}
-
-async function listPointIds(
-  server: QdrantServer,
-  collection_name: string,
-  { limit, offset }: { limit: number; offset: QdrantPointId | undefined },
-): Promise<QdrantPointId[]> {
-  const { points } = await server.ask(`ids of ${collection_name}`, (api, init) =>
-    api.scrollPoints(
-      { collection_name, limit, with_payload: false, with_vector: false, ...(offset !== undefined && { offset: offset as string }) },
-      init,
-    ),
-  )
-  return points.map(({ id }) => id)
+  const ids = [...found].sort(([a], [b]) => (a < b ? -1 : 1)).map(([, id]) => id)
+  return getPoints(server, collection, ids.slice(0, size))
 }
 
 /** Returns the sample points that still match their earlier digests. */
 export async function filterUnchangedPoints(
   server: QdrantServer,
   collection: string,
-  before: readonly [QdrantPointId, string][],
+  before: readonly PointDigest[],
 ): Promise<QdrantPoint[]> {
-  const digests = new Map(before.map(([id, digest]) => [String(id), digest]))
-  const after = await getPointsInBatches(
-    server,
-    collection,
-    before.map(([id]) => id),
-  )
-  return after.filter((point) => digests.get(String(point.id)) === digestJson(point))
+  const ids = before.map(({ id }) => id)
+  // A digest includes the ID of its point.
+  const digests = new Set(before.map(({ digest }) => digest))
+  return (await getPoints(server, collection, ids)).filter((point) => digests.has(digestJson(point)))
 }
 
-export interface SampleComparison {
-  equal: number
-  /** Descriptions of the first five mismatches. */
-  problems: string[]
-}
-
-export async function compareSample(server: QdrantServer, collection: string, expected: readonly QdrantPoint[]): Promise<SampleComparison> {
-  const found = new Map(
-    (
-      await getPointsInBatches(
-        server,
-        collection,
-        expected.map(({ id }) => id),
-      )
-    ).map((point) => [String(point.id), point]),
-  )
-  const problems = expected.flatMap((point) => describeMismatch(point, found.get(String(point.id))) ?? [])
-  return { equal: expected.length - problems.length, problems: problems.slice(0, 5) }
-}
-
-async function getPointsInBatches(server: QdrantServer, collection: string, ids: readonly QdrantPointId[]): Promise<QdrantPoint[]> {
-  const found: QdrantPoint[] = []
-  for (let start = 0; start < ids.length; start += 20) found.push(...(await pointsById(server, collection, ids.slice(start, start + 20))))
-  return found
+/** Describes each sample point that is missing or differs. */
+export async function listSampleMismatches(server: QdrantServer, collection: string, sample: readonly QdrantPoint[]): Promise<string[]> {
+  const ids = sample.map(({ id }) => id)
+  const found = new Map((await getPoints(server, collection, ids)).map((point) => [String(point.id), point]))
+  return sample.flatMap((point) => describeMismatch(point, found.get(String(point.id))) ?? [])
 }
 
 function describeMismatch(expected: QdrantPoint, found: QdrantPoint | undefined): string | undefined {

@@ -1,195 +1,95 @@
 /** Restores collections under temporary names on the scratch server or the source, and removes them again. */
-import { readFile, writeFile } from 'node:fs/promises'
+import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { blake3 } from '@napi-rs/blake-hash'
-import { errors, HoldfastError } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
+import { errors, hasErrorCode } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { orCancelled } from '../kit/cancelled.ts'
-import { createMarkedDir, removeMarkedDir } from '../kit/scratch-dir.ts'
-import type { DriverRestoreOptions, RestoreOutput } from '../job.ts'
-import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import { collectionNames, deleteCollection, deleteSnapshot, getServerVersion, INTERNAL_PREFIX, listSnapshots } from './collections.ts'
+import type { RestoreOutput, ScratchJob } from '../job.ts'
+import { openJournal } from '../kit/journal.ts'
+import { getHttpStatus, openServer, type QdrantEndpoint, type QdrantJob, type QdrantServer } from './client.ts'
+import { getServerVersion, INTERNAL_PREFIX, removeTemporaryCollection } from './collections.ts'
+import type { QdrantSourceConfig } from './config.ts'
 import {
-  type CollectionLoadContext,
+  getRunTag,
+  isExportRestore,
   loadFromExport,
   loadFromSnapshots,
+  type QdrantRestoreJob,
   readStoredSample,
   requireSameOrNewerVersion,
 } from './load-collection.ts'
 import { findArtifacts, selectCollectionsToRestore } from './manifest.ts'
-import { canonicalJson } from './points.ts'
-import { getScratchEndpoint, type QdrantContext, type QdrantEndpoint, type QdrantServer, withServer } from './client.ts'
-
-export interface QdrantRestoreOptions {
-  dir: string
-  /** True if the instance is restored for use. A damaged snapshot then fails the restore instead of being recorded for verification. */
-  promote?: boolean
-  choice?: DriverRestoreOptions
-}
-
-export const sampleFilePath = (dir: string, collection: string): string => join(dir, `sample-${encodeURIComponent(collection)}.ndjson`)
-
-export async function restoreScratch(
-  work: QdrantContext,
-  context: DriverContext,
-  manifest: Manifest,
-  source: ArtifactSource,
-  { dir, promote = false, choice = {} }: QdrantRestoreOptions,
-): Promise<RestoreOutput> {
-  if (choice.into !== undefined)
-    throw errors.inputInvalid('--into needs --in-place: it names a new collection on the live server', {
-      object: 'into',
-      next: 'add --in-place, or leave --into out',
-    })
-  const wanted = selectCollectionsToRestore(manifest, choice)
-  await destroyScratch(work, dir)
-  await createMarkedDir(dir)
-  const place = getScratchEndpoint(work)
-  const scratch: QdrantScratchRecord = {
-    url: place.url,
-    tag: createTag(manifest.id, dir),
-    from: choice.mode === 'upsert' ? 'export' : 'snapshots',
-    collections: {},
-    damaged: {},
-  }
-  try {
-    await withServer(work, place, context.signal, async (server) => {
-      if (scratch.from === 'snapshots') requireSameOrNewerVersion(manifest, await getServerVersion(server), server.url)
-      requireStandaloneScratch(work, manifest, wanted, scratch)
-      for (const collection of wanted) await restoreCollection(server, { context, manifest, source }, { collection, dir, scratch, promote })
-    })
-  } catch (error) {
-    // If the server is unreachable, the directory is kept and still lists the collections to remove.
-    await destroyScratch(work, dir).catch(() => {})
-    throw orCancelled(error, context.signal, `the restore into ${place.url}`, dir)
-  }
-  const database = scratchName(scratch.tag, '')
-  return {
-    target: { kind: 'scratch', dir, connection: place.url, database, connect: buildCurlCommand(place, `${database}${wanted[0] ?? ''}`) },
-    bytes: manifest.sizeBytes,
-  }
-}
-
-function buildCurlCommand({ url, apiKey }: QdrantEndpoint, collection: string): string {
-  const key = apiKey === undefined ? '' : '-H "api-key: $QDRANT_API_KEY" '
-  return `curl ${key}${quoteShellArg(`${url}/collections/${encodeURIComponent(collection)}`)}`
-}
-
-interface RestoreCollectionOptions {
-  collection: string
-  dir: string
-  scratch: QdrantScratchRecord
-  promote: boolean
-}
-
-async function restoreCollection(
-  server: QdrantServer,
-  filling: CollectionLoadContext,
-  { collection, dir, scratch, promote }: RestoreCollectionOptions,
-): Promise<void> {
-  const name = scratchName(scratch.tag, collection)
-  scratch.collections[collection] = name
-  await writeScratch(dir, scratch)
-  const sample = await readStoredSample(filling, collection)
-  await writeFile(sampleFilePath(dir, collection), sample.map((point) => `${canonicalJson(point)}\n`).join(''), { mode: 0o600 })
-  filling.context.onProgress({ phase: `restore ${collection}` })
-  const fill =
-    scratch.from === 'export'
-      ? loadFromExport(filling, collection, server, { name })
-      : loadFromSnapshots(filling, collection, {
-          name,
-          file: uploadName(scratch.tag),
-          serverOf: () => server,
-          async last() {
-            // A stale attempt must not recreate a collection that a later attempt has removed.
-            if (await readScratch(dir)) return
-            throw errors.cancelled(`the restore into ${dir} was cancelled`, { object: dir })
-          },
-        })
-  await fill.catch(async (error: unknown) => {
-    // Verification reports damage that the server detects. Integrity errors from the repository are thrown.
-    if (promote || !(error instanceof HoldfastError) || error.code !== 'INTEGRITY' || error.details['status'] === undefined) throw error
-    scratch.damaged[collection] = error.message
-    await writeScratch(dir, scratch)
-  })
-}
-
-/**
- * Requires `scratch.url` for cluster snapshots. A standalone server merges the shards of all nodes, but a cluster node keeps only the
- * shards assigned to it.
- */
-function requireStandaloneScratch(
-  { config }: QdrantContext,
-  manifest: Manifest,
-  wanted: readonly string[],
-  { from }: QdrantScratchRecord,
-): void {
-  const several = (config.nodes?.length ?? 1) > 1 || wanted.some((collection) => findArtifacts(manifest, collection, 'snapshot').length > 1)
-  if (!several || from === 'export' || config.scratch.url !== undefined) return
-  throw errors.sourceUnfit('Cannot restore snapshots of a cluster to a new instance', {
-    object: 'scratch.url',
-    next: 'set scratch.url of the source to a Qdrant server without a cluster, or restore the export: --mode upsert',
-  })
-}
 
 /** Record of a scratch restore in the worker's directory. Each collection is added before it is created, so that cleanup finds it. */
-export interface QdrantScratchRecord {
+export interface ScratchRecord {
   url: string
-  /** Part of the names of the collections and the uploaded snapshot file. */
-  tag: string
-  from: 'snapshots' | 'export'
+  isExport: boolean
   /** Maps names in the recovery point to temporary names. */
   collections: Record<string, string>
   /** Error messages by collection, for snapshots that the server rejected as damaged. */
   damaged: Record<string, string>
 }
 
-const SCRATCH_PREFIX = `${INTERNAL_PREFIX}scratch_`
+export const openScratchRecord = (dir: string) => openJournal<ScratchRecord>(join(dir, 'qdrant.json'))
+export const sampleFilePath = (dir: string, collection: string): string => join(dir, `sample-${encodeURIComponent(collection)}.ndjson`)
 
-/** Derives a stable, unique tag from the recovery point ID and the directory. */
-export const createTag = (id: string, dir: string): string => `${id}_${blake3(dir).toString('hex').slice(0, 12)}`
-const scratchName = (tag: string, collection: string): string => `${SCRATCH_PREFIX}${tag}_${collection}`
-export const uploadName = (tag: string): string => `holdfast-${tag}.snapshot`
-
-const scratchRecordPath = (dir: string): string => join(dir, 'qdrant.json')
-
-async function writeScratch(dir: string, scratch: QdrantScratchRecord): Promise<void> {
-  await writeFile(scratchRecordPath(dir), JSON.stringify(scratch), { mode: 0o600 })
+/** Returns `scratch.url`, or the source's first node by default. */
+function getScratchEndpoint({ scratch, nodes, url = '', apiKey }: QdrantSourceConfig): QdrantEndpoint {
+  return scratch.url === undefined ? { url: nodes?.[0] ?? url, apiKey } : { url: scratch.url, apiKey: scratch.apiKey }
 }
 
-/** Reads the scratch record. Returns undefined if the directory has none. */
-export async function readScratch(dir: string): Promise<QdrantScratchRecord | undefined> {
-  const text = await readFile(scratchRecordPath(dir), 'utf8').catch((error: NodeJS.ErrnoException) => {
-    if (error.code === 'ENOENT') return undefined
-    throw error
-  })
-  return text === undefined ? undefined : (JSON.parse(text) as QdrantScratchRecord)
-}
+/** Opens the recorded server, which may no longer be configured, with the current API key. */
+export const openRecordedServer = (job: QdrantJob, { url }: ScratchRecord) => openServer(job, { ...getScratchEndpoint(job.config), url })
 
-/** Returns the recorded server URL, which may no longer be configured, with the current API key. */
-export const getRecordedEndpoint = (work: QdrantContext, { url }: QdrantScratchRecord): QdrantEndpoint => ({
-  ...getScratchEndpoint(work),
-  url,
-})
-
-export async function destroyScratch(work: QdrantContext, dir: string): Promise<void> {
-  const scratch = await readScratch(dir)
-  if (scratch)
-    await withServer(work, getRecordedEndpoint(work, scratch), undefined, async (server) => {
-      for (const name of Object.values(scratch.collections)) await removeTemporaryCollection(server, name, scratch.from === 'snapshots')
+export async function restore(job: QdrantRestoreJob): Promise<RestoreOutput> {
+  const { config, manifest, dir } = job
+  const collections = selectCollectionsToRestore(manifest, job.options)
+  const { url, apiKey } = getScratchEndpoint(config)
+  const record: ScratchRecord = { url, isExport: isExportRestore(job), collections: {}, damaged: {} }
+  const server = await openRecordedServer(job, record)
+  if (!record.isExport) {
+    requireSameOrNewerVersion(manifest, await getServerVersion(server), server.url)
+    requireStandaloneScratch(job, collections)
+  }
+  const prefix = `${INTERNAL_PREFIX}scratch_${getRunTag(job)}_`
+  for (const collection of collections) {
+    record.collections[collection] = `${prefix}${collection}`
+    await openScratchRecord(dir).write(record)
+    await writeFile(sampleFilePath(dir, collection), await readStoredSample(job, collection), { mode: 0o600 })
+    await loadCollection(job, server, collection, `${prefix}${collection}`).catch(async (error: unknown) => {
+      // A verification reports damage that the server detects. Integrity errors from the repository are thrown.
+      if (job.promote || !hasErrorCode(error, 'INTEGRITY') || getHttpStatus(error) === undefined) throw error
+      record.damaged[collection] = error.message
+      await openScratchRecord(dir).write(record)
     })
-  await removeMarkedDir(dir)
+  }
+  const keyHeader = apiKey === undefined ? '' : '-H "api-key: $QDRANT_API_KEY" '
+  const connect = `curl ${keyHeader}${quoteShellArg(`${url}/collections/${encodeURIComponent(`${prefix}${collections[0] ?? ''}`)}`)}`
+  return { target: { kind: 'scratch', dir, connection: url, database: prefix, connect }, bytes: manifest.sizeBytes }
 }
 
-/** Deletes a collection and its snapshots. If `uploaded` is true, deletes the snapshots even if the collection was never created. */
-export async function removeTemporaryCollection(server: QdrantServer, collection_name: string, uploaded: boolean): Promise<void> {
-  const exists = (await collectionNames(server)).includes(collection_name)
-  if (!exists && !uploaded) return
-  // The API lists snapshots only for an existing collection.
-  if (!exists)
-    await server.ask(`the collection ${collection_name}`, (api, init) => api.createCollection({ collection_name, vectors: {} }, init))
-  for (const { name } of await listSnapshots(server, collection_name)) await deleteSnapshot(server, collection_name, name)
-  await deleteCollection(server, collection_name)
+async function loadCollection(job: QdrantRestoreJob, server: QdrantServer, collection: string, name: string): Promise<void> {
+  job.onProgress({ phase: `restore ${collection}` })
+  if (isExportRestore(job)) return loadFromExport(job, server, collection, name)
+  return loadFromSnapshots(job, [server], collection, name, async () => {
+    // A stale attempt must not recreate a collection that a later attempt has removed.
+    if (!(await openScratchRecord(job.dir).read())) throw errors.cancelled(`the restore into ${job.dir} was cancelled`, { object: job.dir })
+  })
+}
+
+/** A standalone server merges the shards of all nodes, but a cluster node keeps only the shards assigned to it. */
+function requireStandaloneScratch({ config, manifest }: QdrantRestoreJob, collections: readonly string[]): void {
+  const isCluster = (config.nodes?.length ?? 1) > 1 || collections.some((name) => findArtifacts(manifest, name, 'snapshot').length > 1)
+  if (!isCluster || config.scratch.url !== undefined) return
+  throw errors.sourceUnfit('Cannot restore snapshots of a cluster to a new instance', {
+    object: 'scratch.url',
+    next: 'set scratch.url of the source to a Qdrant server without a cluster, or restore the export: --mode upsert',
+  })
+}
+
+/** Deletes the temporary collections. If the server is unreachable, the directory is kept and still lists them. */
+export async function cleanup(job: ScratchJob<QdrantSourceConfig>): Promise<void> {
+  const record = await openScratchRecord(job.dir).read()
+  if (!record) return
+  const server = await openRecordedServer(job, record)
+  for (const name of Object.values(record.collections)) await removeTemporaryCollection(server, name, !record.isExport)
 }

@@ -1,234 +1,137 @@
 /** Stages a restore in place: plans each collection, restores it under another name on the live server and verifies it. */
 import { errors } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
-import type { DriverRestoreOptions } from '../job.ts'
+import { createSilentContext } from '../../core/progress.ts'
+import type { StageResult } from '../driver.ts'
+import { readPart } from '../kit/manifest.ts'
+import { openNodes, type QdrantNodes, type QdrantServer } from './client.ts'
 import {
-  changeAliases,
   type CollectionAlias,
-  collectionNames,
+  changeAliases,
   deleteSnapshot,
-  getServerVersion,
+  findAliasNames,
   INTERNAL_PREFIX,
   listAllAliases,
+  listCollections,
   listSnapshots,
   listUserAliases,
+  removeTemporaryCollection,
 } from './collections.ts'
 import {
-  type CollectionLoadContext,
-  getBackupVersion,
+  getRunTag,
+  isExportRestore,
   loadFromExport,
   loadFromSnapshots,
+  type QdrantRestoreJob,
   readStoredSample,
-  recordedAliases,
+  uploadFileName,
 } from './load-collection.ts'
-import { findArtifacts, listStoredCollections, selectCollectionsToRestore } from './manifest.ts'
-import { removeTemporaryCollection, createTag, uploadName } from './restore.ts'
-import { type QdrantContext, type QdrantServer, withNodes } from './client.ts'
-import { compareCollection, getExpectedFacts } from './verify.ts'
-
-interface StagingTarget {
-  dir: string
-  choice: DriverRestoreOptions
-}
-
-/** Returns the tag of a restore run. It is unique because each run has its own directory. */
-export const getRunTag = (manifest: Manifest, place: Pick<StagingTarget, 'dir'> | undefined): string =>
-  createTag(manifest.id, place?.dir ?? '')
-
-export async function stageCollections(
-  work: QdrantContext,
-  filling: CollectionLoadContext,
-  place?: StagingTarget,
-): Promise<{ database: string; stagedId: string; bytes: number }> {
-  const { context, manifest } = filling
-  const choice = place?.choice ?? {}
-  const tag = getRunTag(manifest, place)
-  await removeStagedCollections(work, manifest, place)
-  return withNodes(work, context.signal, async (nodes) => {
-    const [first] = nodes
-    const plan = planCollections({
-      manifest,
-      choice,
-      tag,
-      // Use new names in each attempt, so that a stale attempt cannot write to this attempt's collections.
-      attempt: crypto.randomUUID().slice(0, 4),
-      collections: await collectionNames(first),
-      aliases: await listUserAliases(first),
-      recorded: await recordedAliases(filling, listStoredCollections(manifest)),
-      cluster: nodes.length > 1,
-    })
-    await requireUnusedNames(first, plan)
-    try {
-      for (const planned of plan) await stageCollection(work, first, filling, { planned, tag, choice })
-    } catch (error) {
-      await withNodes(work, undefined, async ([server]) => {
-        for (const { aside } of plan) if (aside !== undefined) await removeTemporaryCollection(server, aside, !isExportRestore(choice))
-      }).catch(() => {})
-      throw error
-    }
-    return { database: plan.map(({ final }) => final).join(', '), stagedId: encodePlan(plan), bytes: manifest.sizeBytes }
-  })
-}
-
-/**
- * Checks that no collection has a planned staging or alias name. It may have been created after the precondition checks, and an alias
- * cannot share a name with a collection.
- */
-async function requireUnusedNames(server: QdrantServer, plan: readonly CollectionPlan[]): Promise<void> {
-  const names = await collectionNames(server)
-  const taken = plan
-    .flatMap(({ aside, aliases }) => [...(aside === undefined ? [] : [aside]), ...aliases])
-    .find((name) => names.includes(name))
-  if (taken === undefined) return
-  throw errors.sourceUnfit(`Cannot restore: the server already has a collection ${taken}`, {
-    object: taken,
-    next: 'choose another name with --into, or delete the collection first',
-  })
-}
-
-interface StageCollectionOptions {
-  planned: CollectionPlan
-  tag: string
-  choice: DriverRestoreOptions
-}
-
-async function stageCollection(
-  work: QdrantContext,
-  server: QdrantServer,
-  filling: CollectionLoadContext,
-  { planned, tag, choice }: StageCollectionOptions,
-): Promise<void> {
-  const { collection, aside: name } = planned
-  const { manifest, context } = filling
-  if (name === undefined) return
-  const from = isExportRestore(choice) ? 'export' : 'snapshots'
-  // If the operator chose the name, a marker alias identifies the collection as this run's.
-  const made = () => changeAliases(server, [{ create_alias: { collection_name: name, alias_name: stagingPrefix(tag) } }])
-  if (from === 'export') await loadFromExport(filling, collection, server, { name, ...(name === choice.into && { made }) })
-  else await loadFromSnapshots(filling, collection, { name, file: uploadName(tag), serverOf: () => server })
-  const checks = await compareCollection(server, {
-    collection,
-    name,
-    expected: getExpectedFacts(manifest, collection, from),
-    sample: from === 'export' ? [] : await readStoredSample(filling, collection),
-    depth: 'full',
-    sameVersion: (await getServerVersion(server)) === getBackupVersion(manifest),
-    batchSize: work.config.export.batchSize,
-    onPoints: (points) => context.onProgress({ phase: `compare ${collection}`, parts: points }),
-  })
-  const failed = checks.filter(({ ok }) => !ok)
-  if (failed.length === 0) return
-  throw errors.verifyFailed(failed.map((one) => `${one.name}: expected ${one.expected}, found ${one.actual}`).join('; '), {
-    object: `${manifest.source}/${manifest.id}`,
-    next: `nothing was replaced; check the recovery point: holdfast verify ${manifest.source} ${manifest.id}`,
-  })
-}
-
-/** Removes this run's staged collections and uploaded snapshots. Keeps collections that a user's alias points to. */
-export async function removeStagedCollections(work: QdrantContext, manifest: Manifest, place?: StagingTarget): Promise<void> {
-  const tag = getRunTag(manifest, place)
-  const choice = place?.choice ?? {}
-  const file = uploadName(tag)
-  await withNodes(work, undefined, async (nodes) => {
-    const [first] = nodes
-    const aliases = await listAllAliases(first)
-    const marked = aliases.filter(({ alias_name }) => alias_name === stagingPrefix(tag)).map(({ collection_name }) => collection_name)
-    const used = new Set(
-      aliases.filter(({ alias_name }) => !alias_name.startsWith(INTERNAL_PREFIX)).map(({ collection_name }) => collection_name),
-    )
-    const names = await collectionNames(first)
-    const named = (name: string) => name.startsWith(stagingPrefix(tag)) || name.includes(restoredNameMarker(tag))
-    // A collection named by the operator belongs to this run if it has the marker alias or this run's uploaded snapshot.
-    const chosen =
-      choice.into !== undefined && names.includes(choice.into) && (await hasSnapshotFile(first, choice.into, file)) ? [choice.into] : []
-    for (const name of new Set([...names.filter(named), ...marked, ...chosen]))
-      if (!used.has(name)) await removeTemporaryCollection(first, name, false)
-    for (const name of selectCollectionsToRestore(manifest, choice).filter((one) => names.includes(one)))
-      for (const node of nodes) await deleteUploadedSnapshot(node, name, file)
-  })
-}
-
-const hasSnapshotFile = async (server: QdrantServer, collection: string, file: string): Promise<boolean> =>
-  (await listSnapshots(server, collection)).some(({ name }) => name === file)
-
-/** Deletes an uploaded snapshot if it exists. The server keeps the file after a recovery. */
-export async function deleteUploadedSnapshot(server: QdrantServer, collection: string, file: string): Promise<void> {
-  if (await hasSnapshotFile(server, collection, file)) await deleteSnapshot(server, collection, file)
-}
-
-export async function deleteMarkerAlias(server: QdrantServer, alias_name: string): Promise<void> {
-  const marked = (await listAllAliases(server)).some((alias) => alias.alias_name === alias_name)
-  if (marked) await changeAliases(server, [{ delete_alias: { alias_name } }])
-}
+import { ALIASES, findArtifacts, selectCollectionsToRestore } from './manifest.ts'
+import { compareCollection } from './verify.ts'
 
 /** How one collection is restored in place. The plan is fixed before any change and passed from staging to the commit. */
 export interface CollectionPlan {
   /** The collection's name in the recovery point. */
   collection: string
   /** Name of the staging collection. Unset for cluster snapshots, which can be restored only to their original shards. */
-  aside?: string
-  /**
-   * The final name. It equals `aside` if the staging collection is kept. Otherwise it is the original collection, which is restored again.
-   */
+  staging?: string
+  /** The final name. It equals `staging` if that collection is kept. Otherwise it is the original collection, which is restored again. */
   final: string
   /** Aliases that will point to `final`. `kept` lists their current targets, which are not deleted. */
   aliases: string[]
   kept: string[]
 }
 
-export interface CollectionPlanInput {
-  manifest: Manifest
-  choice: DriverRestoreOptions
-  /** Identifies the run. `attempt` identifies the attempt within it. */
-  tag: string
-  attempt: string
-  /** Collections on the live server. `aliases` is also from the live server. */
-  collections: readonly string[]
-  aliases: readonly CollectionAlias[]
-  /** All aliases in the recovery point. */
-  recorded: readonly CollectionAlias[]
-  cluster: boolean
+/** Name prefix of staging collections that are deleted after the commit, and the name of the run's marker alias. */
+export const stagingPrefix = (job: QdrantRestoreJob): string => `${INTERNAL_PREFIX}staging_${getRunTag(job)}`
+/** Part of the names of staging collections that are kept. */
+const restoredInfix = (job: QdrantRestoreJob): string => `_restored_${getRunTag(job)}`
+
+export async function stageCollections(job: QdrantRestoreJob): Promise<StageResult<CollectionPlan[]>> {
+  await removeStagedCollections(job)
+  const nodes = await openNodes(job)
+  const plan = await planCollections(job, nodes)
+  try {
+    for (const { collection, staging } of plan) if (staging !== undefined) await stageCollection(job, nodes[0], collection, staging)
+  } catch (error) {
+    // A rollback would not find an uploaded snapshot whose collection was never created.
+    const removeUploads = async ([server]: QdrantNodes) => {
+      for (const { staging } of plan) if (staging !== undefined) await removeTemporaryCollection(server, staging, !isExportRestore(job))
+    }
+    await openNodes({ ...job, ...createSilentContext() })
+      .then(removeUploads)
+      .catch(() => {})
+    throw error
+  }
+  return { database: plan.map(({ final }) => final).join(', '), staged: plan, bytes: job.manifest.sizeBytes }
 }
 
-export const isExportRestore = ({ mode }: DriverRestoreOptions): boolean => mode === 'upsert'
-
-/** Name prefix of staging collections that are deleted after the commit. Staging collections that are kept use `restoredNameMarker`. */
-export const stagingPrefix = (tag: string): string => `${INTERNAL_PREFIX}aside_${tag}`
-const restoredNameMarker = (tag: string): string => `_restored_${tag}`
-
-function planCollections(planning: CollectionPlanInput): CollectionPlan[] {
-  const { manifest, choice } = planning
-  return selectCollectionsToRestore(manifest, choice).map((collection) => planCollection(planning, collection))
+async function planCollections(job: QdrantRestoreJob, nodes: QdrantNodes): Promise<CollectionPlan[]> {
+  const { manifest, options } = job
+  const existing = await listCollections(nodes[0])
+  const liveAliases = await listUserAliases(nodes[0])
+  const recordedAliases = JSON.parse(await readPart(manifest, job.artifacts, ALIASES)) as CollectionAlias[]
+  const isCluster = nodes.length > 1
+  // Use new names in each attempt, so that a stale attempt cannot write to this attempt's collections.
+  const attempt = crypto.randomUUID().slice(0, 4)
+  const plan = selectCollectionsToRestore(manifest, options).map((collection): CollectionPlan => {
+    const aliases = [...new Set(findAliasNames([...recordedAliases, ...liveAliases], collection))].sort()
+    const kept = liveAliases.filter(({ alias_name }) => aliases.includes(alias_name)).map(({ collection_name }) => collection_name)
+    // Clients that use an alias do not depend on the collection name, so the staging collection can be kept.
+    const canSwitch = kept.length > 0 && existing.includes(collection) && !isExportRestore(job) && !isCluster
+    const newName = options.into ?? (canSwitch ? `${collection}${restoredInfix(job)}${attempt}` : undefined)
+    if (newName !== undefined) return { collection, staging: newName, final: newName, aliases, kept }
+    const hasClusterSnapshots = isCluster && !isExportRestore(job) && findArtifacts(manifest, collection, 'snapshot').length > 0
+    const staging = hasClusterSnapshots ? undefined : `${stagingPrefix(job)}${attempt}_${collection}`
+    return { collection, staging, final: collection, aliases, kept: [] }
+  })
+  // A collection may have been created after the precondition checks, and an alias cannot share a name with a collection.
+  const taken = existing.find((name) => plan.some(({ staging, aliases }) => staging === name || aliases.includes(name)))
+  if (taken === undefined) return plan
+  throw errors.sourceUnfit(`Cannot restore: the server already has a collection ${taken}`, {
+    object: taken,
+    next: 'choose another name with --into, or delete the collection first',
+  })
 }
 
-function planCollection(
-  { manifest, choice, tag, attempt, collections, aliases: live, recorded, cluster }: CollectionPlanInput,
-  collection: string,
-): CollectionPlan {
-  const leading = (all: readonly CollectionAlias[]) =>
-    all.filter(({ collection_name }) => collection_name === collection).map(({ alias_name }) => alias_name)
-  const aliases = [...new Set([...leading(recorded), ...leading(live)])].sort()
-  const targets = live.filter(({ alias_name }) => aliases.includes(alias_name)).map(({ collection_name }) => collection_name)
-  const { into } = choice
-  // Clients that use an alias do not depend on the collection name, so the staging collection can be kept.
-  const switched =
-    into ??
-    (isAliased(collection, targets, collections) && !isExportRestore(choice) && !cluster
-      ? `${collection}${restoredNameMarker(tag)}${attempt}`
-      : undefined)
-  if (switched !== undefined)
-    return { collection, aside: switched, final: switched, aliases, kept: [...new Set(targets)].filter((name) => name !== switched).sort() }
-  const alone = cluster && !isExportRestore(choice) && findArtifacts(manifest, collection, 'snapshot').length > 0
-  return { collection, ...(!alone && { aside: `${stagingPrefix(tag)}${attempt}_${collection}` }), final: collection, aliases, kept: [] }
+async function stageCollection(job: QdrantRestoreJob, server: QdrantServer, collection: string, name: string): Promise<void> {
+  const { source, id } = job.manifest
+  const isExport = isExportRestore(job)
+  // If the operator chose the name, a marker alias identifies the collection as this run's.
+  const mark = () => changeAliases(server, [{ create_alias: { collection_name: name, alias_name: stagingPrefix(job) } }])
+  if (isExport) await loadFromExport(job, server, collection, name, name === job.options.into ? mark : undefined)
+  else await loadFromSnapshots(job, [server], collection, name)
+  const restored = { collection, name, isExport, sample: await readStoredSample(job, collection) }
+  const failed = (await compareCollection({ ...job, depth: 'full' }, server, restored)).filter(({ ok }) => !ok)
+  if (failed.length === 0) return
+  throw errors.verifyFailed(failed.map((check) => `${check.name}: expected ${check.expected}, found ${check.actual}`).join('; '), {
+    object: `${source}/${id}`,
+    next: `nothing was replaced; check the recovery point: holdfast verify ${source} ${id}`,
+  })
 }
 
-const isAliased = (collection: string, targets: readonly string[], collections: readonly string[]): boolean =>
-  targets.length > 0 && collections.includes(collection)
+/** Removes this run's staged collections and uploaded snapshots, even after a cancellation. Keeps the targets of a user's aliases. */
+export async function removeStagedCollections(job: QdrantRestoreJob): Promise<void> {
+  const nodes = await openNodes({ ...job, ...createSilentContext() })
+  const [first] = nodes
+  const aliases = await listAllAliases(first)
+  const names = await listCollections(first)
+  for (const name of names) {
+    const ownAliases = findAliasNames(aliases, name)
+    if (ownAliases.some((alias) => !alias.startsWith(INTERNAL_PREFIX))) continue
+    const hasStagingName = name.startsWith(stagingPrefix(job)) || name.includes(restoredInfix(job))
+    // A collection named by the operator belongs to this run if it has the marker alias or this run's uploaded snapshot.
+    const isMarked = ownAliases.includes(stagingPrefix(job)) || (name === job.options.into && (await hasUploadedSnapshot(job, first, name)))
+    if (hasStagingName || isMarked) await removeTemporaryCollection(first, name)
+  }
+  for (const name of selectCollectionsToRestore(job.manifest, job.options))
+    if (names.includes(name)) await deleteUploadedSnapshot(job, nodes, name)
+}
 
-/** Serializes the plan for the `stagedId` argument of the commit step. */
-const encodePlan = (plan: readonly CollectionPlan[]): string => JSON.stringify(plan)
+const hasUploadedSnapshot = async (job: QdrantRestoreJob, server: QdrantServer, collection: string): Promise<boolean> =>
+  (await listSnapshots(server, collection)).includes(uploadFileName(job))
 
-export function decodePlan(stagedId: string | undefined): CollectionPlan[] {
-  if (stagedId !== undefined) return JSON.parse(stagedId) as CollectionPlan[]
-  throw errors.inputInvalid('Cannot finish the restore: no collection was restored', { object: 'oid' })
+/** Deletes this run's uploaded snapshot from each node that has it. The server keeps the file after a recovery. */
+export async function deleteUploadedSnapshot(job: QdrantRestoreJob, nodes: QdrantNodes, collection: string): Promise<void> {
+  for (const node of nodes)
+    if (await hasUploadedSnapshot(job, node, collection)) await deleteSnapshot(node, collection, uploadFileName(job))
 }

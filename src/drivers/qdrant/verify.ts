@@ -1,211 +1,129 @@
 /** Verifies restored Qdrant collections against the manifest's inventory and runs user-defined checks. */
 import { readFile } from 'node:fs/promises'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { messageOf } from '../../core/errors.ts'
 import type { Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
-import type { RestoredInstance, UserDefinedCheck } from '../job.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import { collectionInfo, exactCount, getServerVersion } from './collections.ts'
+import type { UserDefinedCheck, VerifyJob } from '../job.ts'
+import { equalCheck, runCheck } from '../kit/checks.ts'
+import { getHttpStatus, type QdrantServer } from './client.ts'
+import { countPoints, getCollectionInfo, getServerVersion } from './collections.ts'
+import type { QdrantSourceConfig } from './config.ts'
 import { getBackupVersion } from './load-collection.ts'
 import { collectionInventoryKey, digestSettings, exportInventoryKey } from './manifest.ts'
-import { getRecordedEndpoint, type QdrantScratchRecord, readScratch, sampleFilePath } from './restore.ts'
-import { canonicalJson, compareSample, digestCollection, parseJson, pointsById, type QdrantPoint } from './points.ts'
-import { type QdrantContext, type QdrantServer, withServer } from './client.ts'
+import { canonicalJson, digestCollection, getPoints, listSampleMismatches, parseJson, type QdrantPoint } from './points.ts'
+import { openRecordedServer, openScratchRecord, type ScratchRecord, sampleFilePath } from './restore.ts'
 
-export interface QdrantVerifyOptions {
-  depth: 'restore' | 'full'
-  checks: readonly UserDefinedCheck[]
-}
-
-export async function verify(
-  work: QdrantContext,
-  context: DriverContext,
-  manifest: Manifest,
-  { dir }: Pick<RestoredInstance, 'dir'>,
-  { depth, checks }: QdrantVerifyOptions,
-): Promise<VerificationCheck[]> {
-  const scratch = await readScratch(dir)
-  if (!scratch) return [{ name: 'engine', ok: false, expected: 'a restored point', actual: `nothing was restored by way of ${dir}` }]
-  return withServer(work, getRecordedEndpoint(work, scratch), context.signal, async (server) => {
-    const version = await getServerVersion(server)
-    const results: VerificationCheck[] = [buildEngineCheck(manifest, version)]
-    for (const [collection, name] of Object.entries(scratch.collections)) {
-      const loaded = checkLoaded(collection, scratch)
-      results.push(loaded)
-      if (!loaded.ok) continue
-      const compared = await compareCollection(server, {
-        collection,
-        name,
-        expected: getExpectedFacts(manifest, collection, scratch.from),
-        sample: scratch.from === 'export' ? [] : await readSampleFile(dir, collection),
-        depth,
-        sameVersion: version === getBackupVersion(manifest),
-        batchSize: work.config.export.batchSize,
-        onPoints: (points) => context.onProgress({ phase: `compare ${collection}`, parts: points }),
-      })
-      results.push(...compared)
-    }
-    for (const check of checks) results.push(await runUserCheck(server, scratch, check))
-    return results
-  })
-}
-
-const buildEngineCheck = (manifest: Manifest, version: string): VerificationCheck => ({
-  name: 'engine',
-  ok: true,
-  expected: `answers, for snapshots of ${getBackupVersion(manifest)}`,
-  actual: `answers, is ${version}`,
-})
-
-function checkLoaded(collection: string, { damaged }: QdrantScratchRecord): VerificationCheck {
-  const problem = damaged[collection]
-  return { name: `load of ${collection}`, ok: problem === undefined, expected: 'recovered', actual: problem ?? 'recovered' }
+export async function verify(job: VerifyJob<QdrantSourceConfig>): Promise<VerificationCheck[]> {
+  const record = await openScratchRecord(job.dir).read()
+  if (!record) return [equalCheck('engine', 'a restored recovery point', `${job.dir} has no record of a restore`)]
+  const server = await openRecordedServer(job, record)
+  const expected = `answers, for snapshots of ${getBackupVersion(job.manifest)}`
+  const checks: VerificationCheck[] = [{ name: 'engine', ok: true, expected, actual: `answers, is ${await getServerVersion(server)}` }]
+  for (const [collection, name] of Object.entries(record.collections)) {
+    checks.push(equalCheck(`load of ${collection}`, 'recovered', record.damaged[collection] ?? 'recovered'))
+    if (record.damaged[collection] !== undefined) continue
+    const sample = await readFile(sampleFilePath(job.dir, collection), 'utf8')
+    checks.push(...(await compareCollection(job, server, { collection, name, isExport: record.isExport, sample })))
+  }
+  for (const check of job.checks) checks.push(await runUserCheck(server, record, check))
+  return checks
 }
 
 /** Returns the inventory entry to compare with. The export has its own counts and digests, because it is read after the snapshots. */
-export function getExpectedFacts(
-  { inventory = {} }: Manifest,
-  collection: string,
-  from: QdrantScratchRecord['from'],
-): Record<string, string | number> {
+export function getExpectedFacts({ inventory = {} }: Manifest, collection: string, isExport: boolean): Inventory[string] {
   const facts = inventory[collectionInventoryKey(collection)] ?? {}
-  if (from === 'snapshots') return facts
+  if (!isExport) return facts
   const { 'points from': _, 'points to': __, ...rest } = facts
   return { ...rest, ...inventory[exportInventoryKey(collection)] }
 }
 
-async function readSampleFile(dir: string, collection: string): Promise<QdrantPoint[]> {
-  const text = await readFile(sampleFilePath(dir, collection), 'utf8')
-  return text
-    .split('\n')
-    .filter(Boolean)
-    .map((line) => parseJson(line) as QdrantPoint)
+interface CheckFields extends UserDefinedCheck {
+  collection?: string
+  point?: number | string
+  payload?: Record<string, unknown>
+  filter?: Record<string, unknown>
+  atLeast?: number
+  atMost?: number
 }
 
-async function runUserCheck(
-  server: QdrantServer,
-  { collections }: QdrantScratchRecord,
-  check: UserDefinedCheck,
-): Promise<VerificationCheck> {
-  const collection = String(check['collection'])
-  const name = collections[collection]
-  const { expected, ask } = createUserCheck(check)
-  try {
-    const actual = name === undefined ? `no collection ${collection} was restored` : await ask(server, name)
-    return { name: check.name, ok: actual === expected, expected, actual }
-  } catch (error) {
-    // A failed request fails the check.
-    if (server.signal?.aborted || !(error instanceof HoldfastError)) throw error
-    return { name: check.name, ok: false, expected, actual: messageOf(error) }
-  }
+function runUserCheck(server: QdrantServer, { collections }: ScratchRecord, check: CheckFields): Promise<VerificationCheck> {
+  const { collection = '', point, payload = {}, filter, atLeast = 1, atMost } = check
+  const range = `${atLeast} ${atMost === undefined ? 'points or more' : `to ${atMost} points`}`
+  return runCheck(server, check.name, point === undefined ? range : canonicalJson(payload), async () => {
+    const name = collections[collection]
+    if (name === undefined) return `no collection ${collection} was restored`
+    if (point === undefined) {
+      const count = await countPoints(server, name, filter)
+      return count >= atLeast && count <= (atMost ?? count) ? range : `${count} points`
+    }
+    const [found] = await getPoints(server, name, [point])
+    if (!found) return `no point ${point}`
+    return canonicalJson(Object.fromEntries(Object.keys(payload).map((field) => [field, found.payload[field] ?? null])))
+  })
 }
 
-interface UserCheck {
-  expected: string
-  ask(server: QdrantServer, name: string): Promise<string>
-}
-
-function createUserCheck(check: UserDefinedCheck): UserCheck {
-  if (check['point'] !== undefined) return createPayloadCheck(check)
-  const { atLeast = 1, atMost } = check as { atLeast?: number; atMost?: number }
-  const expected = `${atLeast} ${atMost === undefined ? 'points or more' : `to ${atMost} points`}`
-  return {
-    expected,
-    async ask(server, name) {
-      const count = await exactCount(server, name, check['filter'] as Record<string, unknown> | undefined)
-      return count >= atLeast && count <= (atMost ?? count) ? expected : `${count} points`
-    },
-  }
-}
-
-function createPayloadCheck({ point, payload = {} }: UserDefinedCheck): UserCheck {
-  const wanted = payload as Record<string, unknown>
-  return {
-    expected: canonicalJson(wanted),
-    async ask(server, name) {
-      const [found] = await pointsById(server, name, [point as number | string])
-      if (!found) return `no point ${String(point)}`
-      return canonicalJson(Object.fromEntries(Object.keys(wanted).map((field) => [field, found.payload[field] ?? null])))
-    },
-  }
-}
-
-export interface CollectionComparison {
+interface RestoredCollection {
   /** The collection's name in the recovery point. `name` is its restored name. */
   collection: string
   name: string
-  expected: Inventory[string]
-  sample: readonly QdrantPoint[]
-  depth: 'restore' | 'full'
-  /** True if the server runs the same version as at backup time. Vectors and settings must then match exactly. */
-  sameVersion: boolean
-  batchSize: number
-  onPoints(points: number): void
+  isExport: boolean
+  /** The result of `readStoredSample`. */
+  sample: string
 }
+
+/** The statuses with which a server reports that it cannot read its data. An unreachable or busy server does not indicate damage. */
+const DAMAGE_STATUSES = [400, 404, 500]
+const MAX_MISMATCHES = 5
 
 /** Compares a restored collection with the inventory. A read error that indicates damage fails one check, and the others still run. */
-export async function compareCollection(server: QdrantServer, comparison: CollectionComparison): Promise<VerificationCheck[]> {
-  const { collection } = comparison
-  const checks = [
-    { name: collectionInventoryKey(collection), ask: () => checkCountAndSettings(server, comparison) },
-    { name: `sample of ${collection}`, ask: () => checkSample(server, comparison) },
-    { name: `content of ${collection}`, ask: () => checkContent(server, comparison) },
-    { name: `state of ${collection}`, ask: () => checkCollectionStatus(server, comparison) },
-  ]
-  const results: VerificationCheck[] = []
-  for (const { name, ask } of checks) {
-    const found = await ask().catch((error: unknown): CheckOutcome => {
-      if (server.signal?.aborted || !isDamage(error)) throw error
+export async function compareCollection(
+  { config, manifest, depth, onProgress }: Pick<VerifyJob<QdrantSourceConfig>, 'config' | 'manifest' | 'depth' | 'onProgress'>,
+  server: QdrantServer,
+  { collection, name, isExport, sample }: RestoredCollection,
+): Promise<VerificationCheck[]> {
+  const facts = getExpectedFacts(manifest, collection, isExport)
+  // Another version may report more settings, and round vectors differently. The sample then covers the vectors.
+  const isSameVersion = (await getServerVersion(server)) === getBackupVersion(manifest)
+  const checks: VerificationCheck[] = []
+  const check = async (checkName: string, read: () => Promise<{ expected: string; actual: string; ok?: boolean }>) => {
+    const outcome = await read().catch((error: unknown) => {
+      if (!DAMAGE_STATUSES.includes(getHttpStatus(error) ?? 0)) throw error
       return { expected: 'readable', actual: messageOf(error) }
     })
-    if (found) results.push({ name, ok: found.expected === found.actual, ...found })
+    checks.push({ name: checkName, ok: outcome.expected === outcome.actual, ...outcome })
   }
-  return results
+
+  await check(collectionInventoryKey(collection), async () => {
+    const settings = digestSettings(await getCollectionInfo(server, name))
+    const points = await countPoints(server, name)
+    const fields = isSameVersion ? ['shape', 'schema', 'config'] : ['shape', 'schema']
+    const describe = (count: unknown, digests: Inventory[string]) =>
+      [`points ${count}`, ...fields.map((field) => `${field} ${String(digests[field]).slice(0, 16)}`)].join(', ')
+    return { expected: describe(getExpectedCount(facts, points), facts), actual: describe(points, settings) }
+  })
+  const points = sample.split('\n').flatMap((line) => (line ? (parseJson(line) as QdrantPoint) : []))
+  if (points.length > 0)
+    await check(`sample of ${collection}`, async () => {
+      const mismatches = await listSampleMismatches(server, name, points)
+      const actual = [`${points.length - mismatches.length} points equal`, ...mismatches.slice(0, MAX_MISMATCHES)].join('; ')
+      return { expected: `${points.length} points equal`, actual }
+    })
+  if (depth === 'full' && facts['payloads'] !== undefined)
+    await check(`content of ${collection}`, async () => {
+      const onPoints = (parts: number) => onProgress({ phase: `compare ${collection}`, parts })
+      const content = await digestCollection(server, { collection: name, batchSize: config.export.batchSize, onPoints })
+      const describe = ({ payloads, vectors }: Inventory[string]) => `payloads ${payloads}${isSameVersion ? `, vectors ${vectors}` : ''}`
+      return { expected: describe(facts), actual: describe(content) }
+    })
+  await check(`state of ${collection}`, async () => {
+    const { status, optimizer_status: optimizer } = await getCollectionInfo(server, name)
+    const actual = `${status}, optimizer ${typeof optimizer === 'string' ? optimizer : optimizer.error}`
+    return { ok: status !== 'red' && typeof optimizer === 'string', expected: 'green, optimizer ok', actual }
+  })
+  return checks
 }
 
-/** Returns true if the server cannot read its data. An unreachable or busy server does not indicate damage. */
-function isDamage(error: unknown): boolean {
-  const status = error instanceof HoldfastError ? error.details['status'] : undefined
-  return status === 500 || status === 400 || status === 404
-}
-
-type CheckOutcome = { expected: string; actual: string; ok?: boolean } | undefined
-
-async function checkCountAndSettings(server: QdrantServer, { name, expected, sameVersion }: CollectionComparison): Promise<CheckOutcome> {
-  const settings = digestSettings(await collectionInfo(server, name))
-  const points = await exactCount(server, name)
-  const { 'points from': from, 'points to': to } = expected
-  const range = typeof from === 'number' && typeof to === 'number' ? { from, to } : undefined
-  const fields = ['shape', 'schema', ...(sameVersion ? ['config'] : [])] as (keyof typeof settings)[]
-  const describe = (count: string, facts: Record<string, unknown>) =>
-    [`points ${count}`, ...fields.map((field) => `${field} ${String(facts[field]).slice(0, 16)}`)].join(', ')
-  const fits = range && points >= range.from && points <= range.to
-  const wanted = range ? (fits ? String(points) : `${range.from} to ${range.to}`) : String(expected['points'])
-  return { expected: describe(wanted, expected), actual: describe(String(points), settings) }
-}
-
-async function checkSample(server: QdrantServer, { name, sample }: CollectionComparison): Promise<CheckOutcome> {
-  if (sample.length === 0) return undefined
-  const { equal, problems } = await compareSample(server, name, sample)
-  return { expected: `${sample.length} points equal`, actual: `${equal} points equal${problems.map((one) => `; ${one}`).join('')}` }
-}
-
-/**
- * Compares the digests of all payloads and vectors. Skips vectors on another server version, which may round them differently; the sample
- * covers those.
- */
-async function checkContent(
-  server: QdrantServer,
-  { name, expected, depth, sameVersion, batchSize, onPoints }: CollectionComparison,
-): Promise<CheckOutcome> {
-  if (depth !== 'full' || expected['payloads'] === undefined) return undefined
-  const actual = await digestCollection(server, { collection: name, batchSize, onPoints })
-  const describe = ({ payloads, vectors }: Record<string, unknown>) => `payloads ${payloads}${sameVersion ? `, vectors ${vectors}` : ''}`
-  return { expected: describe(expected), actual: describe({ ...actual }) }
-}
-
-/** Checks the collection and optimizer status that Qdrant reports. */
-async function checkCollectionStatus(server: QdrantServer, { name }: CollectionComparison): Promise<CheckOutcome> {
-  const { status, optimizer_status: optimizer } = await collectionInfo(server, name)
-  const actual = `${status}, optimizer ${typeof optimizer === 'string' ? optimizer : messageOf(optimizer.error)}`
-  return { ok: status !== 'red' && typeof optimizer === 'string', expected: 'green, optimizer ok', actual }
+/** Returns the recorded count. If the collection changed during its snapshot, any `actual` count in the recorded range is expected. */
+function getExpectedCount({ points, 'points from': from, 'points to': to }: Inventory[string], actual: number) {
+  if (typeof from !== 'number' || typeof to !== 'number') return points
+  return actual >= from && actual <= to ? actual : `${from} to ${to}`
 }

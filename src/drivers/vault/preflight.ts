@@ -1,4 +1,5 @@
 /** Read-only checks that a Vault can be backed up and restored. */
+import { isUnencryptedRemoteUrl } from '../../process/http.ts'
 import type { PreflightResult, SourcePreflightCheck } from '../job.ts'
 import { adviceCheck, requiredCheck } from '../kit/checks.ts'
 import { FORCE_SNAPSHOT_PATH, openVault, SNAPSHOT_PATH, type VaultClient, type VaultJob } from './client.ts'
@@ -29,13 +30,11 @@ export async function preflight(job: VaultJob): Promise<PreflightResult> {
       'set scratch of the source to another Vault server, with the unseal keys of the source',
     ),
   ]
-  const unencrypted = [url, scratch?.url].filter(isUnencrypted).join(', ')
+  const unencrypted = [url, scratch?.url].filter(isUnencryptedRemoteUrl).join(', ')
   if (unencrypted)
     checks.push(adviceCheck('encryption', false, `tokens are sent unencrypted to ${unencrypted}`, 'enable TLS, and use the https address'))
   return { versions: { vault: version }, estimateBytes: ESTIMATED_SNAPSHOT_BYTES, checks }
 }
-
-const isUnencrypted = (url: string | undefined) => url?.startsWith('http:') && !/^(127\.|localhost$|\[::1\])/.test(new URL(url).hostname)
 
 const POLICIES = [
   { path: SNAPSHOT_PATH, anyOf: ['read'], check: requiredCheck, purpose: 'a backup' },

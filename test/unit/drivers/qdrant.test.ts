@@ -60,7 +60,7 @@ it('scrolls in smaller batches for large points, and up to batchSize for small p
     return { points, next_page_offset: served < 5000 ? served : null }
   }
   const server = {
-    ask: async (_: string, request: (api: unknown) => unknown) => request({ scrollPoints: fakeScroll }),
+    request: async (_action: string, _operation: string, page: { limit: number }) => fakeScroll(page),
   } as unknown as QdrantServer
   const all = async (bytes: number) => {
     limits.length = 0
