@@ -85,6 +85,10 @@ export async function createNotes(server: QdrantServer, collection_name: string,
 
 /** Reads the notes of all attempts. Returns undefined if the notes collection does not exist. */
 export async function readNotes(server: QdrantServer, collection: string): Promise<StoredNote[] | undefined> {
-  const points = await ignoreNotFound(Array.fromAsync(scrollPoints(server, { collection, batchSize: 50 })))
-  return points?.map(({ payload }) => payload as unknown as StoredNote)
+  const readAll = async () => {
+    const notes: StoredNote[] = []
+    for await (const { payload } of scrollPoints(server, { collection, batchSize: 50 })) notes.push(payload as unknown as StoredNote)
+    return notes
+  }
+  return ignoreNotFound(readAll())
 }

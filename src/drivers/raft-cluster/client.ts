@@ -60,7 +60,9 @@ export type RaftMetrics = Record<keyof RaftClusterConfig['metrics'], number>
 export async function readMetrics(node: RaftNode): Promise<RaftMetrics | undefined> {
   const response = await callAdminApi(node, 'GET', '/metrics')
   if (!response?.ok) return undefined
-  const values = new Map(response.text.matchAll(/^([a-zA-Z_:][\w:]*)(?:\{[^}]*\})?\s+(\S+)/gm).map(([, name, value]) => [name, value]))
+  const values = new Map(
+    Array.from(response.text.matchAll(/^([a-zA-Z_:][\w:]*)(?:\{[^}]*\})?\s+(\S+)/gm), ([, name, value]) => [name, value]),
+  )
   const names = Object.entries(node.config.metrics)
   const missing = names.filter(([, name]) => Number.isNaN(Number(values.get(name))))
   if (!missing[0]) return Object.fromEntries(names.map(([key, name]) => [key, Number(values.get(name))])) as RaftMetrics

@@ -85,7 +85,7 @@ export const raftClusterSource = z.strictObject({
       start: command.describe('command that runs one node with {dataDir} and {configDir} in the foreground'),
       config: z
         .record(z.string().regex(/^[\w.-]+$/), z.string())
-        .default()
+        .default({})
         .describe(
           'configuration files for a cluster with only this node and no archive; {addr}, {host}, {port} and {dataDir} are replaced',
         ),

@@ -84,7 +84,7 @@ async function validateMembers(tar: AsyncIterable<Buffer>): Promise<RaftSnapshot
     throw error instanceof HoldfastError ? error : damagedSnapshotError(messageOf(error))
   })
   const { text = '', sha256: sums = '' } = members.get('SHA256SUMS') ?? {}
-  const listed = new Map(text.matchAll(/^([0-9a-f]{64}) [ *](.+)$/gm).map(([, sha256, name = '']) => [name, sha256]))
+  const listed = new Map(Array.from(text.matchAll(/^([0-9a-f]{64}) [ *](.+)$/gm), ([, sha256, name = '']) => [name, sha256]))
   const requireMember = (name: string) => {
     const member = members.get(name)
     if (!member?.size) throw damagedSnapshotError(`there is no ${name} in it`)
