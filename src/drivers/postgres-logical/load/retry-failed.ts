@@ -241,7 +241,7 @@ async function findViolatedChecks(client: Client, entry: TocEntry, error: string
      select case when t.oid is null then 'table' else 'domain' end as kind, coalesce(t.oid::regtype::text, conrelid::regclass::text) as object,
        quote_ident(conname) as name, pg_get_constraintdef(c.oid) as definition, quote_nullable(obj_description(c.oid, 'pg_constraint')) as comment,
        coalesce(typowner, (select relowner from pg_class where oid = conrelid))::regrole::text as owner
-     from pg_constraint c remaining join pg_type t on t.oid = contypid
+     from pg_constraint c left join pg_type t on t.oid = contypid
      where contype = 'c' and conname = $2 and coninhcount = 0
        and case when $3::text is null then conrelid in (table family) else $3 in (quote_ident(typname), t.oid::regtype::text) end`,
     [loadTargetName(entry), name, domain],
