@@ -1,7 +1,6 @@
 /** Builds the services of a worker from the configuration: stores, catalogs, drivers, WAL archives and repository limits. */
 import { tmpdir } from 'node:os'
 import type { Client } from '@temporalio/client'
-import { withRepositoryTimeout } from '../activities/replicas/read-fallback.ts'
 import {
   resolveLiveHost,
   findGroupOfSource,
@@ -14,12 +13,12 @@ import { getSourceConfig, type RepositoryDriver, type RepositoryLimits, type Ser
 import { createCatalog } from '../src/repository/catalog/catalog.ts'
 import { createVerifier, type Signer } from '../src/repository/catalog/signing.ts'
 import { openSigner } from '../src/config/keys.ts'
-import { getConfigEntry, listArchiveRepositories } from '../src/config/lookup.ts'
+import { getConfigEntry } from '../src/config/lookup.ts'
 import { type Config, isPostgres, type RepositoryConfig, type SiteConfig, type SourceConfig } from '../src/config/schema.ts'
 import type { BandwidthConfig } from '../src/config/schema/limits.ts'
 import { resolveSecret } from '../src/config/secrets.ts'
 import { parseSizeBytes } from '../src/core/format.ts'
-import { errors, HoldfastError } from '../src/core/errors.ts'
+import { HoldfastError } from '../src/core/errors.ts'
 import { createLocalClock, isInWeeklyWindow, parseWeeklyWindow } from '../src/core/time-windows.ts'
 import type { DriverDefinition } from '../src/drivers/driver.ts'
 import { fromLegacy, type SourceDriver } from '../src/drivers/legacy.ts'
@@ -30,9 +29,7 @@ import { createSemaphore } from '../src/repository/stream/semaphore.ts'
 import { createBandwidthLimiter } from '../src/repository/stream/upload.ts'
 import { openStore } from '../src/repository/stores/open.ts'
 import type { Store } from '../src/repository/stores/store.ts'
-import { createUnionReader } from '../src/repository/stores/union-store.ts'
-import type { FetchableWalArchive } from '../src/repository/wal/layout.ts'
-import { hasWalObjects } from '../src/repository/wal/fetch.ts'
+import { openWalArchive } from '../src/repository/replicas.ts'
 
 export interface WiredServices extends Services {
   close(): Promise<void>
@@ -149,59 +146,4 @@ export function createBandwidthSchedule({ limit, at, timezone }: BandwidthConfig
     const { day, minute } = clock(now())
     return spans.find(({ span }) => isInWeeklyWindow(span, day, minute))?.limit ?? otherwise
   }
-}
-
-/**
- * Opens a `holdfast wal push` archive in its own repository, or else in the first readable replica. With `together`, segments that one
- * repository lacks are read from the others. If none is readable, returns the own repository, so that reads report its error.
- *
- * @throws NOT_FOUND if the archive is not configured.
- */
-export async function openWalArchive(config: Config, archive: string, { together = false } = {}): Promise<FetchableWalArchive> {
-  const [own, ...replicas] = listArchiveRepositories(config, archive)
-  if (own === undefined)
-    throw errors.notFound(`There is no archive "${archive}"; the configuration has ${Object.keys(config.archives).join(', ') || 'none'}`, {
-      object: archive,
-    })
-  if (replicas.length === 0) return openArchiveIn(config, archive, own)
-  const openReadable = async (limit = Number.POSITIVE_INFINITY) => {
-    const found: FetchableWalArchive[] = []
-    for (const repository of [own, ...replicas]) {
-      if (found.length >= limit) break
-      const one = await tryOpenArchive(config, archive, repository)
-      if (one) found.push(repository === own ? one : { ...one, copyIn: repository })
-    }
-    return found
-  }
-  const found = await openReadable(together ? undefined : 1)
-  const [first, ...others] = found
-  if (!first) return openArchiveIn(config, archive, own)
-  const store = others.length === 0 ? first.store : createUnionReader(found.map(({ store }) => store))
-  return { ...first, store, replicas: () => openReadable() }
-}
-
-/** Returns undefined if the repository is empty, fails or times out. */
-const tryOpenArchive = (config: Config, archive: string, repository: string): Promise<FetchableWalArchive | undefined> =>
-  withRepositoryTimeout(openArchiveIfNotEmpty(config, archive, repository), repository).catch((error: unknown) => {
-    if (error instanceof HoldfastError) return undefined
-    throw error
-  })
-
-/** Returns undefined if the archive is empty, as it is on an unmounted disk. */
-async function openArchiveIfNotEmpty(config: Config, archive: string, repository: string): Promise<FetchableWalArchive | undefined> {
-  const opened = await openArchiveIn(config, archive, repository)
-  let hasSegments = false
-  try {
-    hasSegments = await hasWalObjects(opened)
-  } finally {
-    if (!hasSegments) opened.store.close()
-  }
-  return hasSegments ? opened : undefined
-}
-
-async function openArchiveIn(config: Config, archive: string, repository: string) {
-  const found = config.repositories[repository]
-  if (!found) throw errors.notFound(`There is no repository "${repository}"`, { object: repository })
-  const verifier = createVerifier(config.signing.publicKeys)
-  return { archive, store: await openStore(repository, found), verifier, identityFile: config.encryption.identityFile }
 }

@@ -7,9 +7,9 @@ import { errors, messageOf } from '../../src/core/errors.ts'
 import type { VerificationCheck, Manifest } from '../../src/core/records.ts'
 import { NEW_INSTANCE_FINGERPRINT, sortByDependencies, evaluateSetCheck, type SetMember, type SetRecord } from '../../src/core/sets.ts'
 import { withProgress } from '../runtime/context.ts'
-import { withRepositoryTimeout } from '../replicas/read-fallback.ts'
 import { resolveLiveHost, resolveRestoreHost } from './source-host.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
+import { withRepositoryTimeout } from '../../src/repository/replicas.ts'
 
 /** A source in a recovery set. `after` names the members that must be restored before it. */
 export interface PlannedSetMember {

@@ -11,11 +11,11 @@ import type { Manifest } from '../../src/core/records.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { withProgress } from '../runtime/context.ts'
 import { prepareCopyBack } from './copy-back.ts'
-import { type PointOrigin, type RepositoryListing, searchRepositories } from '../replicas/read-fallback.ts'
 import { destroyInstances, instanceDir, listInstanceDirs, withAttemptInstance } from './instances.ts'
 import { listSourceHosts } from '../backup/source-host.ts'
 import { markPointIfDamaged } from '../verify/record-result.ts'
 import { openSourceRepository, type RepositoryDriver, type Services } from '../runtime/services.ts'
+import { type PointOrigin, type RepositoryListing, searchRepositories } from '../../src/repository/replicas.ts'
 
 interface RecoverToPointInput {
   source: string
@@ -168,10 +168,10 @@ export async function findBaseBackup(
   return searchRepositories(services, {
     source,
     repository,
-    look: (place) => findBaseBackupIn(services, plan, query, place, walSwitched),
-    goesOn: (error) => !(error instanceof WalUnavailableError) && FALLBACK_CODES.includes(error.code),
+    select: (listing) => findBaseBackupIn(services, plan, query, listing, walSwitched),
+    canFallBack: (error) => !(error instanceof WalUnavailableError) && FALLBACK_CODES.includes(error.code),
     // No warning is needed if an old recovery point exists only in a replica repository.
-    instead: (own, place, { code, message }) =>
+    describeFallback: (own, place, { code, message }) =>
       code === 'TARGET_OUT_OF_RANGE' ? undefined : `Cannot read the recovery point from ${own} (${message}): the copy in ${place} is used`,
   })
 }
@@ -193,8 +193,8 @@ async function findBaseBackupIn(
   walSwitched: boolean,
 ): Promise<SelectedBaseBackup> {
   const { source } = query
-  const { repository, problems, wanted } = listing
-  const points = wanted === undefined ? listing.points : listing.points.filter(({ id }) => id === wanted)
+  const { repository, problems, onlyId } = listing
+  const points = onlyId === undefined ? listing.points : listing.points.filter(({ id }) => id === onlyId)
   const catalog = await services.catalog(repository)
   const manifests = await mapConcurrently(points, async ({ id }) => (await catalog.readManifest(source, id)).manifest)
   const choice = await runPlanner(plan, query, repository, manifests)

@@ -7,8 +7,8 @@ import { type PointSelection, newestFirst, findNewestPoint, listPointWarnings } 
 import type { PointSummary } from '../../src/core/records.ts'
 import { chooseForRestore } from '../../src/core/shrink.ts'
 import { findArchiveClass } from '../../src/core/storage-classes.ts'
-import { type PointOrigin, searchRepositories, withRepositoryTimeout } from '../replicas/read-fallback.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
+import { type PointOrigin, searchRepositories, withRepositoryTimeout } from '../../src/repository/replicas.ts'
 
 /** The selected recovery point, warnings about it, and its repository. */
 export type ResolvedPoint = PointSelection & PointOrigin
@@ -33,13 +33,12 @@ export function createPointSelectionActivities(services: Services) {
       return searchRepositories(services, {
         source,
         repository,
-        look({ points, problems, wanted = recoveryPoint }) {
+        select({ points, problems, onlyId: wanted = recoveryPoint }) {
           if (!points.some(({ id }) => id === wanted)) refuseUntrusted(problems, wanted)
           const candidates = readable && isPointAlias(wanted) ? preferReadable(points) : points
           return (usable && wanted === 'latest' && chooseForRestore(candidates, Date.now())) || choosePoint(candidates, source, wanted)
         },
-        goesOn: ({ code }) => code !== 'CANCELLED',
-        instead: (own, place, failure) => describeFallback(own, place, failure, recoveryPoint),
+        describeFallback: (own, replica, failure) => describeFallback(own, replica, failure, recoveryPoint),
       })
     },
 

@@ -3,16 +3,17 @@ import type { Catalog } from '../repository/catalog/catalog.ts'
 import type { CatalogProblem } from '../repository/catalog/signed-records.ts'
 import type { PublishedManifest } from '../repository/catalog/manifests.ts'
 import { createListingCache, type ListingCache } from '../repository/catalog/list.ts'
-import { getSourceConfig, listReplicaTargets, listSourceRepositories, type ReplicaSettings, selectRepositories } from '../config/lookup.ts'
+import { listReplicaTargets, listSourceRepositories, type ReplicaSettings, selectRepositories } from '../config/lookup.ts'
 import type { Config, SourceConfig } from '../config/schema.ts'
 import { longestInterval, parseCalendar } from '../core/calendar.ts'
-import { FALLBACK_ERROR_CODES, findReplicaLagStart, tryRepositories } from '../core/replicas.ts'
+import { findReplicaLagStart } from '../core/replicas.ts'
 import { parseDurationSeconds } from '../core/format.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { diffManifests, type PointDifference } from '../core/manifest-diff.ts'
 import { findUnclearedFailures, newestFirst } from '../core/select-point.ts'
 import type { Omission, PointSummary } from '../core/records.ts'
 import { computeRepositoryUsage, type RepositoryUsage } from '../core/quota.ts'
+import { readWithReplicaFallback, tryRepositories } from '../repository/replicas.ts'
 
 /** Opens the catalog of a repository by name. */
 export interface CatalogProvider {
@@ -163,7 +164,7 @@ export async function openPoint(
 ): Promise<OpenedPoint> {
   const own = config.sources[source]
   const all = own ? listSourceRepositories(own) : Object.keys(config.repositories).slice(0, 1)
-  const { given, failures } = await tryRepositories(
+  const { found, failures } = await tryRepositories(
     own ? selectRepositories(own, source, repository) : repository === undefined ? all : [repository],
     async (place) => {
       const opened = await catalog(place)
@@ -177,7 +178,7 @@ export async function openPoint(
     },
     () => true,
   )
-  if (given) return given
+  if (found) return found
   throw failures[0]?.error
 
   async function filterRepositoriesWithPoint(names: string[]): Promise<string[]> {
@@ -222,34 +223,4 @@ export async function diffRecoveryPoints(
     )
   const [from, to] = [await read(first), await read(second)]
   return { ...diffManifests(from.found, to.found), warnings: [...new Set([...from.warnings, ...to.warnings])] }
-}
-
-export interface FallbackResult<T> {
-  found: T
-  repository: string
-  /** One warning for each repository that failed before `repository` succeeded. */
-  warnings: string[]
-}
-
-/**
- * Runs `read` on the repositories of a source until one succeeds, or only on `repository` if it is given. Does not need Temporal. If all
- * fail, throws the first error.
- */
-export async function readWithReplicaFallback<T>(
-  { catalog }: CatalogProvider,
-  config: Config,
-  { source, repository: named }: { source: string; repository?: string | undefined },
-  read: (place: { catalog: Catalog; repository: string }) => Promise<T>,
-): Promise<FallbackResult<T>> {
-  const { given, failures } = await tryRepositories(
-    selectRepositories(getSourceConfig(config, source), source, named),
-    async (repository) => ({ found: await read({ catalog: await catalog(repository), repository }), repository }),
-    // A recovery point in an archive storage class may be directly readable in a replica.
-    ({ code }) => FALLBACK_ERROR_CODES.includes(code) || code === 'POINT_ARCHIVED',
-  )
-  if (!given) throw failures[0]?.error
-  return {
-    ...given,
-    warnings: failures.map(({ place, error }) => `${place}: ${error.message}; the copy in ${given.repository} is used`),
-  }
 }

@@ -10,11 +10,11 @@ import type { ArtifactSource } from '../../src/repository/stream/artifact-source
 import { basebackupSource } from '../../src/drivers/postgres-physical/config.ts'
 import { createDriver } from '../../src/drivers/postgres-physical/basebackup/driver.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { openWalArchive } from '../../workers/services.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { callService, pgService } from './pg-service.ts'
 import { dropTemplates } from './physical.ts'
 import { ARCHIVE, archiveCommand, giveToPostgres, writeArchiveConfig } from './wal-shipping.ts'
+import { openWalArchive } from '../../src/repository/replicas.ts'
 
 export interface BasebackupSource {
   root: string

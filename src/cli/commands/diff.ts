@@ -10,10 +10,11 @@ import type { DriverRestoreOptions } from '../../drivers/job.ts'
 import { formatChangeLines } from '../../drivers/kit/confirm.ts'
 import type { Catalog } from '../../repository/catalog/catalog.ts'
 import { createArtifactSource } from '../../repository/stream/artifact-source.ts'
-import { diffRecoveryPoints, readWithReplicaFallback } from '../../status/points.ts'
+import { diffRecoveryPoints } from '../../status/points.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../build-program.ts'
 import { collectRepeated, type CommandContext, withInterruptSignal, withServices } from '../context.ts'
+import { readWithReplicaFallback } from '../../repository/replicas.ts'
 
 interface DiffOptions {
   source: string

@@ -1,9 +1,9 @@
-/** Fetches and validates archived WAL files, with a fallback to replica repositories. */
+/** Fetches and validates archived WAL files. */
 import { randomBytes } from 'node:crypto'
 import { open, readdir, rename, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { errors, HoldfastError, isIntegrityError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { createArtifactSource } from '../stream/artifact-source.ts'
 import { archivePrefix, findWalRecord, parseWalName, type ReadableWalArchive, type WalRecord, type FetchableWalArchive } from './layout.ts'
 
@@ -95,37 +95,4 @@ function toWriteError(destination: string, error: unknown, signal: AbortSignal |
   if (signal?.aborted) return errors.cancelled(`${destination} was not written, because the command was stopped`, { cause: error })
   const code = (error as NodeJS.ErrnoException).code === 'ENOSPC' ? 'SPACE_SHORT' : 'INPUT_INVALID'
   return new HoldfastError(code, `Cannot write ${destination}: ${messageOf(error)}`, { object: destination, cause: error })
-}
-
-export interface WalFallbackResult<T> {
-  found: T
-  /** Set after a fallback: the archive that supplied the result, and the error of the first read. */
-  instead?: { replica: FetchableWalArchive; why: string }
-}
-
-/**
- * Calls `read` on the archive. If the data is damaged or has an invalid signature, it tries each of the archive's repositories until one
- * returns a value.
- *
- * @throws The original error if no repository returns a value.
- */
-export async function readWalWithFallback<T>(
-  archive: FetchableWalArchive,
-  read: (replica: FetchableWalArchive) => Promise<T>,
-): Promise<WalFallbackResult<T>> {
-  try {
-    return { found: await read(archive) }
-  } catch (error) {
-    if (!isIntegrityError(error)) throw error
-    for (const replica of (await archive.replicas?.()) ?? []) {
-      const found = await read(replica).catch(ignoreReplicaError)
-      if (found !== undefined) return { found, instead: { replica, why: error.message } }
-    }
-    throw error
-  }
-}
-
-/** Ignores every `HoldfastError` except cancellation, so that the next repository is tried. */
-function ignoreReplicaError(error: unknown): undefined {
-  if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') throw error
 }

@@ -1,7 +1,8 @@
 /** Tests the fallback from one repository to the next. */
 import { describe, expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
-import { FALLBACK_ERROR_CODES, tryRepositories } from '../../../src/core/replicas.ts'
+import { FALLBACK_ERROR_CODES } from '../../../src/core/replicas.ts'
+import { tryRepositories } from '../../../src/repository/replicas.ts'
 
 const away = new HoldfastError('STORE_UNREACHABLE', 'it is away')
 const stopped = new HoldfastError('CANCELLED', 'it was stopped')
@@ -18,16 +19,16 @@ const ask = async (answers: Record<string, string | undefined | Error>) => {
 
 describe('tryRepositories', () => {
   it('returns the first result and does not query the remaining repositories', async () => {
-    expect(await ask({ hot: 'own', dr: 'copy' })).toEqual({ given: 'own', failures: [], asked: ['hot'] })
+    expect(await ask({ hot: 'own', dr: 'copy' })).toEqual({ found: 'own', failures: [], asked: ['hot'] })
     expect(await ask({ hot: away, dr: undefined, offsite: 'copy' })).toEqual({
-      given: 'copy',
-      failures: [{ place: 'hot', error: away }],
+      found: 'copy',
+      failures: [{ repository: 'hot', error: away }],
       asked: ['hot', 'dr', 'offsite'],
     })
   })
 
   it('returns the failure of each repository if none has a result', async () => {
-    expect(await ask({ hot: away, dr: away })).toMatchObject({ given: undefined, failures: [{ place: 'hot' }, { place: 'dr' }] })
+    expect(await ask({ hot: away, dr: away })).toMatchObject({ found: undefined, failures: [{ repository: 'hot' }, { repository: 'dr' }] })
   })
 
   it('rethrows an error that is not eligible for fallback', async () => {

@@ -3,7 +3,7 @@ import { expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
-import { createUnionReader } from '../../../src/repository/stores/union-store.ts'
+import { createUnionReader } from '../../../src/repository/replicas.ts'
 
 async function createStoreWith(...keys: string[]): Promise<MemoryStore> {
   const store = createMemoryStore()

@@ -3,8 +3,8 @@ import { expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
 import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
 import type { FetchableWalArchive } from '../../../src/repository/wal/layout.ts'
-import { readWalWithFallback } from '../../../src/repository/wal/fetch.ts'
 import { verifier } from '../../support/catalog.ts'
+import { readWalWithFallback } from '../../../src/repository/replicas.ts'
 
 const createRepository = (copyIn?: string): FetchableWalArchive => ({
   archive: 'shop',

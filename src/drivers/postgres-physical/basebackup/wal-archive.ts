@@ -2,9 +2,10 @@
 import { errors } from '../../../core/errors.ts'
 import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, formatLsn, parseSegmentName } from '../../../core/wal.ts'
 import { listWalFiles, readPostgresArchive } from '../../../repository/wal/list.ts'
-import { fetchWal, readWalWithFallback } from '../../../repository/wal/fetch.ts'
+import { fetchWal } from '../../../repository/wal/fetch.ts'
 import { findWalRecord, parseWalName, type FetchableWalArchive } from '../../../repository/wal/layout.ts'
 import type { WalArchive } from '../engine.ts'
+import { readWalWithFallback } from '../../../repository/replicas.ts'
 
 export interface PushedWalArchive extends WalArchive {
   /** Lists the backup history files in the archive, with the start position of each backup and the time the file was archived. */

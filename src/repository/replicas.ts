@@ -1,0 +1,251 @@
+/**
+ * The replica fallback: reads from the repositories of a source or WAL archive in order, its own repository first.
+ *
+ * Workflows cannot import this module. They repeat a whole activity on a replica, with the same `FALLBACK_ERROR_CODES`.
+ */
+import { getConfigEntry, getSourceConfig, listArchiveRepositories, selectRepositories } from '../config/lookup.ts'
+import type { Config } from '../config/schema.ts'
+import { amendError, errors, HoldfastError, isIntegrityError } from '../core/errors.ts'
+import type { PointSummary } from '../core/records.ts'
+import { FALLBACK_ERROR_CODES } from '../core/replicas.ts'
+import { findArchiveClass } from '../core/storage-classes.ts'
+import type { Catalog } from './catalog/catalog.ts'
+import type { CatalogListing } from './catalog/list.ts'
+import { createVerifier } from './catalog/signing.ts'
+import { openStore } from './stores/open.ts'
+import { compareKeys, type ObjectInfo, type StoreReader } from './stores/store.ts'
+import { hasWalObjects } from './wal/fetch.ts'
+import type { FetchableWalArchive } from './wal/layout.ts'
+
+/** The error of one repository during a fallback. */
+export interface RepositoryFailure<Repository = string> {
+  repository: Repository
+  error: HoldfastError
+}
+
+/**
+ * Calls `read` for each repository in order, until one call returns a value other than undefined.
+ *
+ * @param repositories - Names, stores or any other handles that `read` accepts.
+ * @param canFallBack - Decides whether to try the next repository after a `HoldfastError`. By default, only a cancellation stops the
+ *   search. Errors of other classes are always rethrown.
+ * @returns The value (`found`), or undefined if no repository had one, and the errors of the repositories that were tried.
+ */
+export async function tryRepositories<Repository, T>(
+  repositories: readonly Repository[],
+  read: (repository: Repository, failures: readonly RepositoryFailure<Repository>[]) => Promise<T | undefined>,
+  canFallBack = (error: HoldfastError) => error.code !== 'CANCELLED',
+): Promise<{ found: T | undefined; failures: readonly RepositoryFailure<Repository>[] }> {
+  const failures: RepositoryFailure<Repository>[] = []
+  for (const repository of repositories) {
+    try {
+      const found = await read(repository, failures)
+      if (found !== undefined) return { found, failures }
+    } catch (error) {
+      if (!(error instanceof HoldfastError) || !canFallBack(error)) throw error
+      failures.push({ repository, error })
+    }
+  }
+  return { found: undefined, failures }
+}
+
+/** Timeout after which a read falls back to a replica repository. A failed store may accept a request and never respond. */
+const REPOSITORY_TIMEOUT_SECONDS = 45
+
+/**
+ * Waits up to 45 seconds for a request to a repository. The request itself is not cancelled.
+ *
+ * @throws STORE_UNREACHABLE on timeout.
+ */
+export function withRepositoryTimeout<T>(request: Promise<T>, repository: string): Promise<T> {
+  const message = `the repository ${repository} did not answer within ${REPOSITORY_TIMEOUT_SECONDS} s`
+  const timeout = Promise.withResolvers<never>()
+  const timer = setTimeout(
+    () => timeout.reject(errors.storeUnreachable(message, { object: repository })),
+    REPOSITORY_TIMEOUT_SECONDS * 1000,
+  )
+  return Promise.race([request, timeout.promise]).finally(() => clearTimeout(timer))
+}
+
+/** Opens the catalog of a repository by name. */
+type CatalogOpener = { catalog(repository: string): Promise<Catalog> }
+
+/**
+ * Runs `read` on the repositories of a source until one succeeds, or only on `repository` if it is given.
+ *
+ * @returns The result, its repository, and one warning for each repository that failed before it.
+ * @throws The error of the first repository if all fail.
+ */
+export async function readWithReplicaFallback<T>(
+  services: CatalogOpener,
+  config: Config,
+  query: { source: string; repository?: string },
+  read: (from: { catalog: Catalog; repository: string }) => Promise<T>,
+): Promise<{ found: T; repository: string; warnings: string[] }> {
+  const { found: result, failures } = await tryRepositories(
+    selectRepositories(getSourceConfig(config, query.source), query.source, query.repository),
+    async (repository) => ({ found: await read({ catalog: await services.catalog(repository), repository }), repository }),
+    // A recovery point in an archive storage class may be directly readable in a replica.
+    ({ code }) => FALLBACK_ERROR_CODES.includes(code) || code === 'POINT_ARCHIVED',
+  )
+  if (!result) throw failures[0]?.error
+  const warnings = failures.map(({ repository, error }) => `${repository}: ${error.message}; the copy in ${result.repository} is used`)
+  return { ...result, warnings }
+}
+
+/** Where a recovery point was found. */
+export interface PointOrigin {
+  /** The replica repository, if it is not the source's own repository. */
+  repository?: string
+  /** A warning that explains why the source's own repository was not used. */
+  instead?: string
+  /** The archive storage class, if the recovery point must be retrieved before it can be read. */
+  archived?: string
+}
+
+/** The recovery points of a source in one repository. */
+export interface RepositoryListing extends CatalogListing {
+  repository: string
+  /** The only id to consider. Set if an earlier repository has that recovery point in an archive storage class. */
+  onlyId?: string
+}
+
+interface RepositorySearch<T> {
+  source: string
+  /** Uses only this repository, without a fallback. */
+  repository?: string
+  /** Selects a recovery point in one repository, or throws. */
+  select(listing: RepositoryListing): Promise<T> | T
+  /** See `tryRepositories`. */
+  canFallBack?(error: HoldfastError): boolean
+  /** Returns the warning for a recovery point that is read from `replica` instead of `own`. */
+  describeFallback(own: string, replica: string, failure: HoldfastError): string | undefined
+}
+
+/**
+ * Selects a recovery point from the repositories of a source.
+ *
+ * @returns The first match that is readable at once, or else a match in an archive storage class.
+ * @throws The error of the first repository if nothing matches, with the messages of the others appended.
+ */
+export async function searchRepositories<T extends { id: string }>(
+  services: CatalogOpener & { config: Config },
+  search: RepositorySearch<T>,
+): Promise<T & PointOrigin> {
+  const configured = getSourceConfig(services.config, search.source)
+  const own = configured.repository
+  const repositories = selectRepositories(configured, search.source, search.repository)
+  let archived: (T & PointOrigin) | undefined
+  const searchOne = async (repository: string, [first]: readonly RepositoryFailure[]): Promise<(T & PointOrigin) | undefined> => {
+    const request = services.catalog(repository).then((catalog) => catalog.survey(search.source))
+    const listing = await (repositories.length > 1 ? withRepositoryTimeout(request, repository) : request)
+    const selected = await search.select({ ...listing, repository, onlyId: archived?.id })
+    const instead = first?.repository === own ? search.describeFallback(own, repository, first.error) : undefined
+    const match = { ...selected, ...(repository !== own && { repository }), ...(instead !== undefined && { instead }) }
+    const archiveClass = findArchiveClass(listing.points.find(({ id }) => id === selected.id) as PointSummary, listing.points)
+    if (archiveClass === undefined) return match
+    // Continues, because another repository may have the same recovery point in a readable storage class.
+    archived ??= { ...match, archived: archiveClass }
+    return undefined
+  }
+  const { found = archived, failures } = await tryRepositories(repositories, searchOne, search.canFallBack)
+  if (found) return found
+  const [first, ...others] = failures
+  if (!first || others.length === 0) throw first?.error
+  const messages = [first.error.message, ...others.map(({ repository, error }) => `${repository}: ${error.message}`)]
+  throw amendError(first.error, { message: messages.join('; in ') })
+}
+
+/**
+ * Opens a `holdfast wal push` archive in its own repository, or else in the first readable replica. With `together`, segments that one
+ * repository lacks are read from the others. If none is readable, returns the own repository, so that reads report its error.
+ *
+ * @throws NOT_FOUND if the archive is not configured.
+ */
+export async function openWalArchive(config: Config, archive: string, { together = false } = {}): Promise<FetchableWalArchive> {
+  const [own, ...replicas] = listArchiveRepositories(config, archive)
+  if (own === undefined) {
+    const known = Object.keys(config.archives).join(', ') || 'none'
+    throw errors.notFound(`There is no archive "${archive}"; the configuration has ${known}`, { object: archive })
+  }
+  const open = async (repository: string) => ({
+    archive,
+    store: await openStore(repository, getConfigEntry('repository', config.repositories, repository)),
+    verifier: createVerifier(config.signing.publicKeys),
+    identityFile: config.encryption.identityFile,
+    copyIn: repository === own ? undefined : repository,
+  })
+  if (replicas.length === 0) return open(own)
+
+  /** An archive is empty on an unmounted disk. */
+  const openUnlessEmpty = async (repository: string) => {
+    const opened = await open(repository)
+    let hasSegments = false
+    try {
+      hasSegments = await hasWalObjects(opened)
+    } finally {
+      if (!hasSegments) opened.store.close()
+    }
+    return hasSegments ? opened : undefined
+  }
+  /** Skips repositories that are empty, fail or time out. */
+  const openReadable = async ({ all }: { all: boolean }) => {
+    const readable: FetchableWalArchive[] = []
+    await tryRepositories([own, ...replicas], async (repository) => {
+      const opened = await withRepositoryTimeout(openUnlessEmpty(repository), repository)
+      if (opened) readable.push(opened)
+      return all ? undefined : opened
+    })
+    return readable
+  }
+  const readable = await openReadable({ all: together })
+  const [first] = readable
+  if (!first) return open(own)
+  const store = readable.length > 1 ? createUnionReader(readable.map((opened) => opened.store)) : first.store
+  return { ...first, store, replicas: () => openReadable({ all: true }) }
+}
+
+/**
+ * Calls `read` on a WAL archive. If the data is damaged or has an invalid signature, it tries each of the archive's repositories until one
+ * returns a value.
+ *
+ * @returns The result. After a fallback, `instead` has the archive that supplied it and the message of the original error.
+ * @throws The original error if no repository returns a value.
+ */
+export async function readWalWithFallback<T>(
+  archive: FetchableWalArchive,
+  read: (replica: FetchableWalArchive) => Promise<T>,
+): Promise<{ found: T; instead?: { replica: FetchableWalArchive; why: string } }> {
+  try {
+    return { found: await read(archive) }
+  } catch (error) {
+    if (!isIntegrityError(error)) throw error
+    const { found: result } = await tryRepositories((await archive.replicas?.()) ?? [], async (replica) => {
+      const found = await read(replica)
+      return found === undefined ? undefined : { found, instead: { replica, why: error.message } }
+    })
+    if (result) return result
+    throw error
+  }
+}
+
+/**
+ * Returns a reader that takes each object from the first store that has it, and merges the listings. Errors other than NOT_FOUND are thrown
+ * without a fallback.
+ */
+export function createUnionReader(stores: readonly StoreReader[]): StoreReader {
+  const isMissing = ({ code }: HoldfastError) => code === 'NOT_FOUND'
+  return {
+    async *list(prefix) {
+      const objects = new Map<string, ObjectInfo>()
+      for (const store of stores) for await (const info of store.list(prefix)) if (!objects.has(info.key)) objects.set(info.key, info)
+      yield* [...objects.values()].sort((a, b) => compareKeys(a.key, b.key))
+    },
+    head: async (key) => (await tryRepositories(stores, (store) => store.head(key), isMissing)).found,
+    async get(key, options) {
+      const { found, failures } = await tryRepositories(stores, (store) => store.get(key, options), isMissing)
+      if (found) return found
+      throw failures[0]?.error
+    },
+  }
+}
