@@ -1,10 +1,9 @@
 /** Replicates archived WAL files to another repository with unchanged keys and bytes, so that a fetch can read from either. */
-import { readRecord } from '../catalog/signed-records.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
 import { type ReplicateObjectsOptions, replicateObjects } from '../catalog/replicate-objects.ts'
 import { errors, isIntegrityError } from '../../core/errors.ts'
 import { type Store, putOnce } from '../stores/store.ts'
-import { parseWalName, type ReadableWalArchive, walRecordKey, walRecordSchema } from './layout.ts'
+import { parseWalName, type ReadableWalArchive, walRecordKey, readWalRecord } from './layout.ts'
 
 /** Number of files per batch. Most segments are small, so request latency dominates and they are copied concurrently. */
 const BATCH_SIZE = 64
@@ -48,7 +47,7 @@ export async function replicateWal(
 
 async function replicateWalFile(from: ReadableWalArchive, to: Store, name: string, options: ReplicateObjectsOptions): Promise<number> {
   const key = walRecordKey(from.archive, parseWalName(name))
-  const { record, bytes } = await readRecord(from, walRecordSchema, key)
+  const { record, bytes } = await readWalRecord(from, parseWalName(name))
   await replicateObjects(from.store, to, [record.artifact], { ...options, onProgress: undefined })
   if (await putOnce(to, key, bytes)) return record.artifact.storedBytes
   throw errors.storeConflict(`Cannot copy ${name} to ${to.name}: a different record is at ${key}; it was kept`, { object: key })

@@ -88,3 +88,10 @@ it('fails with STORE_CONFLICT instead of overwriting a different record', async 
   await expect(copy(['1-10.wal'])).rejects.toMatchObject({ code: 'STORE_CONFLICT', object: key })
   expect(String(await readObject(to, key))).toBe('another')
 })
+
+it('skips and reports a valid record that was copied to the key of another file', async () => {
+  const keyOf = (name: string) => walRecordKey('shop', parseWalName(name))
+  from.overwrite(keyOf('11-20.wal'), await readObject(from, keyOf('1-10.wal')))
+  expect((await copy()).unusable).toEqual([{ name: '11-20.wal', message: expect.stringContaining('it belongs to shop 1-10.wal') }])
+  expect(await held()).toEqual(['1-10.wal', '21-30.wal'])
+})
