@@ -119,10 +119,14 @@ export function createSetActivities(services: Services) {
       const places = listSetMembers(config, set).map(({ name }) => listSourceRepositories(getSourceConfig(config, name)))
       // The sources' own repositories come first, so their records take precedence over replicas.
       const repositories = [...new Set([...places.flatMap(([own]) => own ?? []), ...places.flat()])]
-      const listed = async (repository: string) => (await services.catalog(repository)).listSets(set)
-      const answers = await Promise.allSettled(repositories.map((repository) => withRepositoryTimeout(listed(repository), repository)))
       const failures: unknown[] = []
       const unread: string[] = []
+      const listed = async (repository: string) =>
+        (await services.catalog(repository)).listSets(set, (error) => {
+          failures.push(error)
+          unread.push(`Skipped an invalid record in ${repository}, which may be a newer recovery set: ${error.message}`)
+        })
+      const answers = await Promise.allSettled(repositories.map((repository) => withRepositoryTimeout(listed(repository), repository)))
       const records = answers.flatMap((answer, index) => {
         if (answer.status === 'fulfilled') return answer.value
         failures.push(answer.reason)

@@ -2,6 +2,8 @@
 import { afterEach, expect, it, vi } from 'vitest'
 import type { Services } from '../../activities/runtime/services.ts'
 import { createSetActivities } from '../../activities/backup/sets.ts'
+import { createMemoryStore } from '../../src/repository/stores/memory.ts'
+import { catalogOn, stranger } from '../support/catalog.ts'
 
 afterEach(() => void vi.useRealTimers())
 
@@ -46,4 +48,15 @@ it('finds a recovery set by ID in any repository, and never substitutes a newer 
   await expect(findSet({ hot: gone, dr: async () => [newer] }, older.id)).rejects.toThrow('gone')
   const none = { code: 'NOT_FOUND', object: older.id }
   await expect(findSet({ hot: async () => [], dr: async () => [newer] }, older.id)).rejects.toMatchObject(none)
+})
+
+it('skips an invalid set record with a warning, and fails only if no valid record matches', async () => {
+  const store = createMemoryStore()
+  const fields = { format: 'holdfast/v1', type: 'set', completedAt: newer.createdAt, workflowId: 'w', runId: 'r' } as const
+  await catalogOn(store).publishSet({ ...fields, ...older, members: [], checks: [] })
+  await catalogOn(store, stranger).publishSet({ ...fields, ...newer, members: [], checks: [] })
+  const repositories = { hot: catalogOn(store).listSets, dr: async () => [] }
+  await expect(findSet(repositories)).resolves.toMatchObject({ id: older.id, unread: [expect.stringContaining(newer.id)] })
+  await expect(findSet(repositories, older.id)).resolves.toMatchObject({ id: older.id })
+  await expect(findSet(repositories, newer.id)).rejects.toMatchObject({ code: 'SIGNATURE_INVALID' })
 })

@@ -6,6 +6,7 @@ import { formatWarnings } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../build-program.ts'
 import { byOption, type CommandContext, DETACH_OPTION, withServices } from '../context.ts'
 import { formatColumns } from '../output.ts'
+import { EXIT } from '../../core/errors.ts'
 
 /** Registers `set backup`, `set restore` and `set list`. */
 export function addSetCommands(program: CliCommand): void {
@@ -44,14 +45,17 @@ function formatBackupSetResult({ id, members, warnings }: BackupSetResult): stri
   ]
 }
 
-async function listRecoverySets(context: CommandContext, { set }: { set?: string }): Promise<void> {
-  await withServices(context, async (services, config) => {
+async function listRecoverySets(context: CommandContext, { set }: { set?: string }): Promise<number> {
+  return withServices(context, async (services, config) => {
     if (set !== undefined) getConfigEntry('set', config.sets, set)
     const repositories = Object.keys(config.repositories)
-    const found = await Promise.all(repositories.map(async (name) => (await services.catalog(name)).listSets(set)))
+    const warnings: string[] = []
+    const list = async (name: string) => (await services.catalog(name)).listSets(set, ({ message }) => warnings.push(`${name}: ${message}`))
+    const found = await Promise.all(repositories.map(list))
     // Remove duplicates: a set record is stored in every repository that holds one of its recovery points.
     const records = [...new Map(found.flat().map((record) => [record.id, record])).values()].sort((a, b) => (a.id < b.id ? 1 : -1))
-    context.output.result(records, formatSetTable(records))
+    context.output.result(records, [...formatSetTable(records), ...formatWarnings(warnings)])
+    return warnings.length > 0 ? EXIT.degraded : EXIT.ok
   })
 }
 

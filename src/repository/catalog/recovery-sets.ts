@@ -1,5 +1,5 @@
 /** Reads and writes recovery set records, which are stored in every repository that has a member of the set. */
-import { errors } from '../../core/errors.ts'
+import { errors, type HoldfastError, isIntegrityError } from '../../core/errors.ts'
 import { type SetRecord, setRecordSchema } from '../../core/sets.ts'
 import { CATALOG_ROOT } from './layout.ts'
 import { type CatalogContext, misplacedRecordError, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
@@ -34,11 +34,22 @@ export async function readSet(context: CatalogReadContext, key: string): Promise
   return { record, bytes }
 }
 
-/** Lists recovery sets, newest first, optionally filtered by set name. */
-export async function listSets(context: CatalogReadContext, set?: string): Promise<SetRecord[]> {
-  const records = await mapConcurrently(
-    await listObjects(context.store, SETS_PREFIX),
-    async ({ key }) => (await readSet(context, key)).record,
-  )
-  return records.filter((record) => set === undefined || record.set === set).reverse()
+/**
+ * Lists recovery sets, newest first, optionally filtered by set name.
+ *
+ * @param onInvalid - Receives the SIGNATURE_INVALID or INTEGRITY error of each invalid record, which is then skipped. Without it, that
+ *   error is thrown.
+ */
+export async function listSets(context: CatalogReadContext, set?: string, onInvalid?: (error: HoldfastError) => void) {
+  const records = await mapConcurrently(await listObjects(context.store, SETS_PREFIX), async ({ key }) => {
+    try {
+      const { record } = await readSet(context, key)
+      return set === undefined || record.set === set ? [record] : []
+    } catch (error) {
+      if (!onInvalid || !isIntegrityError(error)) throw error
+      onInvalid(error)
+      return []
+    }
+  })
+  return records.flat().reverse()
 }
