@@ -168,4 +168,16 @@ describe('a Redis server monitored by Sentinel', () => {
     await expect.poll(() => contentsOf(replica.url), { timeout: 120_000, interval: 500 }).toBe(before)
     expect(await ask(sentinel.url, 'SENTINEL', 'GET-MASTER-ADDR-BY-NAME', 'shop')).toEqual(['127.0.0.1', String(master.port)])
   })
+
+  it('recognizes a paused Sentinel that requires a password', async () => {
+    await ask(sentinel.url, 'SENTINEL', 'SET', 'shop', 'down-after-milliseconds', '86400000')
+    await ask(sentinel.url, 'ACL', 'SETUSER', 'default', 'resetpass', '>sesame')
+    const manifest = await takePoint(redisDriver(redisConfig(master.url, dir)), repository, nextRequest())
+    const check = async (more: Record<string, unknown>) => {
+      const live = bindInPlace(redisDriver(redisConfig(master.url, dir, more)), repository, dir)
+      return live.check(manifest, await live.fingerprint())
+    }
+    await expect(check({})).rejects.toMatchObject({ code: 'SOURCE_UNFIT', next: expect.stringContaining('sentinel.password') })
+    await check({ sentinel: { password: 'sesame' } })
+  })
 })

@@ -35,6 +35,10 @@ const shape = z.strictObject({
       keyFile: z.string().optional().describe('its private key, in PEM format'),
     })
     .prefault({}),
+  sentinel: z
+    .strictObject({ username: secret.optional(), password: secret })
+    .optional()
+    .describe('credentials for the Sentinels that monitor the server. A restore in place uses them to check that failover is paused'),
   fetch: z
     .enum(['replication', 'folder'])
     .default('replication')

@@ -45,7 +45,9 @@ export async function requireNoFailover(job: RedisJob, client: RedisClient): Pro
   const commands = reachable.map((sentinel) => buildDownAfterCommand(sentinel, 24 * HOUR_MS)).join(' && ')
   const current = [...new Set(reachable.map(({ downAfterMs }) => downAfterMs))].join(', ')
   const steps: string[] = []
-  if (silent.length > 0) steps.push(`stop the Sentinel at ${silent.join(', ')}, which does not answer this worker`)
+  if (silent.length > 0)
+    steps.push(`the Sentinel at ${silent.join(', ')} does not answer this worker: stop it, or set sentinel.password of the source`)
+  if (commands && job.config.sentinel) steps.push("export Sentinel's password as REDISCLI_AUTH")
   if (commands) steps.push(`pause Sentinel, then start the restore again (set ${DOWN_AFTER} back to ${current} afterwards): ${commands}`)
   const message = `Cannot restore in place: Sentinel watches the live server as ${master}, and would promote a replica during the restore`
   throw errors.sourceUnfit(message, { object: master, next: steps.join('; ') })
@@ -75,7 +77,10 @@ async function collectHelloMessages(job: RedisJob, count: number): Promise<Senti
 }
 
 async function readDownAfterMs(job: RedisJob, { host, port, master }: Sentinel): Promise<number | undefined> {
-  const endpoint = { host, port: Number(port), tls: (await resolveEndpoint(job)).tls }
+  // The server's own credentials are never used here, because any client that can publish a hello message chooses the address.
+  const { sentinel: login } = job.config
+  const [username, password] = await Promise.all([login?.username, login?.password].map((value) => value && job.secret(value)))
+  const endpoint = { host, port: Number(port), username, password, tls: (await resolveEndpoint(job)).tls }
   return withServer(endpoint, async (sentinel) => {
     const facts = (await sentinel.call('SENTINEL', 'MASTER', master)) as string[]
     return Number(facts[facts.indexOf(DOWN_AFTER) + 1])
