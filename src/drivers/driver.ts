@@ -84,6 +84,8 @@ export interface InPlace<C, Staged> {
   identify(job: Job<C>, options: DriverRestoreOptions): Promise<LiveTarget>
   /** Checks the preconditions, such as free space, without changing anything. The core then checks the confirmation. */
   check?(job: Omit<ConfirmedJob<C>, 'dir'>): Promise<void>
+  /** True if an interrupted commit recorded `job.confirm`. The core then accepts it, although that commit changed the fingerprint. */
+  isResuming?(job: Omit<ConfirmedJob<C>, 'dir'>): Promise<boolean>
   /** Returns the changes that the restore would make, without changing anything. The core adds them to a request for confirmation. */
   diff?(job: Omit<RestoreJob<C>, 'dir'>): Promise<RestoreDiff>
   /** True if `diff` is too slow or costly to run for every request for confirmation. */

@@ -121,6 +121,7 @@ function openInPlace<C extends { driver: string }>(source: SourceContext<C>, dri
       runStep({ ...request, dir: '' }, confirm, async (job) => {
         refuseUnsupportedOptions(source, driver, job.options, true)
         await inPlace.check?.(job)
+        if (await inPlace.isResuming?.(job)) return
         await job.requireConfirmed().catch(async (error: unknown) => {
           throw diff && !inPlace.isDiffExpensive ? await withDiff(error, () => diff(job)) : error
         })

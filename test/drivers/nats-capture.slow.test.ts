@@ -4,20 +4,21 @@ import { join } from 'node:path'
 import { AckPolicy, headers, Match, RetentionPolicy, type StreamConfig } from 'nats'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import type { BackupOutput } from '../../src/drivers/job.ts'
 import type { ArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { withScratch } from '../../src/drivers/nats/scratch.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository } from '../conformance/driver.ts'
+import { bindInPlace } from '../support/bound-in-place.ts'
 import { manifestOf } from '../support/manifest.ts'
 import { type Nats, openNats } from '../support/nats.ts'
 
 let nats: Nats
 let repository: Repository
 let root: string
-let driver: SourceDriver
+let driver: Source
 beforeAll(async () => {
   repository = await openRepository()
   root = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
@@ -27,7 +28,7 @@ afterAll(async () => {
 })
 beforeEach(async () => {
   nats = await openNats()
-  driver = await nats.driver()
+  driver = nats.driver()
   return () => nats.close()
 })
 
@@ -64,7 +65,7 @@ const artifacts = () => createArtifactSource({ store: repository.store, identity
 async function restoreAndVerify(manifest: Manifest, tamper: (dir: string) => Promise<unknown> = async () => {}, parts?: string[]) {
   const dir = join(root, manifest.id)
   try {
-    const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir, ...(parts && { choice: { parts } }) })
+    const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir, ...(parts && { options: { parts } }) })
     await tamper(dir)
     return await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
   } finally {
@@ -92,16 +93,16 @@ describe('a stream that changes during the backup', () => {
     expect(facts).toMatchObject({ messages: 600, messagesAtLeast: 296, contentMessages: 296, lastSeq: 600 })
     expect(manifest.warnings).toEqual([])
     expect(failures(await restoreAndVerify(manifest))).toEqual([])
-    const drop = (dir: string) => withScratch(dir, undefined, (js) => js.ask('STREAM.MSG.DELETE.BUSY', { seq: 200 }))
+    const drop = (dir: string) => withScratch({ dir }, (js) => js.request('STREAM.MSG.DELETE.BUSY', { seq: 200 }))
     expect(failures(await restoreAndVerify(manifest, drop)).map(({ name }) => name)).toEqual(['content BUSY'])
   })
 
   it('is verified only by a count range, with a warning, if it exceeds digestUpTo', async () => {
-    const manifest = await take({ 'BUSY/snapshot': disturb }, await nats.driver({ digestUpTo: '1kB' }))
+    const manifest = await take({ 'BUSY/snapshot': disturb }, nats.driver({ digestUpTo: '1kB' }))
     expect(manifest.inventory?.['stream BUSY']).not.toHaveProperty('content')
     expect(manifest.warnings).toEqual([expect.stringMatching(/BUSY: up to \d+ messages were deleted/)])
     expect(failures(await restoreAndVerify(manifest))).toEqual([])
-    const purge = (dir: string) => withScratch(dir, undefined, (js) => js.ask('STREAM.PURGE.BUSY', {}))
+    const purge = (dir: string) => withScratch({ dir }, (js) => js.request('STREAM.PURGE.BUSY', {}))
     expect(failures(await restoreAndVerify(manifest, purge)).map(({ name }) => name)).toEqual(['stream BUSY'])
   })
 
@@ -149,18 +150,18 @@ it('keeps streams with similar, long or unusual names separate', async () => {
   expect(failures(await restoreAndVerify(manifest))).toEqual([])
   expect(manifest.artifacts).toHaveLength(3 * names.length)
   const dir = join(root, 'named')
-  const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir, choice: { parts: ['A1', 'Ünïcødé'] } })
+  const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir, options: { parts: ['A1', 'Ünïcødé'] } })
   expect(target.database).toBe('A1, Ünïcødé')
   await driver.destroy({ dir })
 })
 
 it('selects streams by include and exclude, and fails preflight if a pattern matches nothing', async () => {
   for (const name of ['ORDERS', 'ORDERS-DLQ', 'KV_settings', 'AUDIT']) await add(name)
-  const chosen = await nats.driver({ streams: { include: ['ORDERS*', 'KV_*'], exclude: ['*-DLQ'] } })
+  const chosen = nats.driver({ streams: { include: ['ORDERS*', 'KV_*'], exclude: ['*-DLQ'] } })
   const manifest = await take({}, chosen)
   expect(Object.keys(manifest.inventory ?? {})).toEqual(['stream ORDERS', 'stream KV_settings'])
   expect(manifest.inventory?.['stream KV_settings']).toMatchObject({ holds: 'key-value bucket settings' })
-  const misspelt = await nats.driver({ streams: { include: ['ORDER', 'AUDIT'] } })
+  const misspelt = nats.driver({ streams: { include: ['ORDER', 'AUDIT'] } })
   const { checks } = await misspelt.preflight(contextFor())
   expect(checks.find(({ name }) => name === 'streams')).toMatchObject({ ok: false, required: true, detail: 'no stream matches ORDER' })
 })
@@ -170,7 +171,7 @@ it('verifies a backup whose messages have since expired by max_age or a per-mess
   const seconds = 30
   await add('SHORT', { max_age: seconds * 1e9 })
   await nats.ask((js) =>
-    js.ask('STREAM.CREATE.TTL', { name: 'TTL', subjects: ['TTL.>'], storage: 'file', retention: 'limits', allow_msg_ttl: true }),
+    js.request('STREAM.CREATE.TTL', { name: 'TTL', subjects: ['TTL.>'], storage: 'file', retention: 'limits', allow_msg_ttl: true }),
   )
   await send('TTL.stays', 10)
   await send('TTL.goes', 10, { 'Nats-TTL': `${seconds}s` })
@@ -183,7 +184,7 @@ it('verifies a backup whose messages have since expired by max_age or a per-mess
   const checks = await restoreAndVerify(manifest)
   expect(failures(checks)).toEqual([])
   expect(checks.find(({ name }) => name === 'config SHORT')?.actual).toContain('apart from subjects, max_age')
-  const drop = (dir: string) => withScratch(dir, undefined, (js) => js.ask('STREAM.MSG.DELETE.TTL', { seq: 5 }))
+  const drop = (dir: string) => withScratch({ dir }, (js) => js.request('STREAM.MSG.DELETE.TTL', { seq: 5 }))
   expect(failures(await restoreAndVerify(manifest, drop)).map(({ name }) => name)).toContain('content TTL')
 })
 
@@ -196,7 +197,7 @@ it('verifies sealed, size-limited, work queue and interest streams on the scratc
   // Without consumers, an interest stream advances its sequence but retains no messages.
   await send('IDLE.x', 3)
   await nats.ask(async (js) =>
-    js.ask('STREAM.UPDATE.LARGE', { ...(await js.ask<{ config: object }>('STREAM.INFO.LARGE')).config, sealed: true }),
+    js.request('STREAM.UPDATE.LARGE', { ...(await js.request<{ config: object }>('STREAM.INFO.LARGE')).config, sealed: true }),
   )
   const checks = await restoreAndVerify(await take())
   expect(failures(checks)).toEqual([])
@@ -214,9 +215,8 @@ it('restores deleted key-value and object buckets byte for byte', async () => {
   const manifest = await take()
   const { jsm } = nats
   for (const name of ['KV_k', 'OBJ_o']) await jsm.streams.delete(name)
-  const live = driver.inPlace
-  const filling = { context: contextFor(), source: artifacts(), dir: join(root, 'buckets'), choice: {} }
-  await live?.commit(manifest, await live.fingerprint(), undefined, filling)
+  const live = bindInPlace(driver, repository, join(root, 'buckets'))
+  await live.commit(manifest, await live.fingerprint())
   const again = await js.views.kv('k')
   expect(Buffer.from((await again.get('key'))?.value ?? [])).toEqual(bytes)
   const history: string[] = []

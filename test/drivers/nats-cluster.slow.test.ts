@@ -8,15 +8,16 @@ import { findProgram } from '../../scripts/toolbox/find.ts'
 import { type NatsServer, startNats } from '../../scripts/toolbox/nats.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { natsSource } from '../../src/drivers/nats/config.ts'
-import { createDriver } from '../../src/drivers/nats/driver.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { bindInPlace } from '../support/bound-in-place.ts'
+import { natsDriver } from '../support/nats.ts'
 
 let servers: NatsServer[]
 let nc: NatsConnection
 let jsm: JetStreamManager
-let driver: SourceDriver
+let driver: Source
 let repository: Repository
 let dir: string
 beforeAll(async () => {
@@ -33,7 +34,7 @@ beforeAll(async () => {
   nc = await connect({ servers: urls })
   jsm = await nc.jetstreamManager({ timeout: 60_000, checkAPI: false })
   const config = natsSource.parse({ driver: 'nats', repository: 'hot', servers: urls, programs: { server: findProgram('nats-server') } })
-  driver = await createDriver(config, { source: 'orders', secret: async (reference) => reference })
+  driver = natsDriver(config)
 })
 afterAll(async () => {
   await nc?.close()
@@ -83,11 +84,11 @@ it('verifies streams with three replicas on one server, and restores them in pla
 
   await js.publish('a.x', 'too much')
   for (const name of ['ONE', 'INTEREST']) await jsm.streams.delete(name)
-  const live = driver.inPlace
-  const confirm = (await live?.fingerprint()) ?? ''
+  const live = bindInPlace(driver, repository, join(dir, 'swap'))
+  const confirm = await live.fingerprint()
   expect(confirm).toMatch(/^trio\//)
-  await live?.check(manifest, confirm)
-  await live?.commit(manifest, confirm, undefined, { context: contextFor(), source, dir: join(dir, 'swap'), choice: {} })
+  await live.check(manifest, confirm)
+  await live.commit(manifest, confirm)
   const { config, state, cluster } = await jsm.streams.info('A')
   expect([config.num_replicas, state.messages, cluster?.replicas?.length]).toEqual([3, 20, 2])
   expect((await jsm.streams.info('ONE')).state.messages).toBe(1)

@@ -10,13 +10,13 @@ import { type NatsOptions, type NatsServer, startNats } from '../../scripts/tool
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { sourceSchema } from '../../src/config/schema.ts'
 import { natsSource } from '../../src/drivers/nats/config.ts'
-import { createDriver } from '../../src/drivers/nats/driver.ts'
-import { destroyScratch, makeScratch, startScratch } from '../../src/drivers/nats/scratch.ts'
+import { removeServerDir, resetServerDir } from '../../src/drivers/kit/scratch-server.ts'
+import { ensureScratch } from '../../src/drivers/nats/scratch.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { processesIn } from '../../src/process/find-processes.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
-import { type Nats, openNats } from '../support/nats.ts'
+import { type Nats, openNats, natsDriver } from '../support/nats.ts'
 
 const SECRET = 'a-secret-that-nobody-says'
 let server: NatsServer | undefined
@@ -41,7 +41,7 @@ const start = async (options: NatsOptions): Promise<NatsServer> => {
  */
 async function preflight(servers: string[], more: Record<string, unknown> = {}) {
   const config = natsSource.parse({ driver: 'nats', repository: 'hot', servers, programs: { server: findProgram('nats-server') }, ...more })
-  const driver = await createDriver(config, { source: 'events', secret: async (reference) => reference })
+  const driver = natsDriver(config)
   return driver.preflight(contextFor()).then(
     ({ checks }) => checks.find(({ name }) => name === 'streams')?.detail,
     (error: unknown) => error as Error,
@@ -110,27 +110,27 @@ describe('connecting to a server', () => {
 describe('a scratch server', () => {
   it('is reused while it runs, is restarted after a kill, and is destroyed idempotently', async () => {
     const scratch = join(dir, 'scratch')
-    await makeScratch(scratch)
+    await resetServerDir(scratch)
     const program = findProgram('nats-server')
-    await startScratch(program, scratch)
+    await ensureScratch({ dir: scratch }, program)
     const [first] = await processesIn(scratch)
-    await startScratch(program, scratch)
+    await ensureScratch({ dir: scratch }, program)
     expect((await processesIn(scratch)).map(({ pid }) => pid)).toEqual([first?.pid])
     process.kill(first?.pid ?? 0, 'SIGKILL')
     await expect.poll(() => processesIn(scratch)).toEqual([])
-    await startScratch(program, scratch)
+    await ensureScratch({ dir: scratch }, program)
     expect(await processesIn(scratch)).toHaveLength(1)
-    await destroyScratch(scratch)
-    await destroyScratch(scratch)
+    await removeServerDir(scratch)
+    await removeServerDir(scratch)
     expect(await processesIn(scratch)).toEqual([])
   })
 
   it('reports a failed start, and refuses to destroy a directory that Holdfast did not create', async () => {
     const scratch = join(dir, 'scratch')
-    await makeScratch(scratch)
-    await expect(startScratch('false', scratch)).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
-    await expect(startScratch(join(dir, 'none'), scratch)).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
-    await expect(destroyScratch(import.meta.dirname)).rejects.toThrow()
+    await resetServerDir(scratch)
+    await expect(ensureScratch({ dir: scratch }, 'false')).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
+    await expect(ensureScratch({ dir: scratch }, join(dir, 'none'))).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
+    await expect(removeServerDir(import.meta.dirname)).rejects.toThrow()
   })
 })
 
@@ -176,10 +176,7 @@ describe('the README of the NATS driver', () => {
       for (let number = 0; number < 100; number += 1)
         await nc.jetstream({ timeout: 60_000 }).publish('orders.x', Buffer.alloc(10_000, number))
       await nc.close()
-      const driver = await createDriver(nats.config({ servers: [server.url], user: 'holdfast', password: 'secret' }), {
-        source: 'events',
-        secret: async (reference) => reference,
-      })
+      const driver = natsDriver(nats.config({ servers: [server.url], user: 'holdfast', password: 'secret' }))
       const manifest = await takePoint(driver, repository, nextRequest())
       expect(manifest.inventory?.['stream ORDERS']).toMatchObject({ messages: 100, contentMessages: 100 })
     } finally {
@@ -188,7 +185,7 @@ describe('the README of the NATS driver', () => {
   })
 
   it('shows commands that restore a stream with its messages and consumers', async () => {
-    const manifest = await takePoint(await nats.driver(), repository, nextRequest())
+    const manifest = await takePoint(nats.driver(), repository, nextRequest())
     for (const { part, key } of manifest.artifacts) {
       const chunks: Buffer[] = []
       for await (const chunk of await repository.store.get(key)) chunks.push(Buffer.from(chunk as Buffer))
@@ -208,7 +205,7 @@ describe('the README of the NATS driver', () => {
   })
 
   it('a restore to a new instance returns a working connect command that does not contain the token', async () => {
-    const driver = await nats.driver()
+    const driver = nats.driver()
     const manifest = await takePoint(driver, repository, nextRequest())
     const beside = join(dir, 'new-instance')
     const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })

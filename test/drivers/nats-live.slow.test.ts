@@ -5,15 +5,13 @@ import { AckPolicy } from 'nats'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { openJetStream } from '../../scripts/sources/nats.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { InPlaceCommitContext, InPlaceRestore } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
-import type { DriverContext } from '../../src/core/progress.ts'
 import { natsSource } from '../../src/drivers/nats/config.ts'
-import { createDriver } from '../../src/drivers/nats/driver.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
-import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
-import { type Nats, openNats } from '../support/nats.ts'
+import { type BoundInPlace, bindInPlace } from '../support/bound-in-place.ts'
+import { type Nats, openNats, natsDriver } from '../support/nats.ts'
 
 let repository: Repository
 let dir: string
@@ -26,20 +24,15 @@ afterAll(async () => {
   await rm(repository.dir, { recursive: true, force: true })
 })
 
-const filling = (choice: DriverRestoreOptions = {}, context: DriverContext = contextFor()): InPlaceCommitContext => ({
-  context,
-  source: createArtifactSource({ store: repository.store, identityFile: repository.identity.file, signal: context.signal }),
-  dir: join(dir, 'swap'),
-  choice,
-})
+const bind = (source: Source) => bindInPlace(source, repository, join(dir, 'swap'))
 
 it('restores every kind of stream, bucket and consumer in place to its state at backup time', async () => {
   const folder = await mkdtemp(join(tmpdir(), 'holdfast-nats-sample-'))
   const sample = await openJetStream(folder)
   try {
     const config = natsSource.parse({ driver: 'nats', repository: 'hot', ...sample.config })
-    const driver = await createDriver(config, { source: 'orders', secret: async () => sample.env['SAMPLE_NATS_TOKEN'] ?? '' })
-    const live = driver.inPlace as InPlaceRestore
+    const driver = natsDriver(config, sample.env['SAMPLE_NATS_TOKEN'] ?? '')
+    const live = bind(driver)
     const before = await sample.contents()
     const manifest = await takePoint(driver, repository, nextRequest())
     await sample.change()
@@ -47,9 +40,8 @@ it('restores every kind of stream, bucket and consumer in place to its state at 
     expect(await sample.contents()).not.toBe(before)
     const confirm = await live.fingerprint()
     await live.check(manifest, confirm)
-    const place = filling()
-    expect((await live.stage(place.context, manifest, place.source, place)).bytes).toBeGreaterThan(0)
-    await live.commit(manifest, confirm, undefined, place)
+    expect((await live.stage(manifest)).bytes).toBeGreaterThan(0)
+    await live.commit(manifest, confirm)
     expect(await sample.contents()).toBe(before)
     expect(await sample.leftovers()).toEqual([])
   } finally {
@@ -60,7 +52,7 @@ it('restores every kind of stream, bucket and consumer in place to its state at 
 
 describe('a restore in place of streams', () => {
   let nats: Nats
-  let live: InPlaceRestore
+  let live: BoundInPlace
   let first: Manifest | undefined
   let manifest: Manifest
   const send = async (subject: string, ...texts: string[]) => {
@@ -75,11 +67,11 @@ describe('a restore in place of streams', () => {
     for (let seq = state.first_seq; seq <= state.last_seq; seq += 1) all.push((await jsm.streams.getMessage(stream, { seq })).string())
     return all
   }
-  const openLive = async (more: Record<string, unknown> = {}) => (await nats.driver(more)).inPlace as InPlaceRestore
-  const restore = async (choice: DriverRestoreOptions = {}, over = live) => {
+  const openLive = (more: Record<string, unknown> = {}) => bind(nats.driver(more))
+  const restore = async (options: DriverRestoreOptions = {}, over = live) => {
     const confirm = await over.fingerprint()
-    await over.check(manifest, confirm, choice)
-    return over.commit(manifest, confirm, undefined, filling(choice))
+    await over.check(manifest, confirm, options)
+    return over.commit(manifest, confirm, null, { options })
   }
 
   beforeEach(async () => {
@@ -92,9 +84,9 @@ describe('a restore in place of streams', () => {
     await send('b.x', '1', '2')
     const batch = await (await nats.js.consumers.get('A', 'w')).fetch({ max_messages: 2 })
     for await (const message of batch) await message.ackAck()
-    live = await openLive()
+    live = openLive()
     // The streams are the same on every server, so all tests share one recovery point.
-    first ??= await takePoint(await nats.driver(), repository, nextRequest())
+    first ??= await takePoint(nats.driver(), repository, nextRequest())
     manifest = first
     await send('a.x', '4', '5')
     await send('b.x', '3')
@@ -111,7 +103,7 @@ describe('a restore in place of streams', () => {
     }
     await expect(live.check(manifest, '')).rejects.toMatchObject(refused)
     await expect(live.check(manifest, fingerprint.replace('$G', '$H'))).rejects.toMatchObject(refused)
-    await expect(live.commit(manifest, 'other', undefined, filling())).rejects.toMatchObject(refused)
+    await expect(live.commit(manifest, 'other')).rejects.toMatchObject(refused)
     await live.check(manifest, fingerprint)
     const { jsm } = nats
     await jsm.streams.delete('B')
@@ -134,10 +126,10 @@ describe('a restore in place of streams', () => {
 
   it('is idempotent and keeps messages that were published between the two commits', async () => {
     const confirm = await live.fingerprint()
-    await live.commit(manifest, confirm, undefined, filling())
+    await live.commit(manifest, confirm)
     const { created } = await info('A')
     await send('a.x', 'new')
-    await live.commit(manifest, confirm, undefined, filling())
+    await live.commit(manifest, confirm)
     expect((await info('A')).created).toBe(created)
     expect(await texts('A')).toEqual(['1', '2', '3', 'new'])
   })
@@ -174,7 +166,7 @@ describe('a restore in place of streams', () => {
     const point = structuredClone(manifest)
     for (const artifact of point.artifacts) artifact.part = artifact.part.replace(/^[AB]/, (name) => (name === 'A' ? 'B' : 'A'))
     const confirm = await live.fingerprint()
-    await expect(live.commit(point, confirm, undefined, filling())).rejects.toMatchObject({ code: 'INTEGRITY' })
+    await expect(live.commit(point, confirm)).rejects.toMatchObject({ code: 'INTEGRITY' })
     expect([await texts('A'), await texts('B')].map(({ length }) => length)).toEqual([5, 3])
   })
 
@@ -198,10 +190,10 @@ describe('a restore in place of streams', () => {
     async (phase) => {
       const confirm = await live.fingerprint()
       const context = contextFor((progress) => progress.phase === phase)
-      await expect(live.commit(manifest, confirm, undefined, filling({}, context))).rejects.toMatchObject({ code: 'CANCELLED' })
+      await expect(live.commit(manifest, confirm, null, { context })).rejects.toMatchObject({ code: 'CANCELLED' })
       const first = phase.endsWith('B') ? await info('A') : undefined
       await live.check(manifest, confirm)
-      await live.commit(manifest, confirm, undefined, filling())
+      await live.commit(manifest, confirm)
       expect([await texts('A'), await texts('B')]).toEqual([
         ['1', '2', '3'],
         ['1', '2'],
@@ -214,23 +206,22 @@ describe('a restore in place of streams', () => {
   it('does not delete a stream that was recreated by another client between attempts', async () => {
     const confirm = await live.fingerprint()
     const context = contextFor(({ phase }) => phase === 'fetch B')
-    await expect(live.commit(manifest, confirm, undefined, filling({}, context))).rejects.toMatchObject({ code: 'CANCELLED' })
+    await expect(live.commit(manifest, confirm, null, { context })).rejects.toMatchObject({ code: 'CANCELLED' })
     const { jsm } = nats
     await jsm.streams.delete('B')
     await jsm.streams.add({ name: 'B', subjects: ['b.>'] })
     await send('b.x', 'of somebody')
-    await expect(live.commit(manifest, confirm, undefined, filling())).rejects.toMatchObject({ code: 'STORE_CONFLICT', object: 'B' })
+    await expect(live.commit(manifest, confirm)).rejects.toMatchObject({ code: 'STORE_CONFLICT', object: 'B' })
     expect(await texts('B')).toEqual(['of somebody'])
     await jsm.streams.delete('B')
-    await live.commit(manifest, confirm, undefined, filling())
+    await live.commit(manifest, confirm)
     expect(await texts('B')).toEqual(['1', '2'])
   })
 
   it('fails during staging and leaves the live stream unchanged if the data differs from the manifest', async () => {
     const altered = structuredClone(manifest)
     Object.assign(altered.inventory?.['stream A'] ?? {}, { content: '0'.repeat(64) })
-    const place = filling()
-    await expect(live.stage(place.context, altered, place.source, place)).rejects.toMatchObject({
+    await expect(live.stage(altered)).rejects.toMatchObject({
       code: 'VERIFY_FAILED',
       message: expect.stringContaining('content A'),
     })
@@ -242,9 +233,9 @@ describe('a restore in place of streams', () => {
     const confirm = await live.fingerprint()
     const altered = structuredClone(manifest)
     Object.assign(altered.inventory?.['stream A'] ?? {}, { messages: 4 })
-    await expect(live.commit(altered, confirm, undefined, filling())).rejects.toMatchObject({ code: 'VERIFY_FAILED', object: 'A' })
+    await expect(live.commit(altered, confirm)).rejects.toMatchObject({ code: 'VERIFY_FAILED', object: 'A' })
     await expect(send('a.x', 'too early')).rejects.toThrow()
-    await live.commit(manifest, confirm, undefined, filling())
+    await live.commit(manifest, confirm)
     expect(await texts('A')).toEqual(['1', '2', '3'])
   })
 
@@ -264,7 +255,7 @@ describe('a restore in place of streams', () => {
       bytes: Buffer.from(JSON.stringify({ config: { name: 'A', subjects: ['a.>'], of_a_newer_server: true }, state: {} })),
     })
     const point = { ...manifest, artifacts: manifest.artifacts.map((artifact) => (artifact === answer ? altered : artifact)) }
-    await expect(live.commit(point, confirm, undefined, filling())).rejects.toThrow('unknown field "of_a_newer_server"')
+    await expect(live.commit(point, confirm)).rejects.toThrow('unknown field "of_a_newer_server"')
     expect(await texts('A')).toHaveLength(5)
   })
 
@@ -283,7 +274,7 @@ describe('a restore in place of streams', () => {
     })
 
     it('delivers new messages without duplicates to a sourcing stream that is restored with its origin', async () => {
-      manifest = await takePoint(await nats.driver(), repository, nextRequest())
+      manifest = await takePoint(nats.driver(), repository, nextRequest())
       await send('a.x', '6')
       await restore({ parts: ['A', 'COPY'] })
       await send('a.x', 'new')
@@ -291,7 +282,7 @@ describe('a restore in place of streams', () => {
     })
 
     it('is refused, with instructions, if sourcing is set to refuse', async () => {
-      const refusing = await openLive({ sourcing: 'refuse' })
+      const refusing = openLive({ sourcing: 'refuse' })
       await expect(restore({ parts: ['A'] }, refusing)).rejects.toMatchObject({
         code: 'SOURCE_UNFIT',
         object: 'COPY',

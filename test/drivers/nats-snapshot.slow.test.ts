@@ -110,7 +110,7 @@ describe('a snapshot', () => {
       const { stream } = await open(js, 'GONE', { windowBytes: 128 * 1024 })
       let first = true
       for await (const _ of stream) {
-        if (first) await js.ask('STREAM.DELETE.GONE')
+        if (first) await js.request('STREAM.DELETE.GONE')
         first = false
       }
     })
@@ -121,7 +121,7 @@ describe('a snapshot', () => {
     await fill('STOP', 64, 64 * 1024)
     const cancel = new AbortController()
     const { withJetStream } = await import('../../src/drivers/nats/client.ts')
-    const read = withJetStream(nats.place, cancel.signal, async (js) => {
+    const read = withJetStream(nats.endpoint, cancel.signal, async (js) => {
       const { stream } = await open(js, 'STOP', { windowBytes: 128 * 1024 })
       for await (const _ of stream) cancel.abort()
     })
@@ -170,7 +170,7 @@ describe('a failed snapshot restore', () => {
       let theirs: Promise<unknown> | undefined
       const request: typeof js.nc.request = async (...args) => {
         // Create the stream after the server accepts the restore and before the first chunk is sent.
-        theirs ??= js.ask('STREAM.CREATE.RACE', { ...config, metadata: {} })
+        theirs ??= js.request('STREAM.CREATE.RACE', { ...config, metadata: {} })
         await theirs
         return js.nc.request(...args)
       }

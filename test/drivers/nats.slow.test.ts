@@ -5,18 +5,17 @@ import { connect } from 'nats'
 import { openJetStream } from '../../scripts/sources/nats.ts'
 import type { RestoredInstance } from '../../src/drivers/job.ts'
 import { natsSource } from '../../src/drivers/nats/config.ts'
-import { createDriver } from '../../src/drivers/nats/driver.ts'
 import { type JetStream, listStreams } from '../../src/drivers/nats/client.ts'
 import { withScratch } from '../../src/drivers/nats/scratch.ts'
 import { processesIn } from '../../src/process/find-processes.ts'
 import { describeDriver, type DriverHarness, type Tampering } from '../conformance/driver.ts'
-import { keepStream } from '../support/nats.ts'
+import { keepStream, natsDriver } from '../support/nats.ts'
 
 const scratchRequest =
   (question: string, body?: object) =>
   ({ dir }: RestoredInstance) =>
-    withScratch(dir, undefined, async (js) => {
-      await js.ask(question, body)
+    withScratch({ dir }, async (js) => {
+      await js.request(question, body)
     })
 
 /** Creates a tampering that is undone by restoring the previous state of the stream. */
@@ -35,20 +34,20 @@ function tampering(name: string, stream: string, red: RegExp, change: (target: R
 
 /** Replaces the last message of KV_settings with a different payload on the same subject. */
 async function alterLast({ dir }: RestoredInstance): Promise<void> {
-  await withScratch(dir, undefined, async (js) => {
-    const { state } = await js.ask<{ state: { last_seq: number } }>('STREAM.INFO.KV_settings')
+  await withScratch({ dir }, async (js) => {
+    const { state } = await js.request<{ state: { last_seq: number } }>('STREAM.INFO.KV_settings')
     const last = { seq: state.last_seq }
-    const { message } = await js.ask<{ message: { subject: string; data: string } }>('STREAM.MSG.GET.KV_settings', last)
-    await js.ask('STREAM.MSG.DELETE.KV_settings', last)
+    const { message } = await js.request<{ message: { subject: string; data: string } }>('STREAM.MSG.GET.KV_settings', last)
+    await js.request('STREAM.MSG.DELETE.KV_settings', last)
     await publishInto(js, 'KV_settings', message.subject, 'other')
   })
 }
 
 async function publishInto(js: JetStream, stream: string, subject: string, text: string): Promise<void> {
-  const { config } = await js.ask<{ config: object }>(`STREAM.INFO.${stream}`)
-  await js.ask(`STREAM.UPDATE.${stream}`, { ...config, subjects: [subject] })
+  const { config } = await js.request<{ config: object }>(`STREAM.INFO.${stream}`)
+  await js.request(`STREAM.UPDATE.${stream}`, { ...config, subjects: [subject] })
   await js.nc.request(subject, text)
-  await js.ask(`STREAM.UPDATE.${stream}`, config)
+  await js.request(`STREAM.UPDATE.${stream}`, config)
 }
 
 async function leaks({ dir, connection }: RestoredInstance): Promise<string[]> {
@@ -61,7 +60,7 @@ async function leaks({ dir, connection }: RestoredInstance): Promise<string[]> {
     },
     () => {},
   )
-  const streams = await withScratch(dir, undefined, listStreams)
+  const streams = await withScratch({ dir }, listStreams)
   for (const { config } of streams) {
     if (config.mirror || config.sources) found.push(`${config.name} fetches from elsewhere`)
     if (config.subjects?.some((subject) => !subject.startsWith('_holdfast.'))) found.push(`${config.name} listens`)
@@ -77,7 +76,7 @@ async function openHarness(): Promise<DriverHarness> {
   const sample = await openJetStream(dir)
   const config = natsSource.parse({ driver: 'nats', repository: 'hot', ...sample.config })
   return {
-    driver: await createDriver(config, { source: 'orders', secret: async () => sample.env['SAMPLE_NATS_TOKEN'] ?? '' }),
+    driver: natsDriver(config, sample.env['SAMPLE_NATS_TOKEN'] ?? ''),
     scratchRoot,
     state: () => sample.contents(),
     leftovers: () => sample.leftovers(),
@@ -95,13 +94,13 @@ async function openHarness(): Promise<DriverHarness> {
     tamperings: [
       tampering('one missing message', 'ORDERS', /^(stream|content) ORDERS$/, scratchRequest('STREAM.MSG.DELETE.ORDERS', { seq: 50 })),
       tampering('one added message', 'ORDERS', /^stream ORDERS$/, ({ dir: folder }) =>
-        withScratch(folder, undefined, (js) => publishInto(js, 'ORDERS', 'orders.new.1', 'added')),
+        withScratch({ dir: folder }, (js) => publishInto(js, 'ORDERS', 'orders.new.1', 'added')),
       ),
       tampering('one altered value', 'KV_settings', /^(stream|content) KV_settings$/, alterLast),
       tampering('a missing stream', 'JOBS', /^stream JOBS$/, scratchRequest('STREAM.DELETE.JOBS')),
       tampering('a missing consumer', 'ORDERS', /^consumer ORDERS\/billing$/, scratchRequest('CONSUMER.DELETE.ORDERS.billing')),
       tampering('a consumer that has gone on', 'ORDERS', /^consumer ORDERS\/shipping$/, ({ dir: folder }) =>
-        withScratch(folder, undefined, async (js) => {
+        withScratch({ dir: folder }, async (js) => {
           await js.nc.request('$JS.API.CONSUMER.MSG.NEXT.ORDERS.shipping', JSON.stringify({ batch: 1 }), { noMux: true, timeout: 5_000 })
         }),
       ),
@@ -112,9 +111,9 @@ async function openHarness(): Promise<DriverHarness> {
         undo: scratchRequest('STREAM.DELETE.EXTRA'),
       },
       tampering('another limit', 'CACHE', /^config CACHE$/, async ({ dir: folder }) =>
-        withScratch(folder, undefined, async (js) => {
-          const { config: now } = await js.ask<{ config: object }>('STREAM.INFO.CACHE')
-          await js.ask('STREAM.UPDATE.CACHE', { ...now, max_msgs: 1_000_000 })
+        withScratch({ dir: folder }, async (js) => {
+          const { config: now } = await js.request<{ config: object }>('STREAM.INFO.CACHE')
+          await js.request('STREAM.UPDATE.CACHE', { ...now, max_msgs: 1_000_000 })
         }),
       ),
     ],

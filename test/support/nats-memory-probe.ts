@@ -1,6 +1,6 @@
 /** Backs up a stream through the sink to a store that discards data. Prints the peak RSS in MiB. */
 import { natsSource } from '../../src/drivers/nats/config.ts'
-import { createDriver } from '../../src/drivers/nats/driver.ts'
+import { driver } from '../../src/drivers/nats/driver.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createMemoryStore } from '../../src/repository/stores/memory.ts'
 
@@ -19,7 +19,7 @@ const store = {
 }
 const sink = createArtifactSink({ store, prefix: 'probe/', attempt: 1, recipients: [recipient] })
 const config = natsSource.parse({ driver: 'nats', repository: 'hot', servers: [url], streams: { include: [stream] }, digestUpTo: '1TB' })
-const driver = await createDriver(config, { source: 'probe', secret: async (reference) => reference })
 const context = { signal: new AbortController().signal, onProgress: () => {} }
-await driver.backup(context, { id: 'probe', kind: 'manual', attempt: 1 }, sink)
+const source = { source: 'probe', config, connection: '', secret: async () => '', orchestrator: { address: '', namespace: '' } }
+await driver.backup({ ...source, ...context, request: { id: 'probe', kind: 'manual', attempt: 1 }, sink })
 process.stdout.write(String(Math.round(process.resourceUsage().maxRSS / 1024)))

@@ -7,13 +7,18 @@ import { pipeline } from 'node:stream/promises'
 import { connect, type JetStreamClient, type JetStreamManager, type NatsConnection } from 'nats'
 import { findProgram } from '../../scripts/toolbox/find.ts'
 import { type NatsOptions, type NatsServer, startNats } from '../../scripts/toolbox/nats.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import { natsSource, type NatsSourceConfig } from '../../src/drivers/nats/config.ts'
-import { createDriver } from '../../src/drivers/nats/driver.ts'
-import { type JetStream, type NatsEndpoint, streamInfo, withJetStream } from '../../src/drivers/nats/client.ts'
+import { driver } from '../../src/drivers/nats/driver.ts'
+import { type JetStream, streamInfo, withJetStream } from '../../src/drivers/nats/client.ts'
 import { loadStream } from '../../src/drivers/nats/load-stream.ts'
 import { withScratch } from '../../src/drivers/nats/scratch.ts'
 import { openSnapshot } from '../../src/drivers/nats/snapshot.ts'
+import { openTestSource } from '../conformance/driver.ts'
+
+/** Each secret reference resolves to `token`, or to itself. */
+export const natsDriver = (config: NatsSourceConfig, token?: string): Source =>
+  openTestSource(driver, config, { secret: async (reference) => token ?? reference })
 
 export interface Nats {
   server: NatsServer
@@ -21,9 +26,9 @@ export interface Nats {
   /** Clients that wait a minute for an answer, instead of the default five seconds. */
   js: JetStreamClient
   jsm: JetStreamManager
-  place: NatsEndpoint
+  endpoint: Parameters<typeof withJetStream>[0]
   config(more?: Record<string, unknown>): NatsSourceConfig
-  driver(more?: Record<string, unknown>): Promise<SourceDriver>
+  driver(more?: Record<string, unknown>): Source
   /** Runs `work` with the raw JetStream API that the driver uses. */
   ask<T>(work: (js: JetStream) => Promise<T>): Promise<T>
   close(): Promise<void>
@@ -32,7 +37,7 @@ export interface Nats {
 export async function openNats(options: NatsOptions = {}): Promise<Nats> {
   const server = await startNats(options)
   const nc = await connect({ servers: server.url, ...(options.token && { token: options.token }), name: 'test' })
-  const place: NatsEndpoint = { servers: server.url, options: async () => ({ servers: server.url }) }
+  const endpoint = { name: server.url, options: { servers: server.url } }
   const config = (more: Record<string, unknown> = {}) =>
     natsSource.parse({
       driver: 'nats',
@@ -46,10 +51,10 @@ export async function openNats(options: NatsOptions = {}): Promise<Nats> {
     nc,
     js: nc.jetstream({ timeout: 60_000 }),
     jsm: await nc.jetstreamManager({ timeout: 60_000 }),
-    place,
+    endpoint,
     config,
-    driver: (more) => createDriver(config(more), { source: 'orders', secret: async (reference) => reference }),
-    ask: (work) => withJetStream(place, undefined, work),
+    driver: (more) => natsDriver(config(more)),
+    ask: (work) => withJetStream(endpoint, undefined, work),
     async close() {
       await nc.close()
       await server.stop()
@@ -61,14 +66,14 @@ export async function openNats(options: NatsOptions = {}): Promise<Nats> {
 export async function keepStream(dir: string, name: string): Promise<() => Promise<void>> {
   const folder = await mkdtemp(join(tmpdir(), 'holdfast-kept-'))
   const file = join(folder, 'snapshot')
-  const { config, state } = await withScratch(dir, undefined, async (js) => {
+  const { config, state } = await withScratch({ dir }, async (js) => {
     const snapshot = await openSnapshot(js, name, { created: (await streamInfo(js, name)).created })
     await pipeline(snapshot.stream, createWriteStream(file))
     return snapshot
   })
   return async () => {
-    await withScratch(dir, undefined, async (js) => {
-      await js.ask(`STREAM.DELETE.${name}`).catch(() => {})
+    await withScratch({ dir }, async (js) => {
+      await js.request(`STREAM.DELETE.${name}`).catch(() => {})
       await loadStream(js, { config, state, file, signal: new AbortController().signal, onBytes: () => {} })
     })
     await rm(folder, { recursive: true })

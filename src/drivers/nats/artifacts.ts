@@ -1,18 +1,21 @@
 /** Defines and reads the artifacts and manifest records that a recovery point holds for each stream. */
+import { json } from 'node:stream/consumers'
 import { blake3 } from '@napi-rs/blake-hash'
 import { errors } from '../../core/errors.ts'
-import type { Artifact, Manifest } from '../../core/records.ts'
-import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import type { Artifact } from '../../core/records.ts'
+import type { RestoreJob } from '../job.ts'
+import { requireManifestPart } from '../kit/manifest.ts'
 import type { ConsumerInfo, StreamConfig, StreamInfo, StreamState } from './client.ts'
+import type { NatsSourceConfig } from './config.ts'
 import type { SequenceRange } from './inventory.ts'
 
-/** Artifact roles of a stream. */
-export const ROLES = { snapshot: 'stream', answer: 'stream-config', consumers: 'consumers' } as const
+export type NatsRestoreJob = RestoreJob<NatsSourceConfig>
 
-/** Contents of `backup.json`, which `nats stream restore` expects next to a snapshot. */
-export interface SnapshotResponse {
-  config: StreamConfig
-  state: StreamState
+/** The artifacts in the folder of each stream. `nats stream restore` expects `backup.json` next to a snapshot. */
+export const STREAM_PARTS = {
+  snapshot: { file: 'snapshot', role: 'stream' },
+  response: { file: 'backup.json', role: 'stream-config' },
+  consumers: { file: 'consumers.json', role: 'consumers' },
 }
 
 export interface ConsumersRecord {
@@ -23,7 +26,7 @@ export interface ConsumersRecord {
   sources: NonNullable<StreamInfo['sources']>
   consumers: ConsumerInfo[]
   /** True if the snapshot was taken without consumers. */
-  apart?: boolean
+  withoutConsumers?: boolean
   /**
    * Sequences that the content digest covers. Set only if it covers fewer messages than the snapshot, for example after deletions during
    * the backup.
@@ -49,63 +52,35 @@ export function streamFolderName(stream: string): string {
   return encoded.length <= 200 ? encoded : blake3(Buffer.from(stream)).toString('hex')
 }
 
-/**
- * Returns the manifest's stream records by stream name.
- * @throws INTEGRITY if the manifest has none.
- */
-export function getStreamRecords(manifest: Manifest): Record<string, StreamRecord> {
-  const { streams } = manifest.consistency as { streams?: Record<string, StreamRecord> }
-  if (streams) return streams
-  const object = `${manifest.source}/${manifest.id}`
-  throw errors.integrity(`the manifest of ${object} lists no streams`, { object })
-}
+export type StreamArtifacts = StreamRecord & { name: string } & Record<keyof typeof STREAM_PARTS, Artifact>
 
 /**
- * Returns the sorted names of the streams to restore: `parts`, or all streams by default.
+ * Returns the streams to restore, sorted by name: `options.parts`, or all streams by default.
  * @throws INPUT_INVALID if a part is not in the recovery point.
+ * @throws INTEGRITY if the manifest lacks the stream records or an artifact.
  */
-export function selectStreamsToRestore(manifest: Manifest, parts: readonly string[] | undefined): string[] {
-  const names = Object.keys(getStreamRecords(manifest)).sort()
+export function selectStreamsToRestore({ manifest, options: { parts } }: Pick<NatsRestoreJob, 'manifest' | 'options'>): StreamArtifacts[] {
+  const point = `${manifest.source}/${manifest.id}`
+  const { streams } = manifest.consistency as { streams?: Record<string, StreamRecord> }
+  if (!streams) throw errors.integrity(`the manifest of ${point} lists no streams`, { object: point })
+  const names = Object.keys(streams).sort()
   const unknown = parts?.find((part) => !names.includes(part))
-  if (unknown === undefined) return parts ? names.filter((name) => parts.includes(name)) : names
-  throw errors.inputInvalid(`${manifest.source}/${manifest.id} has no stream ${unknown}`, {
-    object: unknown,
-    next: `choose from ${names.join(', ')}`,
+  if (unknown !== undefined)
+    throw errors.inputInvalid(`${point} has no stream ${unknown}`, { object: unknown, next: `choose from ${names.join(', ')}` })
+  return (parts ? names.filter((name) => parts.includes(name)) : names).map((name) => {
+    const record = streams[name] as StreamRecord
+    const find = (kind: keyof typeof STREAM_PARTS) => requireManifestPart(manifest, `${record.folder}/${STREAM_PARTS[kind].file}`)
+    return { ...record, name, snapshot: find('snapshot'), response: find('response'), consumers: find('consumers') }
   })
 }
 
-export interface StreamArtifacts extends StreamRecord {
-  name: string
-  snapshot: Artifact
-  answer: Artifact
-  consumers: Artifact
-}
-
-export function getStreamArtifacts(manifest: Manifest, name: string): StreamArtifacts {
-  const record = getStreamRecords(manifest)[name] as StreamRecord
-  const find = (role: string): Artifact => {
-    const found = manifest.artifacts.find((artifact) => artifact.role === role && artifact.part.startsWith(`${record.folder}/`))
-    if (found) return found
-    throw errors.integrity(`${manifest.source}/${manifest.id} has no ${role} of ${name}`, { object: name })
-  }
-  return { ...record, name, snapshot: find(ROLES.snapshot), answer: find(ROLES.answer), consumers: find(ROLES.consumers) }
-}
-
 /** All stored data of a stream except the snapshot bytes. */
-export interface StoredStream extends SnapshotResponse {
-  parts: StreamArtifacts
-  record: ConsumersRecord
-}
+export type StoredStream = StreamArtifacts & { config: StreamConfig; state: StreamState; record: ConsumersRecord }
 
-export async function readStoredStream(manifest: Manifest, source: ArtifactSource, name: string): Promise<StoredStream> {
-  const parts = getStreamArtifacts(manifest, name)
-  const { config, state } = await readJson<SnapshotResponse>(source, parts.answer)
-  if (config.name === name) return { parts, config, state, record: await readJson<ConsumersRecord>(source, parts.consumers) }
-  throw errors.integrity(`${parts.answer.key} belongs to the stream ${config.name}, not to ${name}`, { object: parts.answer.key })
-}
-
-async function readJson<T>(source: ArtifactSource, artifact: Artifact): Promise<T> {
-  const chunks: Buffer[] = []
-  for await (const chunk of await source.read(artifact)) chunks.push(chunk as Buffer)
-  return JSON.parse(Buffer.concat(chunks).toString('utf8')) as T
+export async function readStoredStream({ artifacts }: NatsRestoreJob, stream: StreamArtifacts): Promise<StoredStream> {
+  const { name, response, consumers } = stream
+  const { config, state } = (await json(await artifacts.read(response))) as StreamInfo
+  if (config.name !== name)
+    throw errors.integrity(`${response.key} belongs to the stream ${config.name}, not to ${name}`, { object: response.key })
+  return { ...stream, config, state, record: (await json(await artifacts.read(consumers))) as ConsumersRecord }
 }

@@ -1,123 +1,90 @@
 /** Backs up NATS streams: uploads a snapshot of each stream and records its consumers and the inventory for verification. */
-import { createOmissions, excludedBy, type OmissionCollector, VANISHED } from '../../core/omissions.ts'
 import { errors } from '../../core/errors.ts'
 import { parseSizeBytes } from '../../core/format.ts'
+import { createOmissions, excludedBy, type OmissionCollector, VANISHED } from '../../core/omissions.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
+import type { BackupJob, BackupOutput } from '../job.ts'
 import { sumFacts } from '../kit/manifest.ts'
-import type { BackupOutput as CapturedPoint } from '../job.ts'
-import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
-import type { DriverContext } from '../../core/progress.ts'
+import { type ConsumersRecord, STREAM_PARTS, streamFolderName, type StreamRecord } from './artifacts.ts'
 import {
   type ConsumerInfo,
-  EXACT_SNAPSHOTS_VERSION,
   findStream,
-  getStreamServerVersion,
   isOlder,
   isPermanentConsumer,
   type JetStream,
   listConsumers,
   listStreams,
-  type NatsEndpoint,
   type StreamInfo,
   streamInfo,
-  type StreamState,
-  withJetStream,
+  withLiveServer,
 } from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
-import {
-  averageMessageBytes,
-  buildConsumerFacts,
-  buildStreamFacts,
-  type ConsumerPositions,
-  countRemovedMessages,
-  digestStreamContent,
-  digestSubjects,
-  type StreamContent,
-  type StreamObservation,
-  type SubjectSummary,
-} from './inventory.ts'
-import { type ConsumersRecord, streamFolderName, ROLES, type StreamRecord } from './artifacts.ts'
-import { JOURNAL_STREAM_PREFIX, sortOriginsFirst, selectStreams } from './stream-selection.ts'
-import { openSnapshot } from './snapshot.ts'
+import { buildConsumerFacts, buildStreamFacts, countRemovedMessages, digestStreamContent, digestSubjects } from './inventory.ts'
+import { canSnapshot, EXACT_SNAPSHOTS_VERSION, getSnapshotVersion, MEMORY_STREAMS_ADVICE, openSnapshot } from './snapshot.ts'
+import { JOURNAL_STREAM_PREFIX, selectStreams, sortOriginsFirst } from './stream-selection.ts'
 
-interface BackupState {
-  js: JetStream
-  config: NatsSourceConfig
-  context: DriverContext
-  sink: ArtifactSink
-  warnings: string[]
-  omissions: OmissionCollector
+type NatsBackupJob = BackupJob<NatsSourceConfig>
+
+interface StreamBackup {
+  name: string
+  artifacts: Artifact[]
+  record: StreamRecord
+  inventory: Inventory
+  warning?: string
 }
 
-export async function backupStreams(
-  config: NatsSourceConfig,
-  endpoint: NatsEndpoint,
-  context: DriverContext,
-  sink: ArtifactSink,
-): Promise<CapturedPoint> {
+/** Maximum number of deleted sequences to request. The server returns the whole list in one response. */
+const MAX_LISTED_DELETES = 100_000
+const MAX_LISTED_SUBJECTS = 1_000_000
+
+export function backup(job: NatsBackupJob): Promise<BackupOutput> {
   const time = new Date().toISOString()
-  return withJetStream(endpoint, context.signal, async (js) => {
-    const work: BackupState = { js, config, context, sink, warnings: [], omissions: createOmissions() }
-    const artifacts: Artifact[] = []
-    const streams: Record<string, StreamRecord> = {}
-    const inventory: Inventory = {}
+  return withLiveServer(job, async (js) => {
     const all = await listStreams(js)
-    const found = selectStreams(config, all)
-    const others = all.filter((info) => !found.includes(info)).map((info) => info.config.name)
-    work.omissions.add(
+    const selected = selectStreams(job.config, all)
+    const omissions = createOmissions()
+    const excluded = all.filter((info) => !selected.includes(info) && !info.config.name.startsWith(JOURNAL_STREAM_PREFIX))
+    omissions.add(
       excludedBy('streams'),
-      others.filter((name) => !name.startsWith(JOURNAL_STREAM_PREFIX)),
+      excluded.map((info) => info.config.name),
     )
+    const streams: StreamBackup[] = []
     // Back up mirrors before their origins, so that no mirror in the recovery point is ahead of its origin.
-    for (const { name } of sortOriginsFirst(found.map((info) => info.config)).reverse()) {
-      const result = await backupOrOmitStream(work, name)
-      if (!result) continue
-      artifacts.push(...result.artifacts)
-      streams[name] = result.record
-      Object.assign(inventory, result.inventory)
+    for (const { name } of sortOriginsFirst(selected.map((info) => info.config)).reverse()) {
+      const stream = await backUpOrOmitStream(job, js, name, omissions)
+      if (stream) streams.push(stream)
     }
-    if (artifacts.length === 0)
-      throw errors.sourceUnfit(`Cannot back up ${endpoint.servers}: it has no stream that the source includes`, {
-        object: endpoint.servers,
-      })
+    if (streams.length === 0)
+      throw errors.sourceUnfit(`Cannot back up ${js.name}: it has no stream that the source includes`, { object: js.name })
+    const artifacts = streams.flatMap((stream) => stream.artifacts)
+    const inventory = Object.fromEntries(streams.flatMap((stream) => Object.entries(stream.inventory)))
     return {
       artifacts,
       inventory,
-      consistency: { time, streams },
+      consistency: { time, streams: Object.fromEntries(streams.map(({ name, record }) => [name, record])) },
       counts: { messages: sumFacts(inventory, 'stream ', 'messages') },
       sizeBytes: artifacts.reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0),
       fileCount: artifacts.length,
-      warnings: work.warnings,
-      omissions: work.omissions.list(),
+      warnings: streams.flatMap(({ warning }) => warning ?? []),
+      omissions: omissions.list(),
     }
   })
 }
 
-interface StreamBackup {
-  artifacts: Artifact[]
-  record: StreamRecord
-  inventory: Inventory
-}
-
 /** Backs up one stream. Records an omission and returns undefined if the stream is deleted meanwhile or does not support snapshots. */
-async function backupOrOmitStream(work: BackupState, name: string): Promise<StreamBackup | undefined> {
-  const before = await findStream(work.js, name)
-  const version = before && getSnapshotVersion(work.js, before)
-  if (before?.config.storage === 'memory' && isOlder(version ?? '', EXACT_SNAPSHOTS_VERSION)) {
-    const reason = `NATS ${version} cannot make snapshots of streams in memory`
-    work.omissions.add(
-      { cause: 'unavailable', reason, next: `Update the server to ${EXACT_SNAPSHOTS_VERSION} or later, or exclude them` },
-      [name],
-    )
+async function backUpOrOmitStream(job: NatsBackupJob, js: JetStream, name: string, omissions: OmissionCollector) {
+  const before = await findStream(js, name)
+  if (before && !canSnapshot(js, before)) {
+    const reason = `NATS ${getSnapshotVersion(js, before)} cannot make snapshots of streams in memory`
+    omissions.add({ cause: 'unavailable', reason, next: MEMORY_STREAMS_ADVICE }, [name])
     return undefined
   }
   try {
-    if (before) return await backupStream(work, before)
+    if (before) return await backUpStream(job, js, before)
   } catch (error) {
-    const now = work.context.signal.aborted ? before : await findStream(work.js, name)
-    if (now?.created === before?.created) throw error
+    if (job.signal.aborted || (await findStream(js, name))?.created === before?.created) throw error
   }
-  work.omissions.add(VANISHED, [name])
+  omissions.add(VANISHED, [name])
   return undefined
 }
 
@@ -128,115 +95,50 @@ async function backupOrOmitStream(work: BackupState, name: string): Promise<Stre
  */
 const hasOwnReplicaCount = ({ config }: ConsumerInfo): boolean => Number(config['num_replicas'] ?? 0) > 1
 
-const getSnapshotVersion = (js: JetStream, info: StreamInfo): string => getStreamServerVersion(info) ?? js.nc.info?.version ?? ''
-
-async function backupStream(work: BackupState, before: StreamInfo): Promise<StreamBackup> {
-  const { js, context, sink } = work
+async function backUpStream(job: NatsBackupJob, js: JetStream, before: StreamInfo): Promise<StreamBackup> {
+  const { created, sources, cluster } = before
   const { name } = before.config
-  const version = getSnapshotVersion(js, before)
-  const folder = streamFolderName(name)
-  context.onProgress({ phase: `stream ${name}`, totalBytes: before.state.bytes })
+  const [folder, version] = [streamFolderName(name), getSnapshotVersion(js, before)]
+  const part = (kind: keyof typeof STREAM_PARTS) => ({ part: `${folder}/${STREAM_PARTS[kind].file}`, role: STREAM_PARTS[kind].role })
+  job.onProgress({ phase: `stream ${name}`, totalBytes: before.state.bytes })
   const consumersBefore = await listConsumers(js, name)
-  const apart = consumersBefore.some(hasOwnReplicaCount)
-  const { answer, config, state, stream } = await openSnapshot(js, name, {
-    created: before.created,
-    withoutConsumers: apart,
-  })
-  const snapshot = await sink.storeStream({ part: `${folder}/snapshot`, role: ROLES.snapshot, required: true, stream })
-  const content = await digestContentIfSmall(work, name, state)
-  const consumers = pairConsumerStates(consumersBefore, await listConsumers(js, name))
-  const subjects = await digestSubjectsIfFew(js, name, state)
-  const after = await streamInfo(js, name, { deleted_details: (state.num_deleted ?? 0) <= LISTED_DELETES })
-  if (after.created !== before.created)
+  const withoutConsumers = consumersBefore.some(hasOwnReplicaCount)
+  const { response, config, state, stream } = await openSnapshot(js, name, { created, withoutConsumers })
+  const snapshot = await job.sink.storeStream({ ...part('snapshot'), required: true, stream })
+
+  // Messages that still exist after the snapshot were present for all of it, so verification can compare them exactly.
+  const digestLimit = parseSizeBytes(job.config.digestUpTo)
+  const content = digestLimit > 0 && state.bytes <= digestLimit ? await digestStreamContent(job, js, name, state) : undefined
+  const consumersAfter = new Map((await listConsumers(js, name)).map((consumer) => [consumer.name, consumer]))
+  const subjects = (state.num_subjects ?? 0) <= MAX_LISTED_SUBJECTS ? await digestSubjects(js, name) : undefined
+  const after = await streamInfo(js, name, { deleted_details: (state.num_deleted ?? 0) <= MAX_LISTED_DELETES })
+  if (after.created !== created)
     throw errors.sourceUnfit(`the stream ${name} was deleted and created again during the backup`, { object: name, retryable: true })
-  const captured: StreamObservation = {
-    config,
-    taken: state,
-    after,
-    consumers,
-    exact: !isOlder(version, EXACT_SNAPSHOTS_VERSION),
-    content,
-    subjects,
+
+  const consumers = consumersBefore.filter((consumer) => consumersAfter.has(consumer.name))
+  const permanent = consumers.filter(isPermanentConsumer)
+  const isExact = !isOlder(version, EXACT_SNAPSHOTS_VERSION)
+  const facts = buildStreamFacts({ config, before: state, after: after.state, isExact, content, subjects })
+  const inventory: Inventory = { [`stream ${name}`]: { ...facts, consumers: permanent.length } }
+  for (const consumer of permanent) {
+    const later = consumersAfter.get(consumer.name) ?? consumer
+    inventory[`consumer ${name}/${consumer.name}`] = buildConsumerFacts(consumer, later, state, Boolean(cluster?.replicas?.length))
   }
-  warnIfMessagesDeleted(work, captured)
-  const record: ConsumersRecord = {
-    stream: name,
-    created: before.created,
-    sources: before.sources ?? [],
-    consumers: consumers.map((positions) => positions.before),
-    ...(apart && { apart }),
-    ...(content && content.messages !== state.messages && { compared: content.ranges }),
-  }
-  const storeMetadata = (part: string, role: string, bytes: Buffer) =>
-    sink.storeBytes({ part: `${folder}/${part}`, role, required: true, bytes })
+
+  const compared = content?.messages === state.messages ? undefined : content?.ranges
+  const record: ConsumersRecord = { stream: name, created, sources: sources ?? [], consumers, withoutConsumers, compared }
+  const artifacts = [
+    snapshot,
+    await job.sink.storeBytes({ ...part('response'), required: true, bytes: Buffer.from(response) }),
+    await job.sink.storeBytes({ ...part('consumers'), required: true, bytes: Buffer.from(JSON.stringify(record)) }),
+  ]
+  const removed = countRemovedMessages(state, after.state)
+  const warning = `${name}: up to ${removed} messages were deleted during the backup. The stream is larger than digestUpTo, so a verification compares only the number of messages`
   return {
-    artifacts: [
-      snapshot,
-      await storeMetadata('backup.json', ROLES.answer, answer),
-      await storeMetadata('consumers.json', ROLES.consumers, Buffer.from(JSON.stringify(record))),
-    ],
-    record: { folder, created: before.created, version, bytes: state.bytes, storage: config.storage, subjects: config.subjects ?? [] },
-    inventory: buildInventory(captured, Boolean(before.cluster?.replicas?.length)),
+    name,
+    artifacts,
+    record: { folder, created, version, bytes: state.bytes, storage: config.storage, subjects: config.subjects ?? [] },
+    inventory,
+    warning: removed > 0 && !content ? warning : undefined,
   }
-}
-
-function buildInventory(captured: StreamObservation, clustered: boolean): Inventory {
-  const { name } = captured.config
-  const lasting = captured.consumers.filter(({ before }) => isPermanentConsumer(before))
-  return {
-    [`stream ${name}`]: buildStreamFacts(captured),
-    ...Object.fromEntries(
-      lasting.map((positions) => [`consumer ${name}/${positions.before.name}`, buildConsumerFacts(positions, captured.taken, clustered)]),
-    ),
-  }
-}
-
-/** Pairs the consumer states from before and after the snapshot. Skips consumers that are missing from either list. */
-function pairConsumerStates(before: ConsumerInfo[], after: ConsumerInfo[]): ConsumerPositions[] {
-  const later = new Map(after.map((consumer) => [consumer.name, consumer]))
-  return before.flatMap((consumer) => {
-    const found = later.get(consumer.name)
-    return found ? [{ before: consumer, after: found }] : []
-  })
-}
-
-/** Maximum number of deleted sequences to request. The server returns the whole list in one response. */
-const LISTED_DELETES = 100_000
-const LISTED_SUBJECTS = 1_000_000
-
-async function digestSubjectsIfFew(
-  js: JetStream,
-  name: string,
-  { num_subjects: count = 0 }: StreamState,
-): Promise<SubjectSummary | undefined> {
-  return count <= LISTED_SUBJECTS ? digestSubjects(js, name) : undefined
-}
-
-/**
- * Digests the messages after the snapshot, unless the stream exceeds `digestUpTo`. Messages that still exist were present for the whole
- * snapshot, so verification can compare them exactly.
- */
-async function digestContentIfSmall(
-  { js, config, context }: BackupState,
-  stream: string,
-  state: StreamState,
-): Promise<StreamContent | undefined> {
-  if (state.bytes > parseSizeBytes(config.digestUpTo) || parseSizeBytes(config.digestUpTo) === 0) return undefined
-  const onMessages = (parts: number) => context.onProgress({ phase: `content of ${stream}`, parts })
-  return digestStreamContent(js, {
-    stream,
-    first: state.first_seq,
-    last: state.last_seq,
-    averageBytes: averageMessageBytes(state),
-    signal: context.signal,
-    onMessages,
-  })
-}
-
-function warnIfMessagesDeleted({ warnings }: BackupState, captured: StreamObservation): void {
-  const removed = countRemovedMessages(captured)
-  if (removed === 0 || captured.content) return
-  warnings.push(
-    `${captured.config.name}: up to ${removed} messages were deleted during the backup. The stream is larger than digestUpTo, so a verification compares only the number of messages`,
-  )
 }

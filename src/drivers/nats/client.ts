@@ -4,74 +4,65 @@
  * It sends raw API requests, because the `nats` package has no snapshot support and adds its own fields to configurations.
  */
 import { readFile } from 'node:fs/promises'
-import {
-  type Authenticator,
-  connect,
-  type ConnectionOptions,
-  credsAuthenticator,
-  ErrorCode,
-  type NatsConnection,
-  NatsError,
-  nkeyAuthenticator,
-} from 'nats'
+import { connect, type ConnectionOptions, credsAuthenticator, ErrorCode, type NatsConnection, NatsError, nkeyAuthenticator } from 'nats'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
-import type { DriverDependencies } from '../legacy.ts'
+import type { Job } from '../job.ts'
 import type { NatsSourceConfig } from './config.ts'
 
+export type NatsJob = Job<NatsSourceConfig>
+
+/** An open connection to the JetStream API. */
 export interface JetStream {
   nc: NatsConnection
+  /** The server's display name for messages. */
+  name: string
+  version: string
+  /** The name of the server's cluster. Undefined for a standalone server. */
+  cluster?: string
   /** Sends an API request and returns the raw response. */
-  text(question: string, body?: object): Promise<string>
+  requestText(subject: string, body?: object): Promise<string>
   /** Sends an API request and returns the parsed response. Errors name the request. */
-  ask<T>(question: string, body?: object): Promise<T>
+  request<T>(subject: string, body?: object): Promise<T>
 }
 
-/** A server or cluster to connect to. Secrets are resolved only when `options` is called. */
-export interface NatsEndpoint {
-  /** Display name for messages. */
-  servers: string
-  domain?: string | undefined
-  options(): Promise<ConnectionOptions>
+/** Runs `use` on a connection to the source's servers. */
+export async function withLiveServer<T>(job: NatsJob, use: (js: JetStream) => Promise<T>): Promise<T> {
+  const { servers, jsDomain } = job.config
+  const options = { servers, ...(await resolveCredentials(job)), ...(await resolveTlsOptions(job.config)) }
+  return withJetStream({ name: servers.join(', '), domain: jsDomain, options }, job.signal, use)
 }
 
-const REQUEST_TIMEOUT_MS = 30_000
-
-/** Runs `work` on a dedicated connection, which is closed afterwards or as soon as `signal` aborts. */
+/** Runs `use` on a dedicated connection, which is closed afterwards or as soon as `signal` aborts. */
 export async function withJetStream<T>(
-  endpoint: NatsEndpoint,
+  { name, domain, options }: { name: string; domain?: string; options: ConnectionOptions },
   signal: AbortSignal | undefined,
-  work: (js: JetStream) => Promise<T>,
+  use: (js: JetStream) => Promise<T>,
 ): Promise<T> {
-  const options = await endpoint.options()
   const nc = await connect({ name: 'holdfast', timeout: 10_000, reconnect: false, ...options }).catch((error: unknown) => {
-    throw connectionError(error, endpoint)
+    throw connectionError(error, name)
   })
+  const prefix = domain ? `$JS.${domain}.API` : '$JS.API'
+  const requestText = async (subject: string, body?: object) => {
+    const reply = await nc.request(`${prefix}.${subject}`, body && JSON.stringify(body), { timeout: 30_000 }).catch((error: unknown) => {
+      throw connectionError(error, name, subject)
+    })
+    return reply.string()
+  }
+  const request = async <R>(subject: string, body?: object) => parseApiResponse<R>(await requestText(subject, body), subject)
   const close = () => void nc.close()
   signal?.addEventListener('abort', close, { once: true })
   try {
-    if (signal?.aborted) throw new Error('aborted')
-    return await work(createJetStream(nc, endpoint))
+    signal?.throwIfAborted()
+    return await use({ nc, name, version: nc.info?.version ?? '', cluster: nc.info?.cluster, requestText, request })
   } catch (error) {
-    if (signal?.aborted) throw errors.cancelled(`the work on ${endpoint.servers} was cancelled`, { object: endpoint.servers, cause: error })
-    throw error instanceof NatsError ? connectionError(error, endpoint) : error
+    if (signal?.aborted) throw errors.cancelled(`the work on ${name} was cancelled`, { object: name, cause: error })
+    throw error instanceof NatsError ? connectionError(error, name) : error
   } finally {
     signal?.removeEventListener('abort', close)
     await nc.close()
   }
-}
-
-function createJetStream(nc: NatsConnection, endpoint: NatsEndpoint): JetStream {
-  const prefix = endpoint.domain ? `$JS.${endpoint.domain}.API` : '$JS.API'
-  const text = async (apiSubject: string, body?: object): Promise<string> => {
-    const request = nc.request(`${prefix}.${apiSubject}`, body && JSON.stringify(body), { timeout: REQUEST_TIMEOUT_MS })
-    const reply = await request.catch((error: unknown) => {
-      throw connectionError(error, endpoint, apiSubject)
-    })
-    return reply.string()
-  }
-  return { nc, text, ask: async <T>(question: string, body?: object) => parseApiResponse<T>(await text(question, body), question) }
 }
 
 /**
@@ -79,20 +70,15 @@ function createJetStream(nc: NatsConnection, endpoint: NatsEndpoint): JetStream 
  * @throws NOT_FOUND if the stream is missing, SOURCE_UNREACHABLE for status 503, and SOURCE_UNFIT for other API errors.
  */
 export function parseApiResponse<T>(text: string, apiSubject: string): T {
-  const answer = JSON.parse(text) as T & { error?: { code: number; err_code: number; description: string } }
-  if (!answer.error) return answer
-  const { code, err_code: errCode, description } = answer.error
+  const response = JSON.parse(text) as T & { error?: { code: number; err_code: number; description: string } }
+  if (!response.error) return response
+  const { code, err_code: errCode, description } = response.error
   const object = apiSubject.split('.').at(-1) ?? apiSubject
-  throw new HoldfastError(
-    errCode === API_ERRORS.streamNotFound ? 'NOT_FOUND' : code === 503 ? 'SOURCE_UNREACHABLE' : 'SOURCE_UNFIT',
-    `${apiSubject}: ${description} (${errCode})`,
-    { object, details: { errCode }, next: `look at the server's log for ${object}`, retryable: code === 503 },
-  )
+  const message = `${apiSubject}: ${description} (${errCode})`
+  const options = { object, details: { errCode }, next: `look at the server's log for ${object}`, retryable: code === 503 }
+  if (errCode === API_ERRORS.streamNotFound) throw errors.notFound(message, options)
+  throw code === 503 ? errors.sourceUnreachable(message, options) : errors.sourceUnfit(message, options)
 }
-
-/** Returns the name of the server's cluster, or undefined for a standalone server. */
-export const getClusterName = ({ nc }: JetStream): string | undefined => (nc.info as { cluster?: string } | undefined)?.cluster
-export const isClustered = (js: JetStream): boolean => getClusterName(js) !== undefined
 
 /** JetStream `err_code` values that the driver handles. */
 export const API_ERRORS = { noMessage: 10037, streamNotFound: 10059, exists: 10130 } as const
@@ -100,76 +86,96 @@ export const API_ERRORS = { noMessage: 10037, streamNotFound: 10059, exists: 101
 export const isApiError = (error: unknown, errCode: number): boolean =>
   error instanceof HoldfastError && error.details['errCode'] === errCode
 
-function connectionError(error: unknown, { servers }: NatsEndpoint, question?: string): HoldfastError {
-  const code = error instanceof NatsError ? error.code : ''
-  const about = { object: servers, cause: error }
-  if (
-    [ErrorCode.AuthorizationViolation, ErrorCode.BadAuthentication, ErrorCode.BadCreds, ErrorCode.AuthenticationExpired].some(
-      (one) => one === code,
-    )
-  )
-    return errors.sourceUnfit(`${servers} rejects the credentials: ${messageOf(error)}`, {
-      ...about,
-      next: 'correct token, user and password, nkeySeed or credentials of the source',
-    })
-  if (code === ErrorCode.PermissionsViolation)
-    return errors.sourceUnfit(`${servers} denies access: ${messageOf(error)}`, {
-      ...about,
-      next: 'let the user publish to $JS.API.> and $JS.SNAPSHOT.>, and subscribe to _INBOX.>',
-    })
-  if (code === ErrorCode.NoResponders)
-    return errors.sourceUnreachable(`${servers} does not answer ${question ?? 'JetStream requests'}`, {
-      ...about,
-      next: 'check that JetStream is enabled for the account, that jsDomain is right, and that the cluster has a leader',
-    })
-  return errors.sourceUnreachable(`Cannot connect to ${servers}: ${messageOf(error)}`, about)
+/** Returns a `catch` handler that turns this API error into undefined, and rethrows all other errors. */
+export const ifApiError = (errCode: number) => (error: unknown) => {
+  if (!isApiError(error, errCode)) throw error
+  return undefined
 }
 
-export const streamInfo = (js: JetStream, stream: string, body?: object): Promise<StreamInfo> => js.ask(`STREAM.INFO.${stream}`, body)
+const AUTH_ERRORS: string[] = [
+  ErrorCode.AuthorizationViolation,
+  ErrorCode.BadAuthentication,
+  ErrorCode.BadCreds,
+  ErrorCode.AuthenticationExpired,
+]
+
+function connectionError(cause: unknown, object: string, subject = 'JetStream requests'): HoldfastError {
+  const code = cause instanceof NatsError ? cause.code : ''
+  if (AUTH_ERRORS.includes(code)) {
+    const next = 'correct token, user and password, nkeySeed or credentials of the source'
+    return errors.sourceUnfit(`${object} rejects the credentials: ${messageOf(cause)}`, { object, cause, next })
+  }
+  if (code === ErrorCode.PermissionsViolation) {
+    const next = 'let the user publish to $JS.API.> and $JS.SNAPSHOT.>, and subscribe to _INBOX.>'
+    return errors.sourceUnfit(`${object} denies access: ${messageOf(cause)}`, { object, cause, next })
+  }
+  if (code === ErrorCode.NoResponders) {
+    const next = 'check that JetStream is enabled for the account, that jsDomain is right, and that the cluster has a leader'
+    return errors.sourceUnreachable(`${object} does not answer ${subject}`, { object, cause, next })
+  }
+  return errors.sourceUnreachable(`Cannot connect to ${object}: ${messageOf(cause)}`, { object, cause })
+}
+
+export const streamInfo = (js: JetStream, stream: string, body?: object): Promise<StreamInfo> => js.request(`STREAM.INFO.${stream}`, body)
 
 /** Returns the stream's info, or undefined if the stream does not exist. */
-export async function findStream(js: JetStream, stream: string): Promise<StreamInfo | undefined> {
-  return streamInfo(js, stream).catch((error: unknown) => {
-    if (isApiError(error, API_ERRORS.streamNotFound)) return undefined
-    throw error
-  })
+export const findStream = (js: JetStream, stream: string): Promise<StreamInfo | undefined> =>
+  streamInfo(js, stream).catch(ifApiError(API_ERRORS.streamNotFound))
+
+/** A message as the API returns it. `hdrs` and `data` are base64. */
+export interface StoredMessage {
+  subject: string
+  seq: number
+  time: string
+  hdrs?: string
+  data?: string
+}
+
+/** Returns the message that `query` selects, or undefined if there is none. */
+export async function findMessage(js: JetStream, stream: string, query: object): Promise<StoredMessage | undefined> {
+  const request = js.request<{ message: StoredMessage }>(`STREAM.MSG.GET.${stream}`, query)
+  return (await request.catch(ifApiError(API_ERRORS.noMessage)))?.message
+}
+
+/** Yields each subject that matches `filter` with its number of messages, reading all pages. */
+export async function* listSubjects(js: JetStream, stream: string, filter: string): AsyncGenerator<[string, number]> {
+  for (let offset = 0; ; ) {
+    const { state, total } = await js.request<StreamInfo & { total: number }>(`STREAM.INFO.${stream}`, { subjects_filter: filter, offset })
+    const page = Object.entries(state.subjects ?? {})
+    yield* page
+    offset += page.length
+    if (page.length === 0 || offset >= total) return
+  }
 }
 
 /** Lists all streams of the account. */
-export const listStreams = (js: JetStream): Promise<StreamInfo[]> =>
-  listAllPages(js, 'STREAM.LIST', (page: JetStreamPage & { streams?: StreamInfo[] | null }) => page.streams)
+export const listStreams = (js: JetStream): Promise<StreamInfo[]> => listAllPages(js, 'STREAM.LIST', 'streams')
 
 export const listConsumers = (js: JetStream, stream: string): Promise<ConsumerInfo[]> =>
-  listAllPages(js, `CONSUMER.LIST.${stream}`, (page: JetStreamPage & { consumers?: ConsumerInfo[] | null }) => page.consumers)
+  listAllPages(js, `CONSUMER.LIST.${stream}`, 'consumers')
 
 /** How long to wait for a cluster to elect leaders, for example immediately after a restore. */
 const LEADERLESS_MS = 15_000
 
-/** Reads all pages of a list. Retries while the cluster reports unresponsive entries, which would otherwise appear to be deleted. */
-async function listAllPages<T, P extends JetStreamPage>(
-  js: JetStream,
-  question: string,
-  itemsOf: (page: P) => T[] | null | undefined,
-): Promise<T[]> {
+/** Reads all pages of a list. Retries while the cluster reports `missing` entries, which would otherwise appear to be deleted. */
+async function listAllPages<T>(js: JetStream, subject: string, field: 'streams' | 'consumers'): Promise<T[]> {
+  type Page = { total: number; missing?: string[] | null } & Record<typeof field, T[] | null>
   let missing: string[] = []
   const readAllPages = async (): Promise<T[] | undefined> => {
     const all: T[] = []
     for (;;) {
-      const page = await js.ask<P>(question, { offset: all.length })
+      const page = await js.request<Page>(subject, { offset: all.length })
       missing = page.missing ?? []
       if (missing.length > 0) return undefined
-      const items = itemsOf(page) ?? []
+      const items = page[field] ?? []
       all.push(...items)
       if (items.length === 0 || all.length >= page.total) return all
     }
   }
-  return until(readAllPages, { timeoutMs: LEADERLESS_MS, everyMs: 200, what: question }).catch((error: unknown) => {
-    if (missing.length === 0) throw error
-    throw errors.sourceUnreachable(`${question}: no answer for ${missing.join(', ')}`, {
-      object: missing[0] ?? question,
-      next: 'wait until the cluster has elected leaders for them',
-      cause: error,
-    })
+  return until(readAllPages, { timeoutMs: LEADERLESS_MS, everyMs: 200, what: subject }).catch((cause: unknown) => {
+    if (missing.length === 0) throw cause
+    const next = 'wait until the cluster has elected leaders for them'
+    throw errors.sourceUnreachable(`${subject}: no answer for ${missing.join(', ')}`, { object: missing[0], next, cause })
   })
 }
 
@@ -180,6 +186,7 @@ export interface StreamSource {
   opt_start_time?: string
   filter_subject?: string
   external?: { api: string; deliver?: string }
+  subject_transforms?: { src: string; dest: string }[] | null
   [field: string]: unknown
 }
 
@@ -218,15 +225,8 @@ export interface StreamInfo {
   state: StreamState
   created: string
   cluster?: { name?: string; replicas?: unknown[] | null }
-  sources?: { name: string; seq?: number; filter_subject?: string; external?: unknown; subject_transforms?: unknown }[] | null
-}
-
-export interface JetStreamPage {
-  total: number
-  offset: number
-  limit: number
-  /** Names of streams or consumers that did not respond to the list request. */
-  missing?: string[] | null
+  /** `seq` is the last sequence that the stream has fetched from the source. */
+  sources?: (StreamSource & { seq?: number })[] | null
 }
 
 export interface ConsumerConfig {
@@ -238,21 +238,13 @@ export interface ConsumerConfig {
   [field: string]: unknown
 }
 
-interface SequencePair {
-  consumer_seq: number
-  stream_seq: number
-}
-
 export interface ConsumerInfo {
   name: string
   config: ConsumerConfig
-  delivered: SequencePair
-  ack_floor: SequencePair
+  delivered: { stream_seq: number }
+  ack_floor: { stream_seq: number }
   num_ack_pending: number
 }
-
-/** Returns the version of the server that hosts the stream. It is available only in the stream's metadata. */
-export const getStreamServerVersion = ({ config }: StreamInfo): string | undefined => config.metadata?.['_nats.ver']
 
 /** Returns true if the consumer is durable and does not expire when it is inactive. */
 export const isPermanentConsumer = ({ config }: ConsumerInfo): boolean => Boolean(config.durable_name) && !config.inactive_threshold
@@ -261,37 +253,22 @@ export const isPermanentConsumer = ({ config }: ConsumerInfo): boolean => Boolea
 export const omitFields = <T extends Record<string, unknown>>(config: T, fields: readonly string[]): T =>
   Object.fromEntries(Object.entries(config).filter(([field]) => !fields.includes(field))) as T
 
-type Secrets = Pick<DriverDependencies, 'secret'>
-
-export function createSourceEndpoint(config: NatsSourceConfig, wiring: Secrets): NatsEndpoint {
-  return {
-    servers: config.servers.join(', '),
-    domain: config.jsDomain,
-    options: async () => ({ servers: config.servers, ...(await resolveCredentials(config, wiring)), ...(await resolveTlsOptions(config)) }),
-  }
-}
-
-async function resolveCredentials(config: NatsSourceConfig, { secret }: Secrets): Promise<ConnectionOptions> {
+async function resolveCredentials({ config, secret }: NatsJob): Promise<ConnectionOptions> {
   const { token, user, password, nkeySeed, credentials } = config
   if (token !== undefined) return { token: await secret(token) }
   if (user !== undefined) return { user, pass: password === undefined ? '' : await secret(password) }
-  const bytes = async (reference: string) => new TextEncoder().encode(await secret(reference))
-  if (nkeySeed !== undefined) return { authenticator: createAuthenticator('nkeySeed', nkeyAuthenticator, await bytes(nkeySeed)) }
-  if (credentials !== undefined) return { authenticator: createAuthenticator('credentials', credsAuthenticator, await bytes(credentials)) }
-  return {}
-}
-
-/** Validates a key before connecting. The client's own error is discarded because it might contain the secret. */
-function createAuthenticator(key: string, make: (bytes: Uint8Array) => Authenticator, bytes: Uint8Array): Authenticator {
-  const authenticator = make(bytes)
+  const reference = nkeySeed ?? credentials
+  if (reference === undefined) return {}
+  const isSeed = nkeySeed !== undefined
+  const authenticator = (isSeed ? nkeyAuthenticator : credsAuthenticator)(new TextEncoder().encode(await secret(reference)))
+  // Validate the key before connecting. The client's own error is discarded because it might contain the secret.
   try {
     authenticator('nonce')
-    return authenticator
+    return { authenticator }
   } catch {
-    throw errors.configInvalid(`${key} of the source does not have the right form`, {
-      object: key,
-      next: key === 'nkeySeed' ? 'give the seed of a user, which begins with SU' : 'give the whole contents of a .creds file',
-    })
+    const object = isSeed ? 'nkeySeed' : 'credentials'
+    const next = isSeed ? 'give the seed of a user, which begins with SU' : 'give the whole contents of a .creds file'
+    throw errors.configInvalid(`${object} of the source does not have the right form`, { object, next })
   }
 }
 
@@ -318,14 +295,6 @@ export async function programVersion(program: string, signal?: AbortSignal): Pro
  * newer snapshots.
  */
 export function isOlder(version: string, than: string): boolean {
-  const [left, right] = [version, than].map((text) => text.split('.').map((part) => Number.parseInt(part, 10)))
-  const [major, minor] = [0, 1].map((index) => (left?.[index] ?? 0) - (right?.[index] ?? 0)) as [number, number]
-  return major < 0 || (major === 0 && minor < 0)
+  const series = (text: string) => text.split('.', 2).join('.')
+  return series(version).localeCompare(series(than), 'en', { numeric: true }) < 0
 }
-
-/** First version whose snapshots exclude later messages and support memory streams. */
-export const EXACT_SNAPSHOTS_VERSION = '2.15'
-/** First version in which a sourcing stream detects that its origin was recreated. */
-export const ORIGIN_DETECTION_VERSION = '2.15'
-/** Oldest supported version. It introduced stream metadata, which holds the restore marker. */
-export const MIN_SERVER_VERSION = '2.10'

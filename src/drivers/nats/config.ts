@@ -26,7 +26,7 @@ export const natsSource = z.strictObject({
   credentials: secret.optional().describe('contents of a .creds file: ${file:/path}'),
   tls: z
     .strictObject({
-      caFile: z.string().optional().describe('certificate of the authority that signed the one of the server, in PEM format'),
+      caFile: z.string().optional().describe('CA certificate for verifying the server, in PEM format'),
       certFile: z.string().optional().describe('client certificate, if the server needs one'),
       keyFile: z.string().optional(),
     })
@@ -42,7 +42,7 @@ export const natsSource = z.strictObject({
   sourcing: z
     .enum(['continue', 'refuse'])
     .default('continue')
-    .describe('streams that copy from a replaced stream: continue at the right place, or refuse the restore in place'),
+    .describe('streams that copy from a replaced stream: resume at the right message, or refuse the restore in place'),
   programs: z.strictObject({ server: z.string().default('nats-server').describe('program for temporary servers') }).prefault({}),
   schedules: buildSchedulesSchema('scheduled'),
   verify: buildVerifySchema(userCheckSchema),

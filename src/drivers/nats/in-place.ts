@@ -1,138 +1,98 @@
 /** Restore in place for NATS: checks the preconditions and verifies a scratch restore before any live stream is changed. */
-import { statfs } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
-import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
-import { requireConfirmed } from '../kit/confirm.ts'
-import type { InPlaceRestore } from '../legacy.ts'
-import type { DriverRestoreOptions } from '../job.ts'
+import type { InPlace, LiveTarget } from '../driver.ts'
+import { requireChecksPassed } from '../kit/checks.ts'
+import { withServerDir } from '../kit/scratch-server.ts'
+import { type NatsRestoreJob, selectStreamsToRestore, type StreamArtifacts } from './artifacts.ts'
+import { type JetStream, listStreams, type NatsJob, type StreamInfo, withLiveServer } from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
-import { digestJson } from './inventory.ts'
-import { getClusterName, type JetStream, listStreams, type NatsEndpoint, type StreamInfo, withJetStream } from './client.ts'
 import { createLastSequenceLookup, requireSafeFollowers } from './followers.ts'
-import { getStreamRecords, selectStreamsToRestore } from './artifacts.ts'
-import { findNewerSnapshot, requireSpace, restoreScratch } from './restore.ts'
-import { selectStreams } from './stream-selection.ts'
-import { destroyScratch } from './scratch.ts'
+import { digestJson } from './inventory.ts'
 import { readJournal, replaceStreams } from './replace-streams.ts'
+import { requireCanRead, requireSpace, restore, sumBytes } from './restore.ts'
+import { selectStreams } from './stream-selection.ts'
 import { verify } from './verify.ts'
 
-export function createInPlaceRestore(config: NatsSourceConfig, endpoint: NatsEndpoint): InPlaceRestore {
-  const defaultScratchDir = (manifest: Manifest) =>
-    join(config.scratchDir ?? tmpdir(), `holdfast-restore-${manifest.source}-${manifest.id}`)
-  return {
-    fingerprint: () => withJetStream(endpoint, undefined, (js) => computeFingerprint(config, js)),
-    check: (manifest, confirm, choice = {}) =>
-      withJetStream(endpoint, undefined, (js) => checkPreconditions({ config, js, manifest, confirm, choice })),
-    async stage(context, manifest, source, { dir, choice } = { dir: defaultScratchDir(manifest), choice: {} }) {
-      try {
-        const { target, bytes } = await restoreScratch(config, context, manifest, source, { dir, choice })
-        const failed = (await verify(config, context, manifest, target, { depth: 'full', checks: [] })).filter(({ ok }) => !ok)
-        if (failed.length === 0) return { database: target.database, bytes }
-        const found = failed.slice(0, 5).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
-        throw errors.verifyFailed(`the restored streams differ from the manifest: ${found.join('; ')}`, {
-          object: `${manifest.source}/${manifest.id}`,
-        })
-      } finally {
-        // The commit reads the snapshots from the repository again, so the scratch server is no longer needed.
-        await destroyScratch(dir)
-      }
-    },
-    async commit(manifest, confirm, _oid, filling) {
-      if (!filling) throw errors.unexpected('a restore of streams needs the repository', { object: manifest.id })
-      const fresh = (js: JetStream) => checkPreconditions({ config, js, manifest, confirm, choice: filling.choice })
-      return withJetStream(endpoint, filling.context.signal, (js) => replaceStreams({ js, manifest, confirm, filling, fresh }))
-    },
-    rollback: (manifest, { dir } = { dir: defaultScratchDir(manifest), choice: {} }) => destroyScratch(dir),
-  }
+export const inPlace: InPlace<NatsSourceConfig, null> = {
+  restoreOptions: ['parts', 'mode'],
+  identify: (job) => withLiveServer(job, (js) => identifyStreams(job, js)),
+  // A partial restore changes the fingerprint. In that case, accept the confirmation stored in the journal.
+  isResuming: (job) => withLiveServer(job, async (js) => (await readJournal(js, job.manifest))?.confirm === job.confirm),
+  check: (job) => withLiveServer(job, (js) => checkPreconditions(job, js)),
+  // The commit reads the snapshots from the repository again, so the scratch server is needed only for the verification.
+  stage: (job) =>
+    withServerDir(job.dir, async () => {
+      const { target, bytes } = await restore(job)
+      requireChecksPassed(job.manifest, await verify({ ...job, depth: 'full', checks: [] }))
+      return { database: target.database, bytes, staged: null }
+    }),
+  commit: (job) =>
+    withLiveServer(job, (js) =>
+      replaceStreams(job, js, async () => {
+        await job.requireConfirmed(await identifyStreams(job, js))
+        await checkPreconditions(job, js)
+      }),
+    ),
 }
 
 /**
- * Returns `<cluster or server>/<domain>/<account>/<digest of stream names and creation times>`. Creation times are included because stream
- * names are the same in every environment and after a stream is recreated.
+ * The fingerprint is `<cluster or server>/<domain>/<account>/<digest of stream names and creation times>`. Creation times are included
+ * because stream names are the same in every environment and after a stream is recreated.
  */
-export async function computeFingerprint(config: NatsSourceConfig, js: JetStream): Promise<string> {
-  const { server_name: name, server_id: id } = js.nc.info as unknown as Record<string, string | undefined>
+async function identifyStreams({ config }: NatsJob, js: JetStream): Promise<LiveTarget> {
+  const { server_name: name, server_id: id } = js.nc.info ?? {}
   // A server without a configured name uses its ID, which changes at every start.
-  const where = getClusterName(js) ?? (name === id ? 'unnamed' : name)
-  const made = selectStreams(config, await listStreams(js)).map((info) => `${info.config.name} ${info.created}`)
-  return [where, config.jsDomain ?? '-', await getAccountName(js), digestJson(made.sort()).slice(0, 16)].join('/')
+  const server = js.cluster ?? (name === id ? 'unnamed' : name)
+  const user = await js.nc.request('$SYS.REQ.USER.INFO', '', { timeout: 5_000 }).catch(() => undefined)
+  const account = user?.json<{ data?: { account?: string } }>().data?.account ?? '-'
+  const streams = selectStreams(config, await listStreams(js)).map((info) => `${info.config.name} ${info.created}`)
+  const fingerprint = [server, config.jsDomain ?? '-', account, digestJson(streams.sort()).slice(0, 16)].join('/')
+  return { fingerprint, name: 'the set of live streams', meaning: 'these are the streams to replace' }
 }
 
-async function getAccountName({ nc }: JetStream): Promise<string> {
-  const answer = await nc.request('$SYS.REQ.USER.INFO', '', { timeout: 5_000 }).catch(() => undefined)
-  return answer?.json<{ data?: { account?: string } }>().data?.account ?? '-'
-}
-
-interface PreconditionInput {
-  config: NatsSourceConfig
-  js: JetStream
-  manifest: Manifest
-  confirm: string
-  choice: DriverRestoreOptions
-}
-
-async function checkPreconditions({ config, js, manifest, confirm, choice }: PreconditionInput): Promise<void> {
-  const names = selectStreamsToRestore(manifest, choice.parts)
-  await requireConfirmedStreams({ config, js, manifest, confirm })
-  const version = js.nc.info?.version ?? ''
-  const newer = findNewerSnapshot(version, manifest, names)
-  if (newer)
-    throw errors.versionUnfit(
-      `Cannot restore ${newer.name}: its snapshot is from NATS ${newer.version}, and the server is NATS ${version}`,
-      { object: newer.name, next: `update the server to ${newer.version} or later` },
-    )
+async function checkPreconditions(job: Omit<NatsRestoreJob, 'dir'>, js: JetStream): Promise<void> {
+  const streams = selectStreamsToRestore(job)
+  const names = streams.map(({ name }) => name)
   const live = await listStreams(js)
-  requireMode(choice, names, live)
-  requireNoOverlap(manifest, names, live)
-  await requireSafeFollowers(js, config, createLastSequenceLookup(manifest, names))
-  await requireAccountQuota(js, manifest, names, live)
-  await requireSpace(await findExistingScratchDir(config), manifest, names)
+  const { replaced = [], others = [] } = Object.groupBy(live, ({ config }) => (names.includes(config.name) ? 'replaced' : 'others'))
+  requireCanRead(streams, js.version, 'the server')
+  requireMode(job.options.mode, replaced)
+  for (const stream of streams) requireNoOverlap(stream, others)
+  await requireSafeFollowers(js, job.config, createLastSequenceLookup(job.manifest, names))
+  await requireAccountQuota(js, streams, replaced)
+  await requireSpace(job.config.scratchDir ?? tmpdir(), streams)
 }
 
-async function requireConfirmedStreams({ config, js, manifest, confirm }: Omit<PreconditionInput, 'choice'>): Promise<void> {
-  const fingerprint = await computeFingerprint(config, js)
-  // A partial restore changes the fingerprint. In that case, accept the confirmation stored in the journal.
-  if (confirm !== '' && (await readJournal(js, manifest))?.confirm === confirm) return
-  const target = 'the set of live streams'
-  requireConfirmed(manifest, confirm, { fingerprint, name: target, meaning: 'these are the streams to replace' })
-}
-
-function requireMode({ mode }: DriverRestoreOptions, names: readonly string[], live: readonly StreamInfo[]): void {
+function requireMode(mode: string | undefined, replaced: readonly StreamInfo[]): void {
   if (mode === 'upsert')
     throw errors.inputInvalid('Cannot use --mode upsert: a stream is always replaced as a whole', {
       object: 'mode',
       next: 'use --mode empty or --mode replace',
     })
-  const existing = live.map((info) => info.config.name).filter((name) => names.includes(name))
-  if (mode !== 'empty' || existing.length === 0) return
-  throw errors.sourceUnfit(`Cannot restore with --mode empty: the server already has ${existing.join(', ')}`, {
-    object: existing[0] ?? '',
+  if (mode !== 'empty' || replaced.length === 0) return
+  const names = replaced.map((info) => info.config.name)
+  throw errors.sourceUnfit(`Cannot restore with --mode empty: the server already has ${names.join(', ')}`, {
+    object: names[0],
     next: 'choose only missing streams with --part, or use --mode replace, which deletes the existing ones',
   })
 }
 
 /** Rejects overlapping subjects early. The server would reject them only after the live stream is deleted. */
-function requireNoOverlap(manifest: Manifest, names: readonly string[], live: readonly StreamInfo[]): void {
-  for (const name of names) {
-    const { subjects } = getStreamRecords(manifest)[name] ?? { subjects: [] }
-    for (const { config } of live) {
-      if (names.includes(config.name)) continue
-      const [mine, theirs] =
-        subjects.flatMap((one) =>
-          (config.subjects ?? []).filter((other) => doSubjectsOverlap(one, other)).map((other) => [one, other]),
-        )[0] ?? []
-      if (mine === undefined) continue
+function requireNoOverlap({ name, subjects }: StreamArtifacts, others: readonly StreamInfo[]): void {
+  for (const { config } of others) {
+    for (const subject of subjects) {
+      const overlap = config.subjects?.find((other) => doSubjectsOverlap(subject, other))
+      if (overlap === undefined) continue
       throw errors.sourceUnfit(
-        `Cannot restore ${name}: its subject ${mine} overlaps with ${theirs} of ${config.name}, which is not restored`,
+        `Cannot restore ${name}: its subject ${subject} overlaps with ${overlap} of ${config.name}, which is not restored`,
         { object: config.name, next: `change the subjects of ${config.name}, or delete it, then start the restore again` },
       )
     }
   }
 }
 
-interface Account {
+interface AccountInfo {
   storage: number
   memory: number
   limits: { max_storage: number; max_memory: number }
@@ -140,33 +100,19 @@ interface Account {
 }
 
 /** Checks the account's storage limits. Accounts with tiers are left to the server, which gets the restore request before any deletion. */
-async function requireAccountQuota(
-  js: JetStream,
-  manifest: Manifest,
-  names: readonly string[],
-  live: readonly StreamInfo[],
-): Promise<void> {
-  const { storage, memory, limits, tiers } = await js.ask<Account>('INFO')
+async function requireAccountQuota(js: JetStream, streams: readonly StreamArtifacts[], replaced: readonly StreamInfo[]): Promise<void> {
+  const { storage, memory, limits, tiers } = await js.request<AccountInfo>('INFO')
   if (tiers) return
   for (const kind of ['file', 'memory'] as const) {
     const [used, limit] = kind === 'file' ? [storage, limits.max_storage] : [memory, limits.max_memory]
-    const sum = (bytes: number[]) => bytes.reduce((all, one) => all + one, 0)
-    const freed = sum(live.filter(({ config }) => names.includes(config.name) && config.storage === kind).map(({ state }) => state.bytes))
-    const need = sum(names.map((name) => getStreamRecords(manifest)[name]).map((one) => (one?.storage === kind ? one.bytes : 0)))
-    if (limit < 0 || used - freed + need <= limit) continue
-    throw errors.spaceShort(`Cannot restore: the account is limited to ${limit} bytes (${kind}), and would need ${used - freed + need}`, {
+    const freed = sumBytes(replaced.filter(({ config }) => config.storage === kind).map(({ state }) => state))
+    const needed = used - freed + sumBytes(streams.filter((stream) => stream.storage === kind))
+    if (limit < 0 || needed <= limit) continue
+    throw errors.spaceShort(`Cannot restore: the account is limited to ${limit} bytes (${kind}), and would need ${needed}`, {
       object: kind,
-      next: `raise the limit of the account, or restore single streams with --part`,
+      next: 'raise the limit of the account, or restore single streams with --part',
     })
   }
-}
-
-/** Returns `scratchDir` if it exists, otherwise the system's temporary directory. */
-async function findExistingScratchDir({ scratchDir = tmpdir() }: NatsSourceConfig): Promise<string> {
-  return statfs(scratchDir).then(
-    () => scratchDir,
-    () => tmpdir(),
-  )
 }
 
 /** Returns true if one subject can match both patterns. NATS forbids this for two streams of the same account. */

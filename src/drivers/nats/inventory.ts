@@ -5,112 +5,84 @@
  */
 import { blake3 } from '@napi-rs/blake-hash'
 import canonicalize from 'canonicalize'
+import type { DriverContext } from '../../core/progress.ts'
 import { createUnorderedDigest } from '../kit/digest.ts'
+import type { Facts } from '../kit/inventory.ts'
 import {
-  API_ERRORS,
   type ConsumerConfig,
   type ConsumerInfo,
-  isApiError,
-  isPermanentConsumer,
+  findMessage,
   type JetStream,
+  listSubjects,
   omitFields,
+  type StoredMessage,
   type StreamConfig,
-  type StreamInfo,
-  streamInfo,
   type StreamState,
 } from './client.ts'
 import { describeStreamKind } from './stream-selection.ts'
 
-export type StreamFacts = Record<string, string | number>
-
-export interface StreamObservation {
+interface StreamObservation {
   config: StreamConfig
   /** Stream state at the start of the snapshot. */
-  taken: StreamState
-  /** Stream info after the backup has read everything, including the deleted sequences. */
-  after: StreamInfo
-  consumers: ConsumerPositions[]
+  before: StreamState
+  /** Stream state after the backup has read everything, including the deleted sequences. */
+  after: StreamState
   /** False for older servers, whose snapshots may include messages published after the snapshot began. */
-  exact: boolean
-  content?: StreamContent
-  subjects?: SubjectSummary
-}
-
-/** A consumer's state immediately before and after the snapshot. */
-export interface ConsumerPositions {
-  before: ConsumerInfo
-  after: ConsumerInfo
-}
-
-export interface SubjectSummary {
-  count: number
-  digest: string
+  isExact: boolean
+  content?: { messages: number; digest: string }
+  subjects?: { count: number; digest: string }
 }
 
 /** Returns the first sequence, at least 1. A stream that never had a message reports 0, but reports 1 after a restore. */
 export const getFirstSequence = ({ first_seq }: StreamState): number => Math.max(1, first_seq)
 
 /** Returns an upper bound for the number of snapshot messages deleted since the snapshot began. It also counts deleted newer messages. */
-export function countRemovedMessages({ taken, after: { state } }: Pick<StreamObservation, 'taken' | 'after'>): number {
-  return Math.max(0, taken.messages + state.last_seq - taken.last_seq - state.messages)
-}
+export const countRemovedMessages = (before: StreamState, after: StreamState): number =>
+  Math.max(0, before.messages + after.last_seq - before.last_seq - after.messages)
 
-export function buildStreamFacts(captured: StreamObservation): StreamFacts {
-  const { config, taken, after, content, exact } = captured
-  const lasting = captured.consumers.filter(({ before }) => isPermanentConsumer(before)).length
-  const common = {
+export function buildStreamFacts({ config, before, after, isExact, content, subjects }: StreamObservation): Facts {
+  const removed = countRemovedMessages(before, after)
+  const added = after.last_seq - before.last_seq
+  const mayHaveNewer = !isExact && added !== 0
+  const facts = {
     holds: describeStreamKind(config.name),
-    messages: taken.messages,
-    firstSeq: getFirstSequence(taken),
-    lastSeq: taken.last_seq,
-  }
-  const compared = content && { content: content.digest, contentMessages: content.messages }
-  return {
-    ...common,
-    ...buildExactOrBoundedFacts(captured),
+    messages: before.messages,
+    firstSeq: getFirstSequence(before),
+    lastSeq: before.last_seq,
     config: configDigest(config),
-    consumers: lasting,
-    ...compared,
-    ...buildUpperBounds(exact, taken, after.state),
+    ...(content && { content: content.digest, contentMessages: content.messages }),
+    ...(mayHaveNewer && { messagesUpTo: before.messages + added, lastSeqUpTo: after.last_seq }),
   }
-}
-
-function buildExactOrBoundedFacts({ config, taken, after: { state }, content, subjects, exact }: StreamObservation): StreamFacts {
-  const removed = countRemovedMessages({ taken, after: { state } as StreamInfo })
-  const added = state.last_seq - taken.last_seq
   // A later restore drops messages whose own TTL has expired.
-  if (removed > 0 || config.allow_msg_ttl || !(exact || added === 0)) {
-    const least = content?.messages ?? (config.allow_msg_ttl ? 0 : Math.max(0, taken.messages - removed))
-    const firstSeqUpTo = config.allow_msg_ttl
-      ? taken.last_seq + 1
-      : Math.max(taken.first_seq, Math.min(state.first_seq, taken.last_seq + 1))
-    return { messagesAtLeast: least, firstSeqUpTo }
+  if (config.allow_msg_ttl) return { ...facts, messagesAtLeast: content?.messages ?? 0, firstSeqUpTo: before.last_seq + 1 }
+  if (removed > 0 || mayHaveNewer) {
+    const firstSeqUpTo = Math.max(before.first_seq, Math.min(after.first_seq, before.last_seq + 1))
+    return { ...facts, messagesAtLeast: content?.messages ?? Math.max(0, before.messages - removed), firstSeqUpTo }
   }
-  const deleted = state.deleted?.filter((seq) => seq <= taken.last_seq)
+  const deleted = after.deleted?.filter((seq) => seq <= before.last_seq)
   return {
+    ...facts,
     // Message sizes differ in memory storage, so bytes are compared only for file storage.
-    ...(config.storage === 'file' && { bytes: taken.bytes }),
-    deleted: taken.num_deleted ?? 0,
+    ...(config.storage === 'file' && { bytes: before.bytes }),
+    deleted: before.num_deleted ?? 0,
     ...(deleted && { deletedDigest: digestJson(deleted) }),
     ...(added === 0 && subjects && { subjects: subjects.count, subjectsDigest: subjects.digest }),
   }
 }
 
-function buildUpperBounds(exact: boolean, taken: StreamState, after: StreamState): StreamFacts {
-  const added = after.last_seq - taken.last_seq
-  return exact || added === 0 ? {} : { messagesUpTo: taken.messages + added, lastSeqUpTo: after.last_seq }
-}
-
-/** Returns a consumer's positions as stream sequences, because consumer sequences restart if the consumer is recreated. */
-export function buildConsumerFacts({ before, after }: ConsumerPositions, taken: StreamState, clustered: boolean): StreamFacts {
-  const floor = Math.min(before.ack_floor.stream_seq, taken.last_seq)
-  const floorUpTo = Math.min(after.ack_floor.stream_seq, taken.last_seq)
+/**
+ * Returns a consumer's positions, given its states before and after the snapshot. They are stream sequences, because consumer sequences
+ * restart if the consumer is recreated.
+ */
+export function buildConsumerFacts(before: ConsumerInfo, after: ConsumerInfo, snapshot: StreamState, isClustered: boolean): Facts {
+  const clamp = ({ stream_seq }: ConsumerInfo['delivered']) => Math.min(stream_seq, snapshot.last_seq)
+  const [ackFloor, ackFloorUpTo] = [clamp(before.ack_floor), clamp(after.ack_floor)]
   // In a cluster, a snapshot does not record which delivered messages are unacknowledged, so all above the ack floor are redelivered.
-  const delivered = clustered && before.num_ack_pending > 0 ? floor : Math.min(before.delivered.stream_seq, taken.last_seq)
-  const deliveredUpTo = Math.min(after.delivered.stream_seq, taken.last_seq)
+  const delivered = isClustered && before.num_ack_pending > 0 ? ackFloor : clamp(before.delivered)
+  const deliveredUpTo = clamp(after.delivered)
   return {
-    ackFloor: floor,
-    ...(floorUpTo > floor && { ackFloorUpTo: floorUpTo }),
+    ackFloor,
+    ...(ackFloorUpTo > ackFloor && { ackFloorUpTo }),
     delivered,
     ...(deliveredUpTo > delivered && { deliveredUpTo }),
     config: consumerDigest(before.config),
@@ -134,111 +106,63 @@ function omitUnsetFields(config: Record<string, unknown>): Record<string, unknow
   return Object.fromEntries(Object.entries(config).filter(([, value]) => !unsetValues.includes(JSON.stringify(value))))
 }
 
-/** Counts a stream's subjects and digests their message counts, reading all pages. */
-export async function digestSubjects(js: JetStream, stream: string): Promise<SubjectSummary> {
+/** Counts a stream's subjects and digests their message counts. */
+export async function digestSubjects(js: JetStream, stream: string): Promise<{ count: number; digest: string }> {
   const sum = createUnorderedDigest()
   let count = 0
-  for (;;) {
-    const { state } = await streamInfo(js, stream, { subjects_filter: '>', offset: count })
-    const page = Object.entries(state.subjects ?? {})
-    for (const entry of page) sum.addDigest(digestJson(entry))
-    count += page.length
-    if (page.length === 0 || count >= (state.num_subjects ?? 0)) return { count, digest: sum.hex() }
+  for await (const entry of listSubjects(js, stream, '>')) {
+    sum.addDigest(digestJson(entry))
+    count += 1
   }
-}
-
-export interface StreamContent {
-  messages: number
-  digest: string
-  /** The sequences that the digest covers. */
-  ranges: SequenceRange[]
-}
-
-export interface StreamContentOptions {
-  stream: string
-  first: number
-  last: number
-  /** Average message size. It determines how many messages are read concurrently. */
-  averageBytes: number
-  /** If set, only messages whose sequence passes this filter are included. */
-  only?: (seq: number) => boolean
-  signal: AbortSignal
-  onMessages(count: number): void
-}
-
-interface StoredMessage {
-  subject: string
-  seq: number
-  time: string
-  hdrs?: string
-  data?: string
+  return { count, digest: sum.hex() }
 }
 
 const READERS = 16
 const IN_FLIGHT_BYTES = 4 * 1024 * 1024
 const SLICES = 256
 
-export const averageMessageBytes = ({ bytes, messages }: Pick<StreamState, 'bytes' | 'messages'>): number =>
-  Math.ceil(bytes / Math.max(1, messages)) || 1
-
 /**
- * Computes an order-independent digest of a stream's messages: the sum of their BLAKE3 hashes. Uses the message API, which needs no
- * consumer and therefore does not modify the stream.
+ * Computes an order-independent digest of the messages from `state.first_seq` to `state.last_seq`, and returns the sequences that it
+ * covers. Uses the message API, which needs no consumer and therefore does not modify the stream.
+ *
+ * @param only - Limits the digest to these sequences.
  */
-export async function digestStreamContent(js: JetStream, options: StreamContentOptions): Promise<StreamContent> {
-  const { first, last } = options
+export async function digestStreamContent(context: DriverContext, js: JetStream, name: string, state: StreamState, only?: SequenceRange[]) {
   const ranges = createRanges()
   const sum = createUnorderedDigest()
   let messages = 0
-  const take = (message: StoredMessage) => {
-    if (options.only?.(message.seq) === false) return
+  const add = (message: StoredMessage) => {
+    if (only && !isInRanges(only, message.seq)) return
     const headers = Buffer.from(message.hdrs ?? '', 'base64')
     // Skip messages with their own TTL, because they may expire before the comparison.
     if (/^nats-ttl:/im.test(headers.toString('latin1'))) return
     sum.addDigest(digestMessage(message, headers))
     messages += 1
     ranges.add(message.seq)
-    if (messages % 1000 === 0) options.onMessages(messages)
+    if (messages % 1000 === 0) context.onProgress({ phase: `content of ${name}`, parts: messages })
   }
-  const size = Math.max(1, Math.ceil((last - first + 1) / SLICES))
-  let next = first
-  const read = async () => {
-    while (next <= last) {
-      const from = next
-      next += size
-      await readSlice(js, options, { from, to: Math.min(from + size - 1, last) }, take)
+  // Each request asks for the next existing message, so gaps need no extra requests.
+  const readSlice = async (from: number, to: number) => {
+    for (let seq = from; seq <= to; ) {
+      context.signal.throwIfAborted()
+      const message = await findMessage(js, name, { seq, next_by_subj: '>' })
+      if (!message || message.seq > to) return
+      add(message)
+      seq = message.seq + 1
     }
   }
-  const readers = Math.max(1, Math.min(READERS, Math.floor(IN_FLIGHT_BYTES / options.averageBytes)))
-  await Promise.all(Array.from({ length: readers }, read))
-  return { messages, digest: sum.hex(), ranges: ranges.all() }
-}
-
-/** Reads the messages in a sequence range. Each request asks for the next existing message, so gaps need no extra requests. */
-async function readSlice(
-  js: JetStream,
-  { stream, signal }: StreamContentOptions,
-  slice: { from: number; to: number },
-  take: (message: StoredMessage) => void,
-) {
-  for (let seq = slice.from; seq <= slice.to; ) {
-    signal.throwIfAborted()
-    const message = await nextMessage(js, stream, seq)
-    if (!message || message.seq > slice.to) return
-    take(message)
-    seq = message.seq + 1
+  const sliceSize = Math.max(1, Math.ceil((state.last_seq - state.first_seq + 1) / SLICES))
+  let next = state.first_seq
+  const readSlices = async () => {
+    while (next <= state.last_seq) {
+      next += sliceSize
+      await readSlice(next - sliceSize, Math.min(next - 1, state.last_seq))
+    }
   }
-}
-
-async function nextMessage(js: JetStream, stream: string, seq: number): Promise<StoredMessage | undefined> {
-  const request = js.ask<{ message: StoredMessage }>(`STREAM.MSG.GET.${stream}`, { seq, next_by_subj: '>' })
-  return request.then(
-    ({ message }) => message,
-    (error: unknown) => {
-      if (isApiError(error, API_ERRORS.noMessage)) return undefined
-      throw error
-    },
-  )
+  const averageBytes = Math.ceil(state.bytes / Math.max(1, state.messages)) || 1
+  const readers = Math.max(1, Math.min(READERS, Math.floor(IN_FLIGHT_BYTES / averageBytes)))
+  await Promise.all(Array.from({ length: readers }, readSlices))
+  return { messages, digest: sum.hex(), ranges: ranges.all() }
 }
 
 function digestMessage({ seq, time, subject, data }: StoredMessage, headers: Buffer): string {
@@ -254,19 +178,15 @@ export type SequenceRange = readonly [number, number]
 
 export function createRanges(): { add(seq: number): void; all(): SequenceRange[] } {
   // Slices are read concurrently. `add` extends the range that ends at the previous sequence, and `all` joins adjacent ranges.
-  const byEnd = new Map<number, [number, number]>()
+  const startByEnd = new Map<number, number>()
   return {
     add(seq) {
-      const before = byEnd.get(seq - 1)
-      if (before) {
-        byEnd.delete(seq - 1)
-        before[1] = seq
-        byEnd.set(seq, before)
-      } else byEnd.set(seq, [seq, seq])
+      startByEnd.set(seq, startByEnd.get(seq - 1) ?? seq)
+      startByEnd.delete(seq - 1)
     },
     all() {
       const joined: [number, number][] = []
-      for (const [from, to] of [...byEnd.values()].sort((a, b) => a[0] - b[0])) {
+      for (const [to, from] of [...startByEnd].sort((a, b) => a[0] - b[0])) {
         const last = joined.at(-1)
         if (last && last[1] + 1 >= from) last[1] = Math.max(last[1], to)
         else joined.push([from, to])

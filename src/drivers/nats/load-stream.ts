@@ -1,13 +1,12 @@
 /** Loads a snapshot into a server under an isolated stream configuration and recreates missing consumers. */
 import { createReadStream } from 'node:fs'
 import { errors, HoldfastError } from '../../core/errors.ts'
-import { until } from '../../process/wait.ts'
+import { becomesTrue } from '../../process/wait.ts'
 import {
   API_ERRORS,
   type ConsumerInfo,
   findStream,
   isApiError,
-  isClustered,
   isPermanentConsumer,
   type JetStream,
   listConsumers,
@@ -19,7 +18,7 @@ import {
 } from './client.ts'
 import type { ConsumersRecord } from './artifacts.ts'
 
-export interface LoadStreamOptions {
+interface LoadStreamOptions {
   /** Its metadata must carry this attempt's marker, which identifies a partial stream as safe to delete. */
   config: StreamConfig
   state: StreamState
@@ -42,11 +41,11 @@ const CHUNK_TIMEOUT_MS = 60_000
 export async function loadStream(js: JetStream, load: LoadStreamOptions): Promise<StreamInfo> {
   const { config, state } = load
   const apiSubject = `STREAM.RESTORE.${config.name}`
-  const { deliver_subject: subject } = await js.ask<{ deliver_subject: string }>(apiSubject, { config, state })
+  const { deliver_subject: subject } = await js.request<{ deliver_subject: string }>(apiSubject, { config, state })
   try {
     await sendFile(js, subject, load)
-    const made = await js.nc.request(subject, '', { timeout: CHUNK_TIMEOUT_MS * 10 })
-    return parseApiResponse<StreamInfo>(made.string(), apiSubject)
+    const reply = await js.nc.request(subject, '', { timeout: CHUNK_TIMEOUT_MS * 10 })
+    return parseApiResponse<StreamInfo>(reply.string(), apiSubject)
   } catch (error) {
     if (!isApiError(error, API_ERRORS.exists)) await removePartial(js, config)
     throw restoreError(config.name, error)
@@ -56,13 +55,13 @@ export async function loadStream(js: JetStream, load: LoadStreamOptions): Promis
 async function sendFile(js: JetStream, subject: string, { config, file, signal, onBytes }: LoadStreamOptions): Promise<void> {
   const chunkBytes = Math.min(CHUNK, (js.nc.info?.max_payload ?? CHUNK) - 4096)
   const sent: Promise<void>[] = []
-  let taken = 0
+  let acknowledged = 0
   const send = async (chunk: Buffer) => {
     const reply = await js.nc.request(subject, chunk, { timeout: CHUNK_TIMEOUT_MS })
     // An empty reply is the acknowledgement. Any other reply carries an error.
     if (reply.data.length > 0) parseApiResponse(reply.string(), `STREAM.RESTORE.${config.name}`)
-    taken += chunk.length
-    onBytes(taken)
+    acknowledged += chunk.length
+    onBytes(acknowledged)
   }
   try {
     for await (const chunk of createReadStream(file, { highWaterMark: chunkBytes })) {
@@ -84,7 +83,7 @@ async function sendFile(js: JetStream, subject: string, { config, file, signal, 
 async function removePartial(js: JetStream, { name, metadata }: StreamConfig): Promise<void> {
   if (js.nc.isClosed()) return
   const found = await findStream(js, name).catch(() => undefined)
-  if (found && found.config.metadata?.[RESTORE_MARKER_KEY] === metadata?.[RESTORE_MARKER_KEY]) await js.ask(`STREAM.DELETE.${name}`)
+  if (found && found.config.metadata?.[RESTORE_MARKER_KEY] === metadata?.[RESTORE_MARKER_KEY]) await js.request(`STREAM.DELETE.${name}`)
 }
 
 const DAMAGED =
@@ -95,8 +94,6 @@ function restoreError(stream: string, error: unknown): unknown {
   return errors.integrity(`the snapshot of ${stream} is damaged: ${error.message}`, { object: stream, cause: error })
 }
 
-type RecordedConsumers = Pick<ConsumersRecord, 'consumers' | 'apart'>
-
 /** How long to wait for restored consumers. A cluster lists them some time after it reports the restore as complete. */
 const CONSUMERS_VISIBLE_MS = 5_000
 
@@ -104,21 +101,17 @@ const CONSUMERS_VISIBLE_MS = 5_000
 export async function recreateMissingConsumers(
   js: JetStream,
   config: StreamConfig,
-  { consumers, apart }: RecordedConsumers,
+  { consumers, withoutConsumers }: Pick<ConsumersRecord, 'consumers' | 'withoutConsumers'>,
 ): Promise<string[]> {
-  let missing: ConsumerInfo[] = []
-  const complete = async () => {
+  const listMissing = async () => {
     const present = new Set((await listConsumers(js, config.name)).map(({ name }) => name))
-    missing = consumers.filter((consumer) => isPermanentConsumer(consumer) && !present.has(consumer.name))
-    return missing.length === 0 || apart === true || !isClustered(js)
+    return consumers.filter((consumer) => isPermanentConsumer(consumer) && !present.has(consumer.name))
   }
-  await until(complete, { timeoutMs: CONSUMERS_VISIBLE_MS, everyMs: 200, what: `the consumers of ${config.name}` }).catch(
-    (error: unknown) => {
-      if (missing.length === 0) throw error
-    },
-  )
+  const wait = { timeoutMs: CONSUMERS_VISIBLE_MS, everyMs: 200, what: `the consumers of ${config.name}` }
+  if (js.cluster !== undefined && !withoutConsumers) await becomesTrue(async () => (await listMissing()).length === 0, wait)
+  const missing = await listMissing()
   for (const consumer of missing) {
-    await js.ask(`CONSUMER.DURABLE.CREATE.${config.name}.${consumer.name}`, {
+    await js.request(`CONSUMER.DURABLE.CREATE.${config.name}.${consumer.name}`, {
       stream_name: config.name,
       config: {
         ...omitFields(consumer.config, ['opt_start_seq', 'opt_start_time']),
@@ -146,21 +139,21 @@ export const RESTORE_MARKER_KEY = 'holdfast-restore'
  * Returns a configuration that keeps a restored stream unchanged until it is verified: no public subjects, sources or expiry. A stream
  * update can undo all of this. A mirror keeps its `mirror` setting, because an update cannot add it.
  */
-export function isolateStreamConfig(config: StreamConfig, mark: string): StreamConfig {
+export function isolateStreamConfig(config: StreamConfig, marker: string): StreamConfig {
   const off = ['allow_msg_ttl', 'allow_msg_schedules'].filter((field) => config[field] === true)
   return {
     ...omitFields(config, ['sources', 'republish', 'subject_delete_marker_ttl']),
     ...Object.fromEntries(off.map((field) => [field, false])),
     max_age: 0,
     ...(!config.mirror && { subjects: [`_holdfast.${config.name}`] }),
-    metadata: { ...config.metadata, [RESTORE_MARKER_KEY]: mark },
+    metadata: { ...config.metadata, [RESTORE_MARKER_KEY]: marker },
   }
 }
 
 /** Returns the isolated configuration for a standalone scratch server: file storage, one replica, no mirror and no reserved space. */
-export function toScratchStreamConfig(config: StreamConfig, mark: string): StreamConfig {
-  const alone = omitFields(config, ['mirror', 'mirror_direct', 'placement'])
-  return { ...isolateStreamConfig(alone, mark), storage: 'file', num_replicas: 1, max_bytes: -1 }
+export function toScratchStreamConfig(config: StreamConfig): StreamConfig {
+  const standalone = omitFields(config, ['mirror', 'mirror_direct', 'placement'])
+  return { ...isolateStreamConfig(standalone, 'scratch'), storage: 'file', num_replicas: 1, max_bytes: -1 }
 }
 
 /** Returns the names of the fields that differ between two configurations, ignoring `metadata`. */

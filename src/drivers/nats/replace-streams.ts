@@ -8,289 +8,191 @@
 import { randomBytes } from 'node:crypto'
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { errors, HoldfastError } from '../../core/errors.ts'
+import { amendError, errors, HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import { createMarkedDir, removeMarkedDir } from '../kit/scratch-dir.ts'
-import type { InPlaceCommitResult } from '../driver.ts'
-import type { InPlaceCommitContext } from '../legacy.ts'
-import { digestJson } from './inventory.ts'
+import type { ConfirmedJob, InPlaceCommitResult } from '../driver.ts'
+import { readStoredStream, selectStreamsToRestore, type StoredStream } from './artifacts.ts'
 import {
   API_ERRORS,
+  findMessage,
   findStream,
+  ifApiError,
   isApiError,
-  isClustered,
   isPermanentConsumer,
   type JetStream,
   listStreams,
-  type StreamConfig,
   type StreamInfo,
-  type StreamState,
 } from './client.ts'
+import type { NatsSourceConfig } from './config.ts'
+import { createLastSequenceLookup, type LastSequenceLookup, repositionFollowers, withResumeSequences } from './followers.ts'
+import { digestJson } from './inventory.ts'
 import { isolateStreamConfig, listChangedFields, loadStream, recreateMissingConsumers, RESTORE_MARKER_KEY } from './load-stream.ts'
-import { withResumeSequences, type LastSequenceLookup, createLastSequenceLookup, repositionFollowers } from './followers.ts'
-import { type ConsumersRecord, readStoredStream, selectStreamsToRestore, type StoredStream } from './artifacts.ts'
 import { JOURNAL_STREAM_PREFIX, sortOriginsFirst } from './stream-selection.ts'
 import { compareStream } from './verify.ts'
 
-export interface ReplaceStreamsOptions {
-  js: JetStream
-  manifest: Manifest
-  confirm: string
-  filling: InPlaceCommitContext
-  /** Repeats the precondition checks. Called only if no stream has been changed yet. */
-  fresh(js: JetStream): Promise<void>
-}
-
-interface ReplaceState extends ReplaceStreamsOptions {
-  marks: RestoreMarkers
-  journal: NatsRestoreJournal
-  restored: LastSequenceLookup
-  notes: string[]
-}
-
-export async function replaceStreams(options: ReplaceStreamsOptions): Promise<InPlaceCommitResult> {
-  const { js, manifest, confirm, filling } = options
-  const names = selectStreamsToRestore(manifest, filling.choice.parts)
-  const marks = createMarkers(manifest, confirm)
-  const restored = createLastSequenceLookup(manifest, names)
-  const streams = await readStreamsInOrder(manifest, filling, names)
-  const done = { database: names.join(', ') }
-  const journal = await openJournal(options, names, marks)
-  if (!journal) return { ...done, notes: buildOperatorNotes(streams) }
-  const work: ReplaceState = { ...options, marks, journal, restored, notes: [] }
-  await createMarkedDir(filling.dir)
-  try {
-    for (const one of streams) await replaceStream(work, one)
-  } finally {
-    await removeMarkedDir(filling.dir)
-  }
-  await removeJournal(js, manifest)
-  return { ...done, notes: [...work.notes, ...buildOperatorNotes(streams)] }
-}
-
-/** Reads the stored streams and sorts origins first, so that each follower finds its origin already restored. */
-async function readStreamsInOrder(manifest: Manifest, { source }: InPlaceCommitContext, names: readonly string[]): Promise<StoredStream[]> {
-  const all = new Map<string, StoredStream>()
-  for (const name of names) all.set(name, await readStoredStream(manifest, source, name))
-  return sortOriginsFirst([...all.values()].map(({ config }) => config)).map(({ name }) => all.get(name) as StoredStream)
-}
-
-/** Resumes or creates the journal. Returns undefined if an earlier attempt has already restored every stream. */
-async function openJournal(
-  { js, manifest, confirm, fresh }: ReplaceStreamsOptions,
-  names: readonly string[],
-  marks: RestoreMarkers,
-): Promise<NatsRestoreJournal | undefined> {
-  const found = await readJournal(js, manifest)
-  if (found?.confirm === confirm) return found
-  const live = new Map((await listStreams(js)).map((info) => [info.config.name, info]))
-  if (names.every((name) => isDone(live.get(name), marks))) return undefined
-  await fresh(js)
-  const replaced = names.flatMap((name) => (live.has(name) ? [[name, live.get(name)?.created ?? '']] : []))
-  const journal: NatsRestoreJournal = { confirm, replaced: Object.fromEntries(replaced) as Record<string, string> }
-  await writeJournal(js, manifest, journal)
-  return journal
-}
-
-const isDone = (info: StreamInfo | undefined, marks: RestoreMarkers): boolean => info !== undefined && marks.isDone(info)
-
-async function replaceStream(work: ReplaceState, { parts, config, state, record }: StoredStream): Promise<void> {
-  const { js, filling, marks } = work
-  const { name } = parts
-  if (isDone(await findStream(js, name), marks)) return
-  const { context, source, dir } = filling
-  context.onProgress({ phase: `fetch ${name}`, totalBytes: parts.snapshot.plainBytes ?? 0 })
-  const file = join(dir, 'snapshot')
-  await source.toFile(parts.snapshot, file)
-  work.notes.push(...(await repositionFollowers(js, name, work.restored)))
-  const placed = adaptReplicaCount(js, config)
-  if (placed.num_replicas < config.num_replicas)
-    work.notes.push(`${name} had ${config.num_replicas} replicas, but a single server keeps only one`)
-  const onBytes = (bytes: number) => context.onProgress({ phase: `restore ${name}`, bytes })
-  const load = { config: isolateStreamConfig(placed, marks.begun), state, file, signal: context.signal, onBytes }
-  // Try the restore before deleting. If the server rejects it for any reason other than a name conflict, the live stream survives.
-  await loadStream(js, load).catch(async (error: unknown) => {
-    if (!isApiError(error, API_ERRORS.exists)) throw error
-    await deleteReplaced(work, name)
-    await loadStream(js, load).catch((failure: unknown) => {
-      throw withResumeHint(work, name, failure)
-    })
-  })
-  await rm(file)
-  const added = await recreateMissingConsumers(js, placed, record)
-  if (added.length > 0)
-    work.notes.push(
-      `the consumers ${added.join(', ')} of ${name} were missing from its snapshot, and were created again at their last acknowledged message`,
-    )
-  await requireMatchesInventory(work, name, record, added)
-  await activateStream(work, placed, record)
-}
-
-const adaptReplicaCount = (js: JetStream, config: StreamConfig): StreamConfig => (isClustered(js) ? config : { ...config, num_replicas: 1 })
-
-/**
- * Deletes a stream only if it is the confirmed one or a partial stream of this restore. The API deletes by name alone, so the check runs
- * immediately before the deletion.
- */
-async function deleteReplaced({ js, marks, journal }: ReplaceState, name: string): Promise<void> {
-  const found = await findStream(js, name)
-  if (!found) return
-  if (!marks.isBegun(found) && found.created !== journal.replaced[name]) throw streamRecreatedError(name)
-  await js.ask(`STREAM.DELETE.${name}`)
-}
-
-function streamRecreatedError(name: string): HoldfastError {
-  return errors.storeConflict(`Cannot replace ${name}: it is not the stream that was confirmed, but a newer one`, {
-    object: name,
-    next: `stop the program that creates ${name}, delete the stream if nobody needs it, and repeat the restore with the same confirmation`,
-  })
-}
-
-/** Adds instructions for resuming to an error that occurred after the live stream was deleted. */
-function withResumeHint({ manifest, confirm }: ReplaceState, name: string, error: unknown): unknown {
-  if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') return error
-  const { code, message, object, details, retryable } = error
-  return new HoldfastError(code, message, {
-    object: object ?? name,
-    details,
-    retryable: retryable || code === 'SOURCE_UNFIT',
-    cause: error,
-    next: `${error.next}; then repeat the restore of ${manifest.id} with the confirmation ${confirm}: it continues with ${name}`,
-  })
-}
-
-async function requireMatchesInventory(
-  { js, manifest, filling: { context } }: ReplaceState,
-  name: string,
-  record: ConsumersRecord,
-  added: readonly string[],
-): Promise<void> {
-  const { inventory = {} } = manifest
-  const growing = (await findStream(js, name))?.config.mirror !== undefined
-  const checks = await compareStream({
-    js,
-    context,
-    inventory,
-    name,
-    compared: record.compared,
-    added,
-    depth: 'restore',
-    where: 'live',
-    growing,
-  })
-  const failures = checks.filter(({ ok }) => !ok).map((one) => `${one.name}: expected ${one.expected}, found ${one.actual}`)
-  if (failures.length === 0) return
-  throw errors.verifyFailed(`${name} differs from the manifest, and accepts no messages: ${failures.join('; ')}`, {
-    object: name,
-    retryable: true,
-  })
-}
-
-/** Opens the stream to clients by restoring its subjects, sources and limits in one update. */
-async function activateStream(work: ReplaceState, config: StreamConfig, record: ConsumersRecord): Promise<void> {
-  const { js, marks, notes, restored } = work
-  const { sources, notes: told } = withResumeSequences(config, record.sources, restored, { itself: true })
-  const wanted = { ...config, ...(sources && { sources }), metadata: { ...config.metadata, [RESTORE_MARKER_KEY]: marks.done } }
-  const opened = await js.ask<StreamInfo>(`STREAM.UPDATE.${config.name}`, wanted)
-  const changedFields = listChangedFields(wanted, opened.config)
-  notes.push(...told)
-  if (changedFields.length > 0) notes.push(`the server changed ${changedFields.join(', ')} of ${config.name}`)
-}
+type CommitJob = ConfirmedJob<NatsSourceConfig>
 
 /**
  * State of a restore in place, stored in a small stream on the server so that any worker can resume. It is written before the first stream
  * is deleted.
  */
-export interface NatsRestoreJournal {
+interface RestoreJournal {
   confirm: string
   /** Streams that may be deleted, mapped to their creation times. A stream recreated since then does not match and is kept. */
   replaced: Record<string, string>
 }
 
-export interface RestoreMarkers {
-  /** Metadata value while the stream is being restored. It is unique to this attempt. */
-  begun: string
-  done: string
-  isBegun(info: StreamInfo): boolean
-  isDone(info: StreamInfo): boolean
+/** Returns a marker for stream metadata. It includes the recovery point and the confirmation, so other restores do not match. */
+const formatMarker = ({ manifest, confirm }: CommitJob, state: 'begun' | 'done'): string =>
+  `${manifest.source}/${manifest.id} ${digestJson(confirm).slice(0, 16)} ${state}`
+
+const hasMarker = (job: CommitJob, info: StreamInfo | undefined, state: 'begun' | 'done'): boolean =>
+  info?.config.metadata?.[RESTORE_MARKER_KEY]?.startsWith(formatMarker(job, state)) === true
+
+/** @param checkPreconditions - Called before the first change, unless an earlier attempt has already started to replace streams. */
+export async function replaceStreams(job: CommitJob, js: JetStream, checkPreconditions: () => Promise<void>): Promise<InPlaceCommitResult> {
+  const { manifest, confirm } = job
+  const stored = new Map<string, StoredStream>()
+  for (const stream of selectStreamsToRestore(job)) stored.set(stream.name, await readStoredStream(job, stream))
+  const names = [...stored.keys()]
+  // Restore origins first, so that each follower finds its origin already restored.
+  const streams = sortOriginsFirst([...stored.values()].map(({ config }) => config)).flatMap(({ name }) => stored.get(name) ?? [])
+  const result = { database: names.join(', '), notes: describeSideEffects(streams) }
+
+  let journal = await readJournal(js, manifest)
+  if (journal?.confirm !== confirm) {
+    const live = (await listStreams(js)).filter((info) => stored.has(info.config.name))
+    // An earlier attempt may have restored every stream and removed its journal.
+    if (live.filter((info) => hasMarker(job, info, 'done')).length === names.length) return result
+    await checkPreconditions()
+    journal = { confirm, replaced: Object.fromEntries(live.map((info) => [info.config.name, info.created])) }
+    await writeJournal(js, manifest, journal)
+  }
+  const restored = createLastSequenceLookup(manifest, names)
+  const notes: string[] = []
+  for (const stream of streams) {
+    if (hasMarker(job, await findStream(js, stream.name), 'done')) continue
+    notes.push(...(await replaceStream(job, js, stream, journal, restored)))
+  }
+  await removeJournal(js, manifest)
+  return { ...result, notes: [...notes, ...result.notes] }
 }
 
-/** Creates the markers for stream metadata. They include the recovery point and the confirmation, so other restores do not match. */
-function createMarkers(manifest: Manifest, confirm: string): RestoreMarkers {
-  const restore = `${manifest.source}/${manifest.id} ${digestJson(confirm).slice(0, 16)}`
-  const done = `${restore} done`
-  const markOf = ({ config }: StreamInfo) => config.metadata?.[RESTORE_MARKER_KEY]
-  return {
-    begun: `${restore} begun ${randomBytes(6).toString('hex')}`,
-    done,
-    isBegun: (info) => markOf(info)?.startsWith(`${restore} begun `) ?? false,
-    isDone: (info) => markOf(info) === done,
-  }
+/** Replaces one stream and returns notes for the operator. */
+async function replaceStream(job: CommitJob, js: JetStream, stream: StoredStream, journal: RestoreJournal, restored: LastSequenceLookup) {
+  const { name, snapshot, state, record } = stream
+  const file = join(job.dir, 'snapshot')
+  job.onProgress({ phase: `fetch ${name}`, totalBytes: snapshot.plainBytes ?? 0 })
+  await job.artifacts.toFile(snapshot, file)
+  const notes = await repositionFollowers(js, name, restored)
+  const config = js.cluster === undefined ? { ...stream.config, num_replicas: 1 } : stream.config
+  if (config.num_replicas < stream.config.num_replicas)
+    notes.push(`${name} had ${stream.config.num_replicas} replicas, but a single server keeps only one`)
+
+  // The random suffix identifies the partial stream of this attempt.
+  const isolated = isolateStreamConfig(config, `${formatMarker(job, 'begun')} ${randomBytes(6).toString('hex')}`)
+  const onBytes = (bytes: number) => job.onProgress({ phase: `restore ${name}`, bytes })
+  const load = () => loadStream(js, { config: isolated, state, file, signal: job.signal, onBytes })
+  // Try the restore before deleting. If the server rejects it for any reason other than a name conflict, the live stream survives.
+  await load().catch(async (error: unknown) => {
+    if (!isApiError(error, API_ERRORS.exists)) throw error
+    await deleteReplaced(job, js, name, journal)
+    await load().catch((failure: unknown) => {
+      throw withResumeHint(job, name, failure)
+    })
+  })
+  await rm(file)
+  const recreated = await recreateMissingConsumers(js, config, record)
+  if (recreated.length > 0)
+    notes.push(
+      `the consumers ${recreated.join(', ')} of ${name} were missing from its snapshot, and were created again at their last acknowledged message`,
+    )
+
+  const checks = await compareStream(job, js, { name, recreated }, { depth: 'restore', settleMs: 10_000 })
+  const failures = checks.filter(({ ok }) => !ok).map((check) => `${check.name}: expected ${check.expected}, found ${check.actual}`)
+  if (failures.length > 0)
+    throw errors.verifyFailed(`${name} differs from the manifest, and accepts no messages: ${failures.join('; ')}`, {
+      object: name,
+      retryable: true,
+    })
+
+  // Open the stream to clients by restoring its subjects, sources and limits in one update.
+  const resumed = withResumeSequences(config, record.sources, restored, { isRestored: true })
+  const final = { ...config, sources: resumed.sources, metadata: { ...config.metadata, [RESTORE_MARKER_KEY]: formatMarker(job, 'done') } }
+  const changed = listChangedFields(final, (await js.request<StreamInfo>(`STREAM.UPDATE.${name}`, final)).config)
+  notes.push(...resumed.notes)
+  if (changed.length > 0) notes.push(`the server changed ${changed.join(', ')} of ${name}`)
+  return notes
+}
+
+/**
+ * Deletes a stream only if it is the confirmed one or a partial stream of this restore. The API deletes by name alone, so the check runs
+ * immediately before the deletion.
+ */
+async function deleteReplaced(job: CommitJob, js: JetStream, name: string, { replaced }: RestoreJournal): Promise<void> {
+  const live = await findStream(js, name)
+  if (!live) return
+  if (!hasMarker(job, live, 'begun') && live.created !== replaced[name])
+    throw errors.storeConflict(`Cannot replace ${name}: it is not the stream that was confirmed, but a newer one`, {
+      object: name,
+      next: `stop the program that creates ${name}, delete the stream if nobody needs it, and repeat the restore with the same confirmation`,
+    })
+  await js.request(`STREAM.DELETE.${name}`)
+}
+
+/** Adds instructions for resuming to an error that occurred after the live stream was deleted. */
+function withResumeHint({ manifest, confirm }: CommitJob, name: string, error: unknown): unknown {
+  if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') return error
+  return amendError(error, {
+    object: error.object ?? name,
+    retryable: error.retryable || error.code === 'SOURCE_UNFIT',
+    next: `${error.next}; then repeat the restore of ${manifest.id} with the confirmation ${confirm}: it continues with ${name}`,
+  })
 }
 
 const journalStreamName = ({ id }: Manifest): string => `${JOURNAL_STREAM_PREFIX}${id}`
 
 /** Returns the journal that an earlier attempt wrote for this recovery point, if any. */
-export async function readJournal(js: JetStream, manifest: Manifest): Promise<NatsRestoreJournal | undefined> {
+export async function readJournal(js: JetStream, manifest: Manifest): Promise<RestoreJournal | undefined> {
   const name = journalStreamName(manifest)
-  const found = await findStream(js, name)
-  if (!found || found.state.messages === 0) return undefined
-  return js.ask<{ message: { data: string } }>(`STREAM.MSG.GET.${name}`, { seq: found.state.last_seq }).then(
-    ({ message }) => JSON.parse(Buffer.from(message.data, 'base64').toString('utf8')) as NatsRestoreJournal,
-    (error: unknown) => {
-      if (isApiError(error, API_ERRORS.noMessage)) return undefined
-      throw error
-    },
-  )
+  const stream = await findStream(js, name)
+  if (!stream || stream.state.messages === 0) return undefined
+  const message = await findMessage(js, name, { seq: stream.state.last_seq })
+  return message && (JSON.parse(Buffer.from(message.data ?? '', 'base64').toString('utf8')) as RestoreJournal)
 }
 
-/** Writes the journal, replacing any journal left by an abandoned restore. */
-async function writeJournal(js: JetStream, manifest: Manifest, journal: NatsRestoreJournal): Promise<void> {
+/** Writes the journal, replacing the journal of an abandoned restore. */
+async function writeJournal(js: JetStream, manifest: Manifest, journal: RestoreJournal): Promise<void> {
   const name = journalStreamName(manifest)
   const subject = `_holdfast.journal.${manifest.source}.${manifest.id}`
+  const config = { name, subjects: [subject], storage: 'file', retention: 'limits', max_msgs: 1 }
+  const create = (replicas: number) => js.request(`STREAM.CREATE.${name}`, { ...config, num_replicas: replicas })
   await removeJournal(js, manifest)
-  const replicas = isClustered(js) ? 3 : 1
-  const config = { name, subjects: [subject], storage: 'file', retention: 'limits', num_replicas: replicas, max_msgs: 1 }
   // Fall back to one replica if the cluster has fewer than three servers.
-  await js.ask(`STREAM.CREATE.${name}`, config).catch(() => js.ask(`STREAM.CREATE.${name}`, { ...config, num_replicas: 1 }))
-  const stored = await js.nc.request(subject, JSON.stringify(journal), { timeout: 10_000 })
-  const { stream } = stored.json<{ stream?: string }>()
-  if (stream !== name) throw new Error(`${name} did not keep what was written into it: ${stored.string()}`)
+  await create(js.cluster === undefined ? 1 : 3).catch(() => create(1))
+  const ack = await js.nc.request(subject, JSON.stringify(journal), { timeout: 10_000 })
+  if (ack.json<{ stream?: string }>().stream !== name) throw new Error(`${name} did not store the journal: ${ack.string()}`)
 }
 
-async function removeJournal(js: JetStream, manifest: Manifest): Promise<void> {
-  await js.ask(`STREAM.DELETE.${journalStreamName(manifest)}`).catch((error: unknown) => {
-    if (!isApiError(error, API_ERRORS.streamNotFound)) throw error
-  })
-}
-
-interface RestoredStream {
-  config: StreamConfig
-  state: StreamState
-  record: ConsumersRecord
-}
+const removeJournal = (js: JetStream, manifest: Manifest): Promise<unknown> =>
+  js.request(`STREAM.DELETE.${journalStreamName(manifest)}`).catch(ifApiError(API_ERRORS.streamNotFound))
 
 /** Returns notes for the operator about the side effects of replacing these streams. */
-function buildOperatorNotes(streams: readonly RestoredStream[]): string[] {
-  const named = (which: (one: RestoredStream) => boolean) => streams.filter(which).map(({ config }) => config.name)
-  const about = (names: string[], say: (names: string) => string) => (names.length === 0 ? [] : [say(names.join(', '))])
+function describeSideEffects(streams: readonly StoredStream[]): string[] {
+  const note = (text: string, applies: (stream: StoredStream) => boolean) => {
+    const names = streams.filter(applies).map(({ name }) => name)
+    return names.length === 0 ? [] : [`${text} (${names.join(', ')})`]
+  }
+  const isDeduplicated = ({ config }: StoredStream) => !config.mirror && config.duplicate_window !== 0
+  const hasExpired = ({ config: { max_age }, state }: StoredStream) =>
+    max_age > 0 && state.messages > 0 && Date.parse(state.first_ts) + max_age / 1e6 < Date.now()
+  const hasEphemeral = ({ record }: StoredStream) => !record.consumers.every(isPermanentConsumer)
+  const hasPending = ({ record }: StoredStream) => record.consumers.some(({ num_ack_pending }) => num_ack_pending > 0)
   return [
-    ...about(
-      named(({ config }) => !config.mirror && config.duplicate_window !== 0),
-      (names) => `message ids from before the restore are forgotten: messages that a publisher repeats are stored twice (${names})`,
-    ),
-    ...about(named(hasExpiredMessages), (names) => `messages older than the max_age of their stream are deleted at once: ${names}`),
-    ...about(
-      named(({ record }) => record.consumers.some((consumer) => !isPermanentConsumer(consumer))),
-      (names) => `consumers that are not durable, or expire when unused, may be missing: their clients create them again (${names})`,
-    ),
-    ...about(
-      named(({ record }) => record.consumers.some(({ num_ack_pending }) => num_ack_pending > 0)),
-      (names) => `messages that were delivered but not acknowledged may be delivered again: ${names}`,
-    ),
+    ...note('message ids from before the restore are forgotten: messages that a publisher repeats are stored twice', isDeduplicated),
+    ...note('messages older than the max_age of their stream are deleted at once', hasExpired),
+    ...note('consumers that are not durable, or expire when unused, may be missing: their clients create them again', hasEphemeral),
+    ...note('messages that were delivered but not acknowledged may be delivered again', hasPending),
     'streams in other accounts and domains that copy from these will import everything again: Holdfast cannot see them',
   ]
 }
-
-const hasExpiredMessages = ({ config: { max_age }, state }: RestoredStream): boolean =>
-  max_age > 0 && state.messages > 0 && Date.parse(state.first_ts) + max_age / 1e6 < Date.now()

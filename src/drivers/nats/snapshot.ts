@@ -5,13 +5,23 @@
  * seconds. While the reader is stalled, one extra chunk is therefore acknowledged and buffered every two seconds, up to `BRIDGE_BYTES`.
  */
 import { Readable } from 'node:stream'
-import { createInbox, type Msg, type Subscription } from 'nats'
+import { createInbox, type Msg } from 'nats'
 import { errors, type HoldfastError } from '../../core/errors.ts'
-import { findStream, type JetStream, parseApiResponse, type StreamConfig, type StreamState } from './client.ts'
+import { findStream, isOlder, type JetStream, parseApiResponse, type StreamConfig, type StreamInfo, type StreamState } from './client.ts'
+
+/** First version whose snapshots exclude later messages and support memory streams. */
+export const EXACT_SNAPSHOTS_VERSION = '2.15'
+export const MEMORY_STREAMS_ADVICE = `update the server to ${EXACT_SNAPSHOTS_VERSION} or later, or exclude them`
+
+/** Returns the version of the server that hosts the stream. In a cluster, it is available only in the stream's metadata. */
+export const getSnapshotVersion = (js: JetStream, { config }: StreamInfo): string => config.metadata?.['_nats.ver'] ?? js.version
+
+export const canSnapshot = (js: JetStream, info: StreamInfo): boolean =>
+  info.config.storage !== 'memory' || !isOlder(getSnapshotVersion(js, info), EXACT_SNAPSHOTS_VERSION)
 
 export interface StreamSnapshot {
   /** The server's raw response. It holds `config` and `state`, which are not in the snapshot itself. */
-  answer: Buffer
+  response: string
   config: StreamConfig
   state: StreamState
   /** Ends normally only after the server signals the end of the snapshot. */
@@ -35,67 +45,52 @@ const SILENCE_MS = 5_000
 const MAX_SILENCES = 12
 
 export async function openSnapshot(js: JetStream, stream: string, options: StreamSnapshotOptions): Promise<StreamSnapshot> {
+  const { created, withoutConsumers = false, chunkBytes, windowBytes } = options
   const inbox = createInbox()
-  const arrivals = createChunkQueue(options)
-  const subscription = js.nc.subscribe(inbox, {
-    callback: (error, message) => arrivals.add(error ?? message),
-  })
-  void js.nc.closed().then(() => arrivals.add(interruptedError(stream, 'the connection ended')))
+  const queue = createChunkQueue(options)
+  const subscription = js.nc.subscribe(inbox, { callback: (error, message) => queue.add(error ?? message) })
+  const close = () => {
+    subscription.unsubscribe()
+    queue.close()
+  }
+  void js.nc.closed().then(() => queue.add(interruptedError(stream, 'the connection ended')))
   try {
     await js.nc.flush()
-    const { chunkBytes, windowBytes } = options
-    const apiSubject = `STREAM.SNAPSHOT.${stream}`
-    const answer = await js.text(apiSubject, {
-      deliver_subject: inbox,
-      no_consumers: options.withoutConsumers === true,
-      jsck: false,
-      ...(chunkBytes && { chunk_size: chunkBytes }),
-      ...(windowBytes && { window_size: windowBytes }),
-    })
-    const { config, state } = parseApiResponse<Pick<StreamSnapshot, 'config' | 'state'>>(answer, apiSubject)
-    const chunks = readChunks({ js, stream, arrivals, subscription, created: options.created })
-    return {
-      answer: Buffer.from(answer),
-      config,
-      state,
-      stream: Readable.from(chunks, { objectMode: false, highWaterMark: 1 }),
-    }
+    const subject = `STREAM.SNAPSHOT.${stream}`
+    const body = { deliver_subject: inbox, no_consumers: withoutConsumers, jsck: false, chunk_size: chunkBytes, window_size: windowBytes }
+    const response = await js.requestText(subject, body)
+    const { config, state } = parseApiResponse<StreamInfo>(response, subject)
+    const chunks = Readable.from(readChunks(js, stream, created, queue), { objectMode: false, highWaterMark: 1 })
+    return { response, config, state, stream: chunks.once('close', close) }
   } catch (error) {
-    subscription.unsubscribe()
-    arrivals.close()
+    close()
     throw error
   }
 }
 
-interface SnapshotReader {
-  js: JetStream
-  stream: string
-  arrivals: ChunkQueue
-  subscription: Subscription
-  created: string
-}
-
-async function* readChunks(reading: SnapshotReader): AsyncGenerator<Buffer> {
-  const { js, stream, arrivals, subscription, created } = reading
+async function* readChunks(js: JetStream, stream: string, created: string, queue: ChunkQueue): AsyncGenerator<Buffer> {
+  const requireSameStream = async () => {
+    if ((await findStream(js, stream))?.created === created) return
+    throw errors.notFound(`the stream ${stream} was deleted during its snapshot`, { object: stream, retryable: true })
+  }
   let silences = 0
-  try {
-    for (let index = 1; ; ) {
-      const arrived = await arrivals.next(SILENCE_MS)
-      if (arrived === undefined) {
-        await requireSameStream(js, stream, created)
-        if (++silences === MAX_SILENCES) throw interruptedError(stream, `nothing came for ${(MAX_SILENCES * SILENCE_MS) / 1000} s`)
-        continue
-      }
-      silences = 0
-      if (arrived instanceof Error) throw arrived
-      if (arrived.data.length === 0) return await requireCleanEnd(reading, arrived)
-      index += requireNextChunk(stream, arrived, index)
-      yield Buffer.from(arrived.data)
-      arrivals.taken(arrived)
+  for (let index = 1; ; ) {
+    const message = await queue.next(SILENCE_MS)
+    if (message === undefined) {
+      await requireSameStream()
+      if (++silences === MAX_SILENCES) throw interruptedError(stream, `no data arrived for ${(MAX_SILENCES * SILENCE_MS) / 1000} s`)
+      continue
     }
-  } finally {
-    subscription.unsubscribe()
-    arrivals.close()
+    silences = 0
+    if (message instanceof Error) throw message
+    if (hasFailed(message)) {
+      await requireSameStream()
+      throw interruptedError(stream, `${message.headers?.code} ${message.headers?.description}`)
+    }
+    if (message.data.length === 0) return
+    index += requireNextChunk(stream, message, index)
+    yield Buffer.from(message.data)
+    queue.release(message)
   }
 }
 
@@ -110,39 +105,21 @@ function requireNextChunk(stream: string, { reply, data }: Msg, index: number): 
   throw interruptedError(stream, `chunk ${number} of ${length} bytes came as ${data.length} bytes where chunk ${index} was due`)
 }
 
-async function requireCleanEnd({ js, stream, created }: SnapshotReader, end: Msg): Promise<void> {
-  if (!hasFailed(end)) return
-  await requireSameStream(js, stream, created)
-  throw interruptedError(stream, `${end.headers?.code} ${end.headers?.description}`)
-}
-
 /** Detects a failure. A successful end has status 204, or no status if the snapshot is smaller than one chunk. */
 const hasFailed = (arrived: Msg | Error): boolean =>
   arrived instanceof Error || (arrived.data.length === 0 && ![0, 204].includes(arrived.headers?.code ?? 0))
 
-async function requireSameStream(js: JetStream, stream: string, created: string): Promise<void> {
-  if ((await findStream(js, stream))?.created === created) return
-  throw errors.notFound(`the stream ${stream} was deleted during its snapshot`, { object: stream, retryable: true })
-}
-
-const interruptedError = (stream: string, why: string): HoldfastError =>
-  errors.sourceUnreachable(`the snapshot of ${stream} broke off: ${why}`, {
+const interruptedError = (stream: string, reason: string): HoldfastError =>
+  errors.sourceUnreachable(`the snapshot of ${stream} broke off: ${reason}`, {
     object: stream,
     next: 'Holdfast tries again; if it keeps failing, check the log of the server and the speed of the repository',
   })
 
-interface ChunkQueue {
-  add(arrived: Msg | Error): void
-  /** Returns the next message, or undefined after the timeout. */
-  next(timeoutMs: number): Promise<Msg | Error | undefined>
-  /** Acknowledges the chunk, unless it was already acknowledged during a stall. */
-  taken(message: Msg): void
-  close(): void
-}
+type ChunkQueue = ReturnType<typeof createChunkQueue>
 
-function createChunkQueue({ bridgeEveryMs = BRIDGE_EVERY_MS, bridgeBytes = BRIDGE_BYTES }: StreamSnapshotOptions): ChunkQueue {
+function createChunkQueue({ bridgeEveryMs = BRIDGE_EVERY_MS, bridgeBytes = BRIDGE_BYTES }: StreamSnapshotOptions) {
   const waiting: (Msg | Error)[] = []
-  const answered = new Set<Msg>()
+  const acknowledgedEarly = new Set<Msg>()
   let held: Msg | undefined
   let wake = () => {}
   let lastAckAt = Date.now()
@@ -151,21 +128,22 @@ function createChunkQueue({ bridgeEveryMs = BRIDGE_EVERY_MS, bridgeBytes = BRIDG
     if (message.reply) message.respond()
   }
   const bridge = setInterval(() => {
-    const chunks = [...(held ? [held] : []), ...waiting].filter((one): one is Msg => !(one instanceof Error))
+    const chunks = [...(held ? [held] : []), ...waiting].filter((chunk): chunk is Msg => !(chunk instanceof Error))
     const bytes = chunks.reduce((sum, { data }) => sum + data.length, 0)
-    const next = chunks.find((one) => one.reply && !answered.has(one))
+    const next = chunks.find((chunk) => chunk.reply && !acknowledgedEarly.has(chunk))
     if (!next || Date.now() - lastAckAt < bridgeEveryMs || bytes >= bridgeBytes) return
-    answered.add(next)
+    acknowledgedEarly.add(next)
     acknowledge(next)
   }, bridgeEveryMs / 2)
   return {
-    add(arrived) {
+    add(arrived: Msg | Error) {
       // Report a failure first, because the queued chunks are no longer useful.
       if (hasFailed(arrived)) waiting.unshift(arrived)
       else waiting.push(arrived)
       wake()
     },
-    async next(timeoutMs) {
+    /** Returns the next message, or undefined after the timeout. */
+    async next(timeoutMs: number) {
       if (waiting.length === 0) {
         await new Promise<void>((resolve) => {
           const timer = setTimeout(resolve, timeoutMs)
@@ -179,9 +157,10 @@ function createChunkQueue({ bridgeEveryMs = BRIDGE_EVERY_MS, bridgeBytes = BRIDG
       held = next instanceof Error ? undefined : next
       return next
     },
-    taken(message) {
+    /** Acknowledges the chunk, unless it was already acknowledged during a stall. */
+    release(message: Msg) {
       held = undefined
-      if (!answered.delete(message)) acknowledge(message)
+      if (!acknowledgedEarly.delete(message)) acknowledge(message)
     },
     close: () => clearInterval(bridge),
   }

@@ -20,7 +20,7 @@ const globToRegExp = (pattern: string): RegExp =>
   new RegExp(`^${pattern.replace(/[.+?^${}()|[\]\\]/g, '\\$&').replaceAll('*', '.*')}$`, 's')
 
 /** Returns the names of the streams in the same account that this stream mirrors or sources. */
-export function listOrigins({ mirror, sources }: StreamConfig): string[] {
+function listOrigins({ mirror, sources }: StreamConfig): string[] {
   return [...(mirror ? [mirror] : []), ...(sources ?? [])].filter(({ external }) => !external).map(({ name }) => name)
 }
 
@@ -28,12 +28,12 @@ export function listOrigins({ mirror, sources }: StreamConfig): string[] {
  * Sorts streams so that each origin precedes its followers. Backups use the reverse order, so that a mirror is never ahead of its origin.
  */
 export function sortOriginsFirst(configs: readonly StreamConfig[]): StreamConfig[] {
-  const left = new Map(configs.map((config) => [config.name, config]))
+  const pending = new Map(configs.map((config) => [config.name, config]))
   const ordered: StreamConfig[] = []
   const visit = (config: StreamConfig) => {
-    if (!left.delete(config.name)) return
+    if (!pending.delete(config.name)) return
     for (const origin of listOrigins(config)) {
-      const found = left.get(origin)
+      const found = pending.get(origin)
       if (found) visit(found)
     }
     ordered.push(config)

@@ -1,294 +1,146 @@
 /** Verifies restored NATS streams against the manifest's inventory and runs user-defined checks. */
 import { readFile } from 'node:fs/promises'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
-import type { Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
-import { until } from '../../process/wait.ts'
-import type { RestoredInstance, UserDefinedCheck } from '../job.ts'
+import { HoldfastError } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
-import type { NatsSourceConfig } from './config.ts'
-import {
-  averageMessageBytes,
-  configDigest,
-  consumerDigest,
-  digestJson,
-  digestStreamContent,
-  digestSubjects,
-  getFirstSequence,
-  isInRanges,
-  type SequenceRange,
-  type StreamFacts,
-} from './inventory.ts'
+import type { Manifest, VerificationCheck } from '../../core/records.ts'
+import { becomesTrue } from '../../process/wait.ts'
+import type { VerifyJob } from '../job.ts'
+import { equalCheck, runCheck } from '../kit/checks.ts'
+import type { Facts } from '../kit/inventory.ts'
 import {
   type ConsumerInfo,
+  findMessage,
   findStream,
   type JetStream,
   listConsumers,
   listStreams,
-  streamInfo,
-  type StreamInfo,
+  listSubjects,
   type StreamState,
+  streamInfo,
 } from './client.ts'
-import { getStreamRecords } from './artifacts.ts'
-import { type StreamRestoreDetails, restoreDetailsPath } from './restore.ts'
-import { startScratch, withScratch } from './scratch.ts'
+import type { NatsSourceConfig } from './config.ts'
+import { configDigest, consumerDigest, digestJson, digestStreamContent, digestSubjects, getFirstSequence } from './inventory.ts'
+import { type RestoredStream, restoredStreamsPath } from './restore.ts'
+import { ensureScratch, withScratch } from './scratch.ts'
 
-export interface NatsVerifyOptions {
-  depth: 'restore' | 'full'
-  checks: readonly UserDefinedCheck[]
-}
+type MessageCheck = NatsSourceConfig['verify']['checks'][number] & { name: string }
 
-export async function verify(
-  config: NatsSourceConfig,
-  context: DriverContext,
-  manifest: Manifest,
-  target: RestoredInstance,
-  { depth, checks }: NatsVerifyOptions,
-): Promise<VerificationCheck[]> {
-  const started = await checkServerStarts(config, context, target)
-  if (!started.ok) return [started]
-  return withScratch(target.dir, context.signal, async (js) => {
-    const found = await checkStreams(js, context, manifest, target, depth)
-    const own: VerificationCheck[] = []
-    for (const check of checks) own.push(await runUserCheck(js, context.signal, check))
-    return [started, ...found, ...own]
+export async function verify(job: Omit<VerifyJob<NatsSourceConfig>, 'instance'>): Promise<VerificationCheck[]> {
+  const engine = await runCheck(job, 'engine', 'answers', () => ensureScratch(job, job.config.programs.server).then(() => 'answers'))
+  if (!engine.ok) return [engine]
+  const restored = JSON.parse(await readFile(restoredStreamsPath(job.dir), 'utf8')) as RestoredStream[]
+  return withScratch(job, async (js) => {
+    const checks = [engine]
+    for (const stream of restored) {
+      job.onProgress({ phase: `compare ${stream.name}` })
+      checks.push(...(await compareStream(job, js, stream, { depth: job.depth, settleMs: 1_000 })))
+    }
+    const expected = new Set(restored.map(({ name }) => name))
+    const others = (await listStreams(js)).map((info) => info.config.name).filter((name) => !expected.has(name))
+    checks.push({ name: 'no other streams', ok: others.length === 0, expected: 'none', actual: others.join(', ') || 'none' })
+    for (const check of job.checks) checks.push(await runUserCheck(job, js, check as MessageCheck))
+    return checks
   })
-}
-
-async function checkServerStarts(
-  config: NatsSourceConfig,
-  { signal }: DriverContext,
-  { dir }: RestoredInstance,
-): Promise<VerificationCheck> {
-  const expected = 'answers'
-  try {
-    await startScratch(config.programs.server, dir, signal)
-    return { name: 'engine', ok: true, expected, actual: expected }
-  } catch (error) {
-    if (signal.aborted) throw error
-    return { name: 'engine', ok: false, expected, actual: messageOf(error) }
-  }
-}
-
-/** Compares each restored stream and checks that no others exist. Skips streams that were not selected for the restore. */
-async function checkStreams(
-  js: JetStream,
-  context: DriverContext,
-  manifest: Manifest,
-  { dir }: RestoredInstance,
-  depth: 'restore' | 'full',
-): Promise<VerificationCheck[]> {
-  const checks: VerificationCheck[] = []
-  const restored: string[] = []
-  for (const [name, { folder }] of Object.entries(getStreamRecords(manifest))) {
-    const kept = await readRestoreDetails(dir, folder)
-    if (!kept) continue
-    restored.push(name)
-    context.onProgress({ phase: `compare ${name}` })
-    checks.push(...(await compareStream({ js, context, inventory: manifest.inventory ?? {}, name, ...kept, depth, where: 'scratch' })))
-  }
-  const others = (await listStreams(js)).map((info) => info.config.name).filter((name) => !restored.includes(name))
-  const none = 'none'
-  return [...checks, { name: 'no other streams', ok: others.length === 0, expected: none, actual: others.join(', ') || none }]
-}
-
-async function readRestoreDetails(dir: string, folder: string): Promise<StreamRestoreDetails | undefined> {
-  const text = await readFile(restoreDetailsPath(dir, folder), 'utf8').catch((error: NodeJS.ErrnoException) => {
-    if (error.code === 'ENOENT') return undefined
-    throw error
-  })
-  return text === undefined ? undefined : (JSON.parse(text) as StreamRestoreDetails)
 }
 
 /** Runs a user-defined check. An API error fails the check and is not thrown. */
-async function runUserCheck(js: JetStream, signal: AbortSignal, { name, ...question }: UserDefinedCheck): Promise<VerificationCheck> {
-  const {
-    stream,
-    subject = '>',
-    atLeast = 1,
-    contains,
-  } = question as { stream: string; subject?: string; atLeast?: number; contains?: string }
+async function runUserCheck({ signal }: DriverContext, js: JetStream, check: MessageCheck): Promise<VerificationCheck> {
+  const { name, stream, subject = '>', atLeast = 1, contains } = check
   const expected = `${atLeast} messages or more${contains === undefined ? '' : `, the newest with ${JSON.stringify(contains)}`}`
   try {
-    const count = await countMessages(js, stream, subject)
+    let count = 0
+    for await (const [, messages] of listSubjects(js, stream, subject)) count += messages
     if (contains === undefined || count === 0)
       return { name, ok: count >= atLeast && contains === undefined, expected, actual: `${count} messages` }
-    const newest = await js.ask<{ message: { data?: string } }>(`STREAM.MSG.GET.${stream}`, { last_by_subj: subject })
-    const text = Buffer.from(newest.message.data ?? '', 'base64').toString('utf8')
-    const ok = count >= atLeast && text.includes(contains)
-    return { name, ok, expected, actual: `${count} messages, the newest ${JSON.stringify(text.slice(0, 200))}` }
+    const newest = await findMessage(js, stream, { last_by_subj: subject })
+    const text = Buffer.from(newest?.data ?? '', 'base64').toString('utf8')
+    const actual = `${count} messages, the newest ${JSON.stringify(text.slice(0, 200))}`
+    return { name, ok: count >= atLeast && text.includes(contains), expected, actual }
   } catch (error) {
     if (signal.aborted || !(error instanceof HoldfastError)) throw error
     return { name, ok: false, expected, actual: error.message }
   }
 }
 
-async function countMessages(js: JetStream, stream: string, subject: string): Promise<number> {
-  let count = 0
-  let seen = 0
-  for (;;) {
-    const { state } = await streamInfo(js, stream, { subjects_filter: subject, offset: seen })
-    const page = Object.values(state.subjects ?? {})
-    count += page.reduce((sum, messages) => sum + messages, 0)
-    seen += page.length
-    if (page.length === 0 || seen % 100_000 !== 0) return count
-  }
-}
-
-export interface StreamComparison {
-  js: JetStream
-  context: DriverContext
-  inventory: Inventory
-  name: string
-  compared?: SequenceRange[] | undefined
-  /** Consumers that were recreated from their records. They start at their ack floor. */
-  added: readonly string[]
-  /** Configuration fields that the restore changed on purpose. */
-  changed?: readonly string[]
-  depth: 'restore' | 'full'
-  where: 'scratch' | 'live'
-  /** True for a mirror, which may already be fetching new messages from its origin. */
-  growing?: boolean
-}
-
-const checkEqual = (name: string, expected: string, actual: string): VerificationCheck => ({
-  name,
-  ok: expected === actual,
-  expected,
-  actual,
-})
-
-/** Compares a restored stream with the inventory. Returns checks for its state, configuration, consumers and, at depth `full`, content. */
-export async function compareStream(comparison: StreamComparison): Promise<VerificationCheck[]> {
-  const { js, inventory, name, depth } = comparison
+/**
+ * Compares a restored stream with the inventory. Returns checks for its state, configuration, consumers and, at depth `full`, content.
+ *
+ * @param settleMs - How long to wait for consumer states to match. In a cluster, consumers report no state for a moment after a restore.
+ */
+export async function compareStream(
+  job: DriverContext & { manifest: Manifest },
+  js: JetStream,
+  { name, recreated, changed = [], compared }: RestoredStream,
+  { depth, settleMs }: { depth: 'restore' | 'full'; settleMs: number },
+): Promise<VerificationCheck[]> {
+  const { inventory = {} } = job.manifest
   const facts = inventory[`stream ${name}`] ?? {}
-  const found = await findStream(js, name)
-  if (!found) return [{ name: `stream ${name}`, ok: false, expected: `${facts['messages']} messages`, actual: 'missing' }]
-  const info = await streamInfo(js, name, { deleted_details: facts['deletedDigest'] !== undefined })
-  return [
-    await checkStreamState(comparison, facts, info),
-    checkEqual(
-      `config ${name}`,
-      `${facts['config']}${describeChangedFields(comparison)}`,
-      `${configDigest(info.config)}${describeChangedFields(comparison)}`,
-    ),
-    ...(await checkConsumers(comparison)),
-    ...(depth === 'full' && facts['content'] !== undefined ? [await checkContent(comparison, facts, info.state)] : []),
+  if (!(await findStream(js, name))) return [equalCheck(`stream ${name}`, `${facts['messages']} messages`, 'missing')]
+  const { config, state } = await streamInfo(js, name, { deleted_details: facts['deletedDigest'] !== undefined })
+  const exceptions = changed.length > 0 ? `, apart from ${changed.join(', ')}` : ''
+  const checks = [
+    await checkStreamState(js, name, facts, state, config.mirror !== undefined),
+    equalCheck(`config ${name}`, `${facts['config']}${exceptions}`, `${configDigest(config)}${exceptions}`),
   ]
-}
 
-const describeChangedFields = ({ changed = [] }: StreamComparison): string =>
-  changed.length > 0 ? `, apart from ${changed.join(', ')}` : ''
-
-interface Bounds {
-  what: string
-  least: number
-  most: number
-  actual: number
-}
-
-async function checkStreamState(
-  { js, name, growing }: StreamComparison,
-  facts: StreamFacts,
-  { state }: StreamInfo,
-): Promise<VerificationCheck> {
-  const number = (fact: string, otherwise: string) => Number(facts[fact] ?? facts[otherwise])
-  const most = (bound: number) => (growing ? Number.POSITIVE_INFINITY : bound)
-  const bounds: Bounds[] = [
-    {
-      what: 'messages',
-      least: number('messagesAtLeast', 'messages'),
-      most: most(number('messagesUpTo', 'messages')),
-      actual: state.messages,
-    },
-    { what: 'first', least: Number(facts['firstSeq']), most: number('firstSeqUpTo', 'firstSeq'), actual: getFirstSequence(state) },
-    { what: 'last', least: Number(facts['lastSeq']), most: most(number('lastSeqUpTo', 'lastSeq')), actual: state.last_seq },
-  ]
-  const exactly = (what: string, actual: string | number) =>
-    facts[what] === undefined || growing ? [] : [{ what, expected: facts[what], actual }]
-  const subjects = facts['subjectsDigest'] === undefined ? undefined : await digestSubjects(js, name)
-  const equal = [
-    ...exactly('bytes', state.bytes),
-    ...exactly('deleted', state.num_deleted ?? 0),
-    ...exactly('deletedDigest', digestJson(state.deleted ?? [])),
-    ...exactly('subjects', subjects?.count ?? 0),
-    ...exactly('subjectsDigest', subjects?.digest ?? ''),
-  ]
-  return {
-    name: `stream ${name}`,
-    ok: bounds.every((one) => one.actual >= one.least && one.actual <= one.most) && equal.every((one) => one.expected === one.actual),
-    expected: [
-      ...bounds.map(({ what, least, most: upTo }) => `${what} ${formatRange(least, upTo)}`),
-      ...equal.map((one) => `${one.what} ${one.expected}`),
-    ].join(', '),
-    actual: [...bounds, ...equal].map(({ what, actual }) => `${what} ${actual}`).join(', '),
-  }
-}
-
-const formatRange = (least: number, most: number): string =>
-  least === most ? `${least}` : most === Number.POSITIVE_INFINITY ? `${least} or more` : `${least} to ${most}`
-
-async function checkContent(
-  { js, context, name, compared }: StreamComparison,
-  facts: StreamFacts,
-  state: StreamState,
-): Promise<VerificationCheck> {
-  const content = await digestStreamContent(js, {
-    stream: name,
-    first: Number(facts['firstSeq']),
-    last: Number(facts['lastSeq']),
-    averageBytes: averageMessageBytes(state),
-    ...(compared && { only: (seq: number) => isInRanges(compared, seq) }),
-    signal: context.signal,
-    onMessages: (parts) => context.onProgress({ phase: `content of ${name}`, parts }),
-  })
-  return checkEqual(
-    `content ${name}`,
-    `${facts['contentMessages']} messages, digest ${facts['content']}`,
-    `${content.messages} messages, digest ${content.digest}`,
-  )
-}
-
-/** How long to wait for consumer states to match. In a cluster, consumers report no state for a moment after a restore. */
-const SETTLED_MS = { scratch: 1_000, live: 10_000 }
-
-async function checkConsumers({ js, context, inventory, name, added, where }: StreamComparison): Promise<VerificationCheck[]> {
   const prefix = `consumer ${name}/`
-  const expected = Object.entries(inventory).filter(([key]) => key.startsWith(prefix))
-  const runChecks = async () => {
-    const found = new Map((await listConsumers(js, name)).map((consumer) => [consumer.name, consumer]))
-    return expected.map(([key, facts]) => {
-      const consumer = key.slice(prefix.length)
-      return checkConsumer(key, facts, found.get(consumer), added.includes(consumer))
-    })
+  const recorded = Object.entries(inventory).filter(([key]) => key.startsWith(prefix))
+  const checkConsumers = async () => {
+    const consumers = new Map((await listConsumers(js, name)).map((consumer) => [`${prefix}${consumer.name}`, consumer]))
+    return recorded.map(([key, expected]) => checkConsumer(key, expected, consumers.get(key), recreated))
   }
-  let latest: VerificationCheck[] = []
-  const settled = async () => {
-    latest = await runChecks()
-    return latest.every(({ ok }) => ok)
-  }
-  await until(settled, { timeoutMs: SETTLED_MS[where], everyMs: 200, what: `the consumers of ${name}`, signal: context.signal }).catch(
-    (error: unknown) => {
-      if (context.signal.aborted) throw error
-    },
-  )
-  return latest
+  const haveSettled = async () => (await checkConsumers()).every(({ ok }) => ok)
+  await becomesTrue(haveSettled, { timeoutMs: settleMs, everyMs: 200, what: `the consumers of ${name}`, signal: job.signal })
+  checks.push(...(await checkConsumers()))
+
+  if (depth !== 'full' || facts['content'] === undefined) return checks
+  const range = { ...state, first_seq: Number(facts['firstSeq']), last_seq: Number(facts['lastSeq']) }
+  const { messages, digest } = await digestStreamContent(job, js, name, range, compared)
+  const expected = `${facts['contentMessages']} messages, digest ${facts['content']}`
+  return [...checks, equalCheck(`content ${name}`, expected, `${messages} messages, digest ${digest}`)]
 }
 
-function checkConsumer(name: string, facts: StreamFacts, found: ConsumerInfo | undefined, added: boolean): VerificationCheck {
-  const recorded = Number(facts['ackFloor'])
-  const floorUpTo = Number(facts['ackFloorUpTo'] ?? recorded)
-  // A recreated consumer is at its start position. A cluster reports no ack floor for it until the first acknowledgement.
-  const [floor, delivered] = added ? [0, recorded] : [recorded, Number(facts['delivered'])]
-  const deliveredUpTo = Number(facts['deliveredUpTo'] ?? facts['delivered'])
-  const expected = `acknowledged to ${formatRange(floor, floorUpTo)}, delivered to ${formatRange(delivered, deliveredUpTo)}, config ${facts['config']}`
-  if (!found) return { name, ok: false, expected, actual: 'missing' }
-  const at = { floor: found.ack_floor.stream_seq, delivered: found.delivered.stream_seq, config: consumerDigest(found.config) }
-  const ok =
-    at.floor >= floor &&
-    at.floor <= floorUpTo &&
-    at.delivered >= delivered &&
-    at.delivered <= deliveredUpTo &&
-    at.config === facts['config']
-  const again = added ? ', created from its record, because the snapshot does not have it' : ''
-  return { name, ok, expected, actual: `acknowledged to ${at.floor}, delivered to ${at.delivered}, config ${at.config}${again}` }
+/** A mirror may already be fetching new messages from its origin, so it has only lower bounds. */
+async function checkStreamState(js: JetStream, name: string, facts: Facts, state: StreamState, isMirror: boolean) {
+  const upperBound = (fact: string) => (isMirror ? Number.POSITIVE_INFINITY : (facts[`${fact}UpTo`] ?? facts[fact]))
+  const subjects = facts['subjectsDigest'] === undefined ? undefined : await digestSubjects(js, name)
+  const exact = {
+    bytes: state.bytes,
+    deleted: state.num_deleted ?? 0,
+    deletedDigest: digestJson(state.deleted ?? []),
+    subjects: subjects?.count ?? 0,
+    subjectsDigest: subjects?.digest ?? '',
+  }
+  const recorded = Object.entries(exact).filter(([fact]) => !isMirror && facts[fact] !== undefined)
+  return combineChecks(`stream ${name}`, [
+    rangeCheck('messages', state.messages, facts['messagesAtLeast'] ?? facts['messages'], upperBound('messages')),
+    rangeCheck('first', getFirstSequence(state), facts['firstSeq'], facts['firstSeqUpTo'] ?? facts['firstSeq']),
+    rangeCheck('last', state.last_seq, facts['lastSeq'], upperBound('lastSeq')),
+    ...recorded.map(([fact, actual]) => equalCheck(fact, String(facts[fact]), actual)),
+  ])
 }
+
+function checkConsumer(name: string, facts: Facts, consumer: ConsumerInfo | undefined, recreated: string[]): VerificationCheck {
+  const { ackFloor, delivered, ackFloorUpTo = ackFloor, deliveredUpTo = delivered, config } = facts
+  if (!consumer) return equalCheck(name, `acknowledged to ${ackFloor}, delivered to ${delivered}, config ${config}`, 'missing')
+  // A recreated consumer is at its start position. A cluster reports no ack floor for it until the first acknowledgement.
+  const isRecreated = recreated.includes(consumer.name)
+  const check = combineChecks(name, [
+    rangeCheck('acknowledged to', consumer.ack_floor.stream_seq, isRecreated ? 0 : ackFloor, ackFloorUpTo),
+    rangeCheck('delivered to', consumer.delivered.stream_seq, isRecreated ? ackFloor : delivered, deliveredUpTo),
+    equalCheck('config', String(config), consumerDigest(consumer.config)),
+  ])
+  return isRecreated ? { ...check, actual: `${check.actual}, created from its record, because the snapshot does not have it` } : check
+}
+
+function rangeCheck(name: string, actual: number, least?: string | number, most?: string | number): VerificationCheck {
+  const range = most === Number.POSITIVE_INFINITY ? `${least} or more` : `${least} to ${most}`
+  return { name, ok: actual >= Number(least) && actual <= Number(most), expected: least === most ? `${least}` : range, actual: `${actual}` }
+}
+
+const combineChecks = (name: string, parts: VerificationCheck[]): VerificationCheck => ({
+  name,
+  ok: parts.every(({ ok }) => ok),
+  expected: parts.map((part) => `${part.name} ${part.expected}`).join(', '),
+  actual: parts.map((part) => `${part.name} ${part.actual}`).join(', '),
+})

@@ -124,7 +124,7 @@ describe('the resume sequence of a sourcing stream', () => {
   })
 
   it('is set for all its sources if the stream itself is restored', () => {
-    expect(starts(20, { itself: true })).toEqual([11, 21, 8])
-    expect(withResumeSequences(sourcing, [], () => 20, { itself: true }).notes).toEqual([])
+    expect(starts(20, { isRestored: true })).toEqual([11, 21, 8])
+    expect(withResumeSequences(sourcing, [], () => 20, { isRestored: true }).notes).toEqual([])
   })
 })
