@@ -5,7 +5,6 @@
 import { Connection, isGrpcServiceError, type ConnectionOptions } from '@temporalio/client'
 import proto, { type temporal } from '@temporalio/proto'
 import { errors, HoldfastError, messageOf } from '../core/errors.ts'
-import type { DriverDependencies } from '../drivers/legacy.ts'
 import type { ClusterConfig } from '../drivers/temporal/config.ts'
 
 /** A namespace and its connection options. `options` resolves secret references. */
@@ -20,15 +19,15 @@ export interface NamespaceSession {
   readonly address: string
   readonly namespace: string
   /** Runs API calls with a shared deadline of 60 seconds. The session's abort signal cancels them. */
-  ask<T>(call: (connection: Connection) => Promise<T>): Promise<T>
+  call<T>(use: (connection: Connection) => Promise<T>): Promise<T>
   /** Calls a workflow service method and returns the raw response. Decoding would drop fields that this SDK version does not know. */
-  askRaw(method: string, request: Uint8Array): Promise<Buffer>
+  callRaw(method: string, request: Uint8Array): Promise<Buffer>
 }
 
 /** Creates the endpoint for a configured cluster. An API key implies TLS. */
 export function createNamespaceEndpoint(
   { address, namespace, tls, apiKey }: ClusterConfig,
-  { secret }: Pick<DriverDependencies, 'secret'>,
+  { secret }: { secret(reference: string): Promise<string> },
 ): NamespaceEndpoint {
   const bytes = async (reference: string | undefined) => (reference === undefined ? undefined : Buffer.from(await secret(reference)))
   return {
@@ -61,8 +60,10 @@ export async function withNamespaceSession<T>(
   work: (session: NamespaceSession) => Promise<T>,
 ): Promise<T> {
   if (signal?.aborted) throw cancelledError(endpoint, signal.reason)
-  const connection = await openConnection(endpoint)
-  const ask = async <R>(call: (connection: Connection) => Promise<R>): Promise<R> => {
+  const connection = await Connection.connect({ ...(await endpoint.options()), connectTimeout: '10s' }).catch((cause: unknown) => {
+    throw toSourceError(endpoint, cause)
+  })
+  const call = async <R>(use: (connection: Connection) => Promise<R>): Promise<R> => {
     // The client never removes its listener from an abort signal, so use a new signal per call.
     const callController = new AbortController()
     const stop = () => callController.abort()
@@ -70,7 +71,7 @@ export async function withNamespaceSession<T>(
     try {
       if (signal?.aborted) throw cancelledError(endpoint, signal.reason)
       return await connection.withDeadline(Date.now() + CALL_TIMEOUT_MS, () =>
-        connection.withAbortSignal(callController.signal, () => call(connection)),
+        connection.withAbortSignal(callController.signal, () => use(connection)),
       )
     } catch (error) {
       throw signal?.aborted ? cancelledError(endpoint, error) : toSourceError(endpoint, error)
@@ -78,27 +79,28 @@ export async function withNamespaceSession<T>(
       signal?.removeEventListener('abort', stop)
     }
   }
-  const askRaw = (method: string, request: Uint8Array) =>
-    ask(
+  const callRaw = (method: string, request: Uint8Array) =>
+    call(
       ({ workflowService: { rpcImpl } }) =>
         new Promise<Buffer>((resolve, reject) => {
-          rpcImpl?.({ name: method } as never, request, (error, answer) => (answer ? resolve(answer as Buffer) : reject(error as Error)))
+          rpcImpl?.({ name: method } as never, request, (error, reply) => (reply ? resolve(reply as Buffer) : reject(error as Error)))
         }),
     )
   try {
-    return await work({ address: endpoint.address, namespace: endpoint.namespace, ask, askRaw })
+    return await work({ address: endpoint.address, namespace: endpoint.namespace, call, callRaw })
   } finally {
     await connection.close()
   }
 }
 
-async function openConnection(endpoint: NamespaceEndpoint): Promise<Connection> {
-  const options = await endpoint.options()
-  try {
-    return await Connection.connect({ ...options, connectTimeout: '10s' })
-  } catch (cause) {
-    throw toSourceError(endpoint, cause)
-  }
+/** Yields each page of a list call. `readPage` receives the token of the page, which is empty for the first page. */
+export async function* paginate<Page extends { nextPageToken: Uint8Array }>(readPage: (token: Uint8Array) => Promise<Page>) {
+  let token: Uint8Array = new Uint8Array()
+  do {
+    const page = await readPage(token)
+    yield page
+    token = page.nextPageToken
+  } while (token.length > 0)
 }
 
 const cancelledError = ({ address }: NamespaceEndpoint, cause: unknown): HoldfastError =>
@@ -112,6 +114,11 @@ const TRANSIENT_GRPC_CODES = [4, 8, 14]
 export function getGrpcStatusCode(error: unknown): number | undefined {
   const cause = error instanceof HoldfastError ? error.cause : error
   return isGrpcServiceError(cause) ? cause.code : undefined
+}
+
+/** A `catch` handler that turns the gRPC status NOT_FOUND into undefined, and rethrows all other errors. */
+export function ifNotFound(error: unknown): undefined {
+  if (getGrpcStatusCode(error) !== GRPC.notFound) throw error
 }
 
 function toSourceError({ address, namespace }: NamespaceEndpoint, cause: unknown): HoldfastError {

@@ -12,16 +12,16 @@ import { readBundle } from '../drivers/temporal/bundles.ts'
 export interface ReplayRequest {
   workflowsPath: string
   /** The path of an existing, empty file for the results. */
-  verdicts: string
+  resultsFile: string
   histories: { workflowId: string; runId: string; type: string; file: string; at: number }[]
 }
 /** The result of one replay. `error` is set if the replay failed. */
-export interface ReplayVerdict {
+export interface ReplayResult {
   run: string
   error?: string
 }
 
-const { workflowsPath, verdicts, histories } = JSON.parse(await text(process.stdin)) as ReplayRequest
+const { workflowsPath, resultsFile, histories } = JSON.parse(await text(process.stdin)) as ReplayRequest
 Runtime.install({ logger: new DefaultLogger('WARN') })
 
 async function* decodeHistories(): ReplayHistoriesIterable {
@@ -38,6 +38,6 @@ async function readHistory(file: string, index: number): Promise<Buffer> {
 // Results arrive in the order of completion.
 for await (const { runId, error } of Worker.runReplayHistories({ workflowsPath }, decodeHistories())) {
   const { type, workflowId } = histories.find((history) => history.runId === runId) ?? { type: 'unknown', workflowId: 'unknown' }
-  const verdict: ReplayVerdict = { run: `${type} ${workflowId}/${runId}`, ...(error && { error: error.message }) }
-  await appendFile(verdicts, `${JSON.stringify(verdict)}\n`)
+  const result: ReplayResult = { run: `${type} ${workflowId}/${runId}`, error: error?.message }
+  await appendFile(resultsFile, `${JSON.stringify(result)}\n`)
 }

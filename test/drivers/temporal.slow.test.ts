@@ -5,12 +5,13 @@ import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { NAMESPACE, workflowsPath } from '../../scripts/sources/temporal.ts'
 import { startTemporal, type TemporalServer } from '../../scripts/toolbox/temporal.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { InPlaceRestore, SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import type { DriverRestoreOptions, RestoredInstance } from '../../src/drivers/job.ts'
 import { processesIn } from '../../src/process/find-processes.ts'
 import { until } from '../../src/process/wait.ts'
 import { createNamespaceEndpoint } from '../../src/temporal/namespace-session.ts'
 import { contextFor, describeDriver, type DriverHarness, type Tampering } from '../conformance/driver.ts'
+import { bindInPlace } from '../support/bound-in-place.ts'
 import { openTemporalBench, describeSampleSchedules, type TemporalBench } from '../support/temporal.ts'
 
 // No test changes the sample.
@@ -210,18 +211,16 @@ beforeEach(() => {
   client = new Client({ connection, namespace })
 })
 
-const targetDriver = (): SourceDriver => bench.driver({ address: other.address, namespace })
-const liveOf = (driver = targetDriver()): InPlaceRestore => driver.inPlace as InPlaceRestore
-const checkContext = () => ({ context: contextFor(), source: bench.source })
-const commitContext = (choice: DriverRestoreOptions, dir = 'aside') => ({ ...checkContext(), dir: join(bench.scratch, dir), choice })
+const targetDriver = (): Source => bench.driver({ address: other.address, namespace })
+const liveOf = (driver = targetDriver(), dir = 'staging') => bindInPlace(driver, bench.repository, join(bench.scratch, dir))
 
 /** Staging starts a scratch server that the commit does not use, so only one test per selection of parts sets `staged`. */
-async function restore(choice: DriverRestoreOptions = {}, { staged = false } = {}) {
+async function restore(options: DriverRestoreOptions = {}, { staged = false } = {}) {
   const live = liveOf()
   const confirm = await live.fingerprint()
-  await live.check(point, confirm, choice, checkContext())
-  if (staged) await live.stage(contextFor(), point, bench.source, { dir: join(bench.scratch, 'aside'), choice })
-  return { confirm, ...(await live.commit(point, confirm, undefined, commitContext(choice))) }
+  await live.check(point, confirm, options)
+  if (staged) await live.stage(point, options)
+  return { confirm, ...(await live.commit(point, confirm, null, { options })) }
 }
 
 const register = async (): Promise<void> => {
@@ -246,8 +245,8 @@ describe('a restore into a live namespace', () => {
     const before = await bench.sample.contents()
     const refused = { code: 'SOURCE_UNFIT', message: expect.stringContaining('it runs this restore') }
     const confirm = await live.fingerprint()
-    await expect(live.check(point, confirm, { mode: 'replace' }, checkContext())).rejects.toMatchObject(refused)
-    await expect(live.commit(point, confirm, undefined, commitContext({ mode: 'replace' }))).rejects.toMatchObject(refused)
+    await expect(live.check(point, confirm, { mode: 'replace' })).rejects.toMatchObject(refused)
+    await expect(live.commit(point, confirm, null, { options: { mode: 'replace' } })).rejects.toMatchObject(refused)
     expect(await bench.sample.contents()).toBe(before)
   })
 
@@ -257,11 +256,11 @@ describe('a restore into a live namespace', () => {
     const [here, elsewhere] = [await liveOf(bench.driver()).fingerprint(), await liveOf().fingerprint()]
     expect(here).toMatch(/^[0-9a-f-]{36}\/[0-9a-f-]{36}$/)
     expect(elsewhere).not.toBe(here)
-    await expect(liveOf().check(point, here, {}, checkContext())).rejects.toMatchObject({
+    await expect(liveOf().check(point, here)).rejects.toMatchObject({
       code: 'CONFIRM_MISMATCH',
       details: { fingerprint: elsewhere },
     })
-    await expect(liveOf().commit(point, here, undefined, commitContext({}))).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+    await expect(liveOf().commit(point, here)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
     expect(await describeSampleSchedules(client, namespace)).toEqual({})
   })
 
@@ -288,16 +287,16 @@ describe('a restore into a live namespace', () => {
       '4 runs were open at the time of the backup, and are not restarted. Their histories are in the recovery point. ' +
         `To get them as files: holdfast restore orders ${point.id} --part histories`,
     )
-    await liveOf().commit(point, confirm, undefined, commitContext({}))
+    await liveOf().commit(point, confirm)
     expect(await describeSampleSchedules(client, namespace)).toEqual(found)
     expect(await runs('')).toEqual([])
   })
 
   it('recreates a schedule that was deleted since the previous restore', async () => {
-    const choice: DriverRestoreOptions = { parts: ['schedules'], mode: 'upsert' }
-    await restore(choice, { staged: true })
+    const options: DriverRestoreOptions = { parts: ['schedules'], mode: 'upsert' }
+    await restore(options, { staged: true })
     await client.schedule.getHandle('campaign').delete()
-    await liveOf().commit(point, await liveOf().fingerprint(), undefined, commitContext(choice, 'again'))
+    await liveOf(targetDriver(), 'again').commit(point, await liveOf().fingerprint(), null, { options })
     expect(await client.schedule.getHandle('campaign').describe()).toMatchObject({ scheduleId: 'campaign' })
   })
 
@@ -335,7 +334,7 @@ describe('a restore into a live namespace', () => {
   it('is refused before any change if a search attribute has a different type', async () => {
     await register()
     await client.connection.operatorService.addSearchAttributes({ namespace, searchAttributes: { Amount: 2 } })
-    const check = liveOf().check(point, await liveOf().fingerprint(), { mode: 'replace' }, checkContext())
+    const check = liveOf().check(point, await liveOf().fingerprint(), { mode: 'replace' })
     await expect(check).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'Amount' })
     expect(await describeSampleSchedules(client, namespace)).toEqual({})
   })

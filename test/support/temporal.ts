@@ -6,20 +6,15 @@ import type { Client } from '@temporalio/client'
 import { openTemporalSample, type TemporalSample } from '../../scripts/sources/temporal.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { requireManifestPart } from '../../src/drivers/kit/manifest.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import {
-  type BundleIndexLine,
-  type BundleLimits,
-  getHistoryCoverage,
-  historiesPath,
-  indexPart,
-  readIndexLines,
-} from '../../src/drivers/temporal/bundles.ts'
-import { temporalSource } from '../../src/drivers/temporal/config.ts'
-import { createTemporalDriver } from '../../src/drivers/temporal/driver.ts'
+import { type BundleIndexLine, getHistoryCoverage, historiesPath, indexPart, readIndexLines } from '../../src/drivers/temporal/bundles.ts'
+import { temporalSource, type TemporalSourceConfig } from '../../src/drivers/temporal/config.ts'
+import { driver as temporalDriver } from '../../src/drivers/temporal/driver.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { nextRequest, openRepository, openTestSource, type Repository, takePoint } from '../conformance/driver.ts'
+
+type BundleLimits = TemporalSourceConfig['bundleLimits']
 
 export interface TemporalBench {
   sample: TemporalSample
@@ -27,7 +22,7 @@ export interface TemporalBench {
   scratch: string
   source: ArtifactSource
   /** By default the orchestrator is the `default` namespace of the same server. */
-  driver(more?: object, orchestrator?: { address: string; namespace: string }, limits?: BundleLimits): SourceDriver
+  driver(more?: object, orchestrator?: { address: string; namespace: string }, limits?: BundleLimits): Source
   take(base?: Manifest, more?: object, limits?: BundleLimits): Promise<Manifest>
   /** Downloads the bundles of the recovery point into a temporary directory and runs the callback on them. Starts no server. */
   withHistories<T>(
@@ -45,7 +40,7 @@ export async function openTemporalBench(): Promise<TemporalBench> {
   const driver: TemporalBench['driver'] = (more = {}, orchestrator, limits) => {
     const config = temporalSource.parse({ driver: 'temporal', repository: 'hot', ...sample.config, ...more })
     const own = orchestrator ?? { address: sample.server.address, namespace: 'default' }
-    return createTemporalDriver(config, { source: 'orders', secret: async (reference) => reference, orchestrator: own }, limits)
+    return openTestSource(temporalDriver, { ...config, bundleLimits: limits }, { orchestrator: own })
   }
   return {
     sample,

@@ -12,49 +12,42 @@ import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
 import { readChunks } from '../../process/watchdog.ts'
 import { formatProtoTimestamp } from '../../temporal/namespace-session.ts'
-import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
+import type { BackupJob } from '../job.ts'
+import { requireManifestPart } from '../kit/manifest.ts'
+import type { TemporalSourceConfig } from './config.ts'
 import type { FetchedHistory } from './history.ts'
 
-export interface BundleLimits {
-  histories: number
-  bytes: number
-}
+/** Keeps a bundle quick to read, while a million runs need only hundreds of objects. */
+const DEFAULT_LIMITS = { histories: 2000, bytes: 32 * 1024 * 1024 }
 
-export interface StoredBundles {
-  artifacts: Artifact[]
-  bundles: Record<string, BundleRecord>
-}
-
-/** Stores all histories in bundles numbered from `from`. Reads at most one bundle ahead. */
+/** Stores all histories in new bundles of the group, adds their records to `bundles`, and returns their artifacts. */
 export async function storeBundles(
-  sink: ArtifactSink,
+  { config, sink }: BackupJob<TemporalSourceConfig>,
   group: RunGroup,
   histories: AsyncGenerator<FetchedHistory>,
-  limits: BundleLimits,
-  from: number,
-): Promise<StoredBundles> {
-  const stored: StoredBundles = { artifacts: [], bundles: {} }
-  try {
-    for (let number = from; ; number += 1) {
-      const next = await histories.next()
-      if (next.done) return stored
-      const part = bundlePart(group, number)
-      const lines: BundleIndexLine[] = []
-      const stream = Readable.from(encodeBundle(next.value, histories, limits, lines), { objectMode: false })
-      stored.artifacts.push(await sink.storeStream({ part, role: BUNDLE_ROLES.bundle, required: true, stream }))
-      const index = Buffer.from(lines.map((line) => `${JSON.stringify(line)}\n`).join(''))
-      stored.artifacts.push(await sink.storeBytes({ part: indexPart(part), role: BUNDLE_ROLES.index, required: true, bytes: index }))
-      stored.bundles[part] = summarizeBundle(group, lines, blake3Hex(index))
-    }
-  } finally {
-    await histories.return(undefined)
+  bundles: BundleRecords,
+): Promise<Artifact[]> {
+  const limits = config.bundleLimits ?? DEFAULT_LIMITS
+  const artifacts: Artifact[] = []
+  let number = Object.values(bundles).filter((bundle) => bundle.group === group).length
+  // Each bundle starts with `first`, and takes further histories from the same iterator.
+  for await (const first of histories) {
+    number += 1
+    const part = `${group}/${String(number).padStart(6, '0')}.histories`
+    const lines: BundleIndexLine[] = []
+    const stream = Readable.from(encodeBundle(first, histories, limits, lines), { objectMode: false })
+    artifacts.push(await sink.storeStream({ part, role: 'histories', required: true, stream }))
+    const index = Buffer.from(lines.map((line) => `${JSON.stringify(line)}\n`).join(''))
+    artifacts.push(await sink.storeBytes({ part: indexPart(part), role: 'histories-index', required: true, bytes: index }))
+    bundles[part] = summarizeBundle(group, lines, index)
   }
+  return artifacts
 }
 
 async function* encodeBundle(
   first: FetchedHistory,
   rest: AsyncGenerator<FetchedHistory>,
-  limits: BundleLimits,
+  limits: typeof DEFAULT_LIMITS,
   lines: BundleIndexLine[],
 ): AsyncGenerator<Buffer> {
   let bytes = 0
@@ -70,25 +63,24 @@ async function* encodeBundle(
 }
 
 function toIndexLine({ info, bytes, events, status }: FetchedHistory): BundleIndexLine {
-  const [start, close] = [formatProtoTimestamp(info.startTime), formatProtoTimestamp(info.closeTime)]
   return {
     workflowId: info.execution?.workflowId ?? '',
     runId: info.execution?.runId ?? '',
     type: info.type?.name ?? '',
     taskQueue: info.taskQueue ?? '',
     status,
-    ...(start !== undefined && { start }),
-    ...(close !== undefined && { close }),
+    start: formatProtoTimestamp(info.startTime),
+    close: formatProtoTimestamp(info.closeTime),
     events,
     bytes: bytes.length,
     blake3: blake3Hex(bytes),
   }
 }
 
-export function summarizeBundle(group: RunGroup, lines: readonly BundleIndexLine[], index: string): BundleRecord {
+export function summarizeBundle(group: RunGroup, lines: readonly BundleIndexLine[], index: Buffer): BundleRecord {
   const statuses: Record<string, number> = {}
   for (const { status } of lines) statuses[status] = (statuses[status] ?? 0) + 1
-  return { group, histories: lines.length, events: lines.reduce((sum, { events }) => sum + events, 0), statuses, index }
+  return { group, histories: lines.length, events: lines.reduce((sum, { events }) => sum + events, 0), statuses, index: blake3Hex(index) }
 }
 
 /** Returns the path to which a restore in `dir` writes a part. */
@@ -103,60 +95,52 @@ const MAX_HISTORY_BYTES = 256 * 1024 * 1024
  * @throws INTEGRITY if the file is truncated or a length prefix is too large.
  */
 export async function* readBundle(file: string): AsyncGenerator<Buffer> {
-  let buffered: Buffer = Buffer.alloc(0)
-  const chunks: Buffer[] = []
+  let pending: Buffer[] = []
   let pendingBytes = 0
+  let neededBytes = 0
   for await (const chunk of readChunks(file)) {
-    chunks.push(chunk)
+    pending.push(chunk)
     pendingBytes += chunk.length
-    if (pendingBytes < countMissingBytes(buffered)) continue
-    buffered = Buffer.concat([buffered, ...chunks.splice(0)])
-    pendingBytes = 0
-    for (let next = splitFirstMessage(buffered); next; next = splitFirstMessage(buffered)) {
-      yield next.message
-      buffered = next.rest
+    if (pendingBytes < neededBytes) continue
+    let buffer = Buffer.concat(pending)
+    let message = locateMessage(buffer)
+    while (message && message.end <= buffer.length) {
+      yield buffer.subarray(message.start, message.end)
+      buffer = buffer.subarray(message.end)
+      message = locateMessage(buffer)
     }
+    pending = [buffer]
+    pendingBytes = buffer.length
+    neededBytes = message?.end ?? 0
   }
-  if (buffered.length + pendingBytes > 0) throw errors.integrity(`${file} is cut off within a history`, { object: file })
+  if (pendingBytes > 0) throw errors.integrity(`${file} is cut off within a history`, { object: file })
 }
 
-/** Returns the number of bytes still needed to complete the first message. */
-function countMissingBytes(held: Buffer): number {
-  const head = decodeLengthPrefix(held)
-  return head ? head.bytes + head.length - held.length : 0
-}
-
-function splitFirstMessage(held: Buffer): { message: Buffer; rest: Buffer } | undefined {
-  const head = decodeLengthPrefix(held)
-  if (!head || held.length < head.bytes + head.length) return undefined
-  const end = head.bytes + head.length
-  return { message: held.subarray(head.bytes, end), rest: held.subarray(end) }
-}
-
-/** Decodes the varint length prefix at the start of the buffer. Returns undefined if the prefix is incomplete. */
-function decodeLengthPrefix(held: Buffer): { length: number; bytes: number } | undefined {
+/** Returns the offsets of the first message, from its varint length prefix. Returns undefined if the prefix is incomplete. */
+function locateMessage(buffer: Buffer): { start: number; end: number } | undefined {
   let length = 0
-  for (let at = 0; at < held.length; at += 1) {
-    const byte = held[at] ?? 0
-    length += (byte & 0x7f) * 2 ** (7 * at)
+  for (const [index, byte] of buffer.entries()) {
+    length += (byte & 0x7f) * 2 ** (7 * index)
     if (length > MAX_HISTORY_BYTES)
       throw errors.integrity(`Cannot read the bundle: it claims to have a history of ${length} bytes`, { object: 'bundle' })
-    if (byte < 0x80) return { length, bytes: at + 1 }
+    if (byte < 0x80) return { start: index + 1, end: index + 1 + length }
   }
   return undefined
 }
 
+/** Parses NDJSON. An unterminated last line is ignored. */
+export function parseJsonLines<T>(text: string): T[] {
+  const lines = text.split('\n').slice(0, -1)
+  return lines.map((line) => JSON.parse(line) as T)
+}
+
 export async function readBundleIndex(bundle: string): Promise<{ lines: BundleIndexLine[]; bytes: Buffer }> {
   const bytes = await readFile(indexPart(bundle))
-  const lines = bytes.toString('utf8').split('\n').slice(0, -1)
-  return { lines: lines.map((line) => JSON.parse(line) as BundleIndexLine), bytes }
+  return { lines: parseJsonLines(bytes.toString('utf8')), bytes }
 }
 
 /** Yields the index line of each run in a restored recovery point, with its bundle file and its position in that file. */
-export async function* readIndexLines(
-  manifest: Manifest,
-  dir: string,
-): AsyncGenerator<{ line: BundleIndexLine; file: string; at: number }> {
+export async function* readIndexLines(manifest: Manifest, dir: string) {
   for (const part of Object.keys(getHistoryCoverage(manifest).bundles).sort()) {
     const file = historiesPath(dir, part)
     for (const [at, line] of (await readBundleIndex(file)).lines.entries()) yield { line, file, at }
@@ -173,10 +157,18 @@ export const SETTINGS_PARTS = {
  * `recent` contains runs that closed shortly before the backup. The next incremental backup exports them again, because the list of runs
  * may have been incomplete.
  */
-export const RUN_GROUPS = ['open', 'closed', 'recent'] as const
-export type RunGroup = (typeof RUN_GROUPS)[number]
+export type RunGroup = 'open' | 'closed' | 'recent'
 
-export interface BundleRecord {
+/** The inventory entries for runs. `state` is the key in the source's `histories`. */
+export const RUN_CATEGORIES: { state: 'open' | 'closed'; name: string; groups: RunGroup[] }[] = [
+  { state: 'open', name: 'open runs', groups: ['open'] },
+  { state: 'closed', name: 'closed runs', groups: ['closed', 'recent'] },
+]
+
+/** Bundles by part name. */
+export type BundleRecords = Record<string, BundleRecord>
+
+interface BundleRecord {
   group: RunGroup
   histories: number
   events: number
@@ -190,8 +182,7 @@ export interface BundleRecord {
 export interface HistoryCoverage {
   /** Runs that closed before this time are in the bundles of the `closed` group. */
   through?: string
-  /** Bundles by part name. */
-  bundles: Record<string, BundleRecord>
+  bundles: BundleRecords
 }
 
 /** One line of a bundle's index. The lines have the same order as the histories in the bundle. */
@@ -209,19 +200,23 @@ export interface BundleIndexLine {
   blake3: string
 }
 
-const BUNDLE_ROLES = { bundle: 'histories', index: 'histories-index' } as const
-const bundlePart = (group: RunGroup, number: number): string => `${group}/${String(number).padStart(6, '0')}.histories`
 export const indexPart = (bundle: string): string => bundle.replace(/\.histories$/, '.index.ndjson')
+
+/** Returns the artifacts of these bundles and of their indexes. */
+export const getBundleArtifacts = (manifest: Manifest, bundles: BundleRecords): Artifact[] =>
+  Object.keys(bundles).flatMap((part) => [requireManifestPart(manifest, part), requireManifestPart(manifest, indexPart(part))])
+
+export const sumPlainBytes = (artifacts: readonly Artifact[]): number => artifacts.reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0)
 
 export function getHistoryCoverage(manifest: Manifest): HistoryCoverage {
   const { bundles, through } = manifest.consistency as Partial<HistoryCoverage>
   const object = `${manifest.source}/${manifest.id}`
   if (!bundles) throw errors.integrity(`the manifest of ${object} lists no bundles`, { object })
-  return { bundles, ...(through !== undefined && { through }) }
+  return { bundles, through }
 }
 
 /** Returns the summed counts and a combined digest of all bundles in the given groups. */
-export function sumBundles(bundles: HistoryCoverage['bundles'], groups: readonly RunGroup[]): Inventory[string] {
+export function sumBundles(bundles: BundleRecords, groups: readonly RunGroup[]): Inventory[string] {
   const parts = Object.keys(bundles).sort()
   const records = parts.flatMap((part) => bundles[part] ?? []).filter(({ group }) => groups.includes(group))
   const total: Record<string, number> = { histories: 0, events: 0 }

@@ -33,7 +33,7 @@ export const temporalSource = z.strictObject({
     .describe('address of the Temporal frontend'),
   tls: z
     .strictObject({
-      ca: secret.optional().describe('certificate of the authority that signed the one of the server, in PEM format'),
+      ca: secret.optional().describe('CA certificate for verifying the server, in PEM format'),
       certificate: secret.optional().describe('client certificate, if the server needs one'),
       key: secret.optional(),
       serverName: z.string().optional().describe('name in the certificate, if it is not the host of the address'),
@@ -52,6 +52,9 @@ export const temporalSource = z.strictObject({
   schedules: buildSchedulesSchema('scheduled', 'incremental'),
   verify: buildVerifySchema(z.union([replayCheck, runCountCheck, scheduleCheck])),
 })
-export type TemporalSourceConfig = z.infer<typeof temporalSource>
+export type TemporalSourceConfig = z.infer<typeof temporalSource> & {
+  /** For tests: the size at which a bundle of histories ends. */
+  bundleLimits?: { histories: number; bytes: number }
+}
 /** The settings needed to connect to a namespace. */
 export type ClusterConfig = Pick<TemporalSourceConfig, 'address' | 'tls' | 'apiKey' | 'namespace'>

@@ -1,15 +1,15 @@
 /** Fetches the history of a workflow run as raw protobuf bytes and checks that it is complete. */
 import { Reader } from 'protobufjs'
-import { errors } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import {
   EventType,
   type ExecutionInfo,
-  getGrpcStatusCode,
   GetWorkflowExecutionHistoryRequest,
-  GRPC,
   History,
   type HistoryEvent,
+  ifNotFound,
   type NamespaceSession,
+  paginate,
 } from '../../temporal/namespace-session.ts'
 
 export interface FetchedHistory {
@@ -25,20 +25,16 @@ const EVENTS_PER_PAGE = 1000
 
 /** Returns undefined if the namespace's retention has deleted the run. Throws INTEGRITY if the server returns an incomplete history. */
 export async function fetchHistory(session: NamespaceSession, info: ExecutionInfo): Promise<FetchedHistory | undefined> {
+  const readPage = async (nextPageToken: Uint8Array) => {
+    const request = { namespace: session.namespace, execution: info.execution ?? {}, maximumPageSize: EVENTS_PER_PAGE, nextPageToken }
+    const encoded = GetWorkflowExecutionHistoryRequest.encode(request).finish()
+    return parseHistoryPage(await session.callRaw('GetWorkflowExecutionHistory', encoded))
+  }
   const pages: Buffer[] = []
-  let nextPageToken: Uint8Array = new Uint8Array()
   try {
-    do {
-      const request = { namespace: session.namespace, execution: info.execution ?? {}, maximumPageSize: EVENTS_PER_PAGE, nextPageToken }
-      const answer = parseHistoryPage(
-        await session.askRaw('GetWorkflowExecutionHistory', GetWorkflowExecutionHistoryRequest.encode(request).finish()),
-      )
-      pages.push(...answer.histories)
-      nextPageToken = answer.nextPageToken
-    } while (nextPageToken.length > 0)
+    for await (const page of paginate(readPage)) pages.push(...page.histories)
   } catch (error) {
-    if (getGrpcStatusCode(error) === GRPC.notFound) return undefined
-    throw error
+    return ifNotFound(error)
   }
   // Concatenated protobuf messages decode as one merged message.
   const bytes = Buffer.concat(pages)
@@ -53,8 +49,8 @@ export async function fetchHistory(session: NamespaceSession, info: ExecutionInf
 }
 
 /** Extracts fields 1 (history) and 3 (next page token) of a `GetWorkflowExecutionHistoryResponse` without decoding the events. */
-function parseHistoryPage(answer: Buffer): { histories: Buffer[]; nextPageToken: Uint8Array } {
-  const reader = Reader.create(answer)
+function parseHistoryPage(response: Buffer): { histories: Buffer[]; nextPageToken: Uint8Array } {
+  const reader = Reader.create(response)
   const histories: Buffer[] = []
   let nextPageToken: Uint8Array = new Uint8Array()
   while (reader.pos < reader.len) {
@@ -72,14 +68,14 @@ export function inspectHistory(bytes: Uint8Array): { events: HistoryEvent[]; pro
     const { events } = History.decode(bytes)
     return { events, ...checkEvents(events) }
   } catch (error) {
-    return { events: [], problem: `it cannot be decoded: ${error instanceof Error ? error.message : error}` }
+    return { events: [], problem: `it cannot be decoded: ${messageOf(error)}` }
   }
 }
 
 function checkEvents(events: HistoryEvent[]): { problem?: string } {
   if (events.length === 0) return { problem: 'it has no events' }
   const gap = events.findIndex(({ eventId }, index) => String(eventId) !== String(index + 1))
-  if (gap >= 0) return { problem: `in the place of event ${gap + 1} is event ${events[gap]?.eventId}` }
+  if (gap >= 0) return { problem: `event ${gap + 1} has the ID ${events[gap]?.eventId}` }
   return events[0]?.eventType === EventType.EVENT_TYPE_WORKFLOW_EXECUTION_STARTED ? {} : { problem: 'it does not begin with its start' }
 }
 

@@ -2,7 +2,23 @@
 import { canonicalBytes } from '../../repository/catalog/signing.ts'
 import { errors } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
-import { getGrpcStatusCode, GRPC, IndexedValueType, type NamespaceSession, toProtoDuration } from '../../temporal/namespace-session.ts'
+import {
+  createNamespaceEndpoint,
+  getGrpcStatusCode,
+  IndexedValueType,
+  ifNotFound,
+  type NamespaceSession,
+  toProtoDuration,
+  withNamespaceSession,
+} from '../../temporal/namespace-session.ts'
+import type { Job } from '../job.ts'
+import type { TemporalSourceConfig } from './config.ts'
+
+export type TemporalJob = Job<TemporalSourceConfig>
+
+/** Runs `use` on the source's namespace. */
+export const withLiveNamespace = <T>(job: TemporalJob, use: (session: NamespaceSession) => Promise<T>): Promise<T> =>
+  withNamespaceSession(createNamespaceEndpoint(job.config, job), job.signal, use)
 
 /** The server's description of a namespace in protobufjs JSON: 64-bit integers are strings, and bytes are base64. */
 export interface NamespaceRecord {
@@ -20,14 +36,9 @@ export interface NamespaceRecord {
 export type AttributeTypes = Record<string, string>
 
 /** Returns undefined if the namespace does not exist. */
-export async function findNamespace(session: NamespaceSession): Promise<NamespaceRecord | undefined> {
-  try {
-    const answer = await session.ask(({ workflowService }) => workflowService.describeNamespace({ namespace: session.namespace }))
-    return messageToJson<NamespaceRecord>(answer)
-  } catch (error) {
-    if (getGrpcStatusCode(error) === GRPC.notFound) return undefined
-    throw error
-  }
+export async function findNamespace({ call, namespace }: NamespaceSession): Promise<NamespaceRecord | undefined> {
+  const response = await call(({ workflowService }) => workflowService.describeNamespace({ namespace })).catch(ifNotFound)
+  return response?.toJSON() as NamespaceRecord | undefined
 }
 
 export async function readNamespace(session: NamespaceSession): Promise<NamespaceRecord> {
@@ -39,29 +50,22 @@ export async function readNamespace(session: NamespaceSession): Promise<Namespac
   })
 }
 
-/** Converts a protobuf message to a plain JSON object. */
-export const messageToJson = <T>(message: { toJSON(): Record<string, unknown> }): T => message.toJSON() as T
-
 /** Returns the restorable settings of a namespace in the form that a verification compares. */
 export function summarizeNamespace({ namespaceInfo: { description = '', ownerEmail = '', data = {} }, config }: NamespaceRecord) {
   const retention = `${config.workflowExecutionRetentionTtl?.seconds ?? 0} s`
   return { description, 'owner email': ownerEmail, data: canonicalBytes(data).toString('utf8'), retention }
 }
 
-/** Describes the archival destinations of a namespace. Returns undefined if archival is disabled. */
-export function describeArchival({ config }: NamespaceRecord): string | undefined {
-  const on = (state: string | undefined) => state === 'ARCHIVAL_STATE_ENABLED'
-  const uris = [
-    on(config.historyArchivalState) && `histories to ${config.historyArchivalUri}`,
-    on(config.visibilityArchivalState) && `visibility to ${config.visibilityArchivalUri}`,
-  ].filter((text) => text !== false)
-  return uris.length > 0 ? uris.join(', ') : undefined
+/** Describes the archival destinations of a namespace. Returns an empty string if archival is disabled. */
+export function describeArchival({ config }: NamespaceRecord): string {
+  const destinations: string[] = []
+  if (config.historyArchivalState === 'ARCHIVAL_STATE_ENABLED') destinations.push(`histories to ${config.historyArchivalUri}`)
+  if (config.visibilityArchivalState === 'ARCHIVAL_STATE_ENABLED') destinations.push(`visibility to ${config.visibilityArchivalUri}`)
+  return destinations.join(', ')
 }
 
-export async function readSearchAttributes(session: NamespaceSession): Promise<AttributeTypes> {
-  const { customAttributes } = await session.ask(({ operatorService }) =>
-    operatorService.listSearchAttributes({ namespace: session.namespace }),
-  )
+export async function readSearchAttributes({ call, namespace }: NamespaceSession): Promise<AttributeTypes> {
+  const { customAttributes } = await call(({ operatorService }) => operatorService.listSearchAttributes({ namespace }))
   return Object.fromEntries(Object.entries(customAttributes).map(([name, type]) => [name, IndexedValueType[type] ?? String(type)]))
 }
 
@@ -78,7 +82,7 @@ const getRestorableSettings = ({ namespaceInfo: { description = '', ownerEmail =
  */
 export async function registerNamespace(session: NamespaceSession, record: NamespaceRecord, signal?: AbortSignal): Promise<void> {
   const { retention, ...info } = getRestorableSettings(record)
-  await session.ask(({ workflowService }) =>
+  await session.call(({ workflowService }) =>
     workflowService.registerNamespace({ namespace: session.namespace, ...info, workflowExecutionRetentionPeriod: retention }),
   )
   // The server's services learn about a new namespace at different times.
@@ -96,39 +100,38 @@ export async function registerNamespace(session: NamespaceSession, record: Names
 }
 
 /** Sets the description, owner, data and retention of an existing namespace to the backed-up values. */
-export async function updateNamespace(session: NamespaceSession, record: NamespaceRecord): Promise<void> {
+export async function updateNamespace({ call, namespace }: NamespaceSession, record: NamespaceRecord): Promise<void> {
   const { retention, ...updateInfo } = getRestorableSettings(record)
-  await session.ask(({ workflowService }) =>
-    workflowService.updateNamespace({
-      namespace: session.namespace,
-      updateInfo,
-      config: { workflowExecutionRetentionTtl: retention },
-    }),
-  )
+  const config = { workflowExecutionRetentionTtl: retention }
+  await call(({ workflowService }) => workflowService.updateNamespace({ namespace, updateInfo, config }))
 }
 
-/** Returns the names of the search attributes that already exist with a different type. A restore never changes a type. */
-export const findConflictingAttributes = (wanted: AttributeTypes, existing: AttributeTypes): string[] =>
-  Object.entries(wanted).flatMap(([name, type]) => (existing[name] === undefined || existing[name] === type ? [] : [name]))
+/**
+ * Returns the names and types of the search attributes that the namespace lacks.
+ * @throws SOURCE_UNFIT if one exists with a different type, because a restore never changes a type.
+ */
+export async function findMissingSearchAttributes(session: NamespaceSession, attributes: AttributeTypes): Promise<[string, string][]> {
+  const existing = await readSearchAttributes(session)
+  const differing = Object.entries(attributes).filter(([name, type]) => existing[name] !== type)
+  const [name, type] = differing.find(([candidate]) => existing[candidate] !== undefined) ?? []
+  if (name === undefined) return differing
+  throw errors.sourceUnfit(`Cannot restore into ${session.namespace}: its search attribute ${name} is ${existing[name]}, not ${type}`, {
+    object: name,
+    next: `restore into another namespace, or remove the attribute if it is unused: temporal operator search-attribute remove --name ${name}`,
+  })
+}
 
-/** Adds missing search attributes and waits until they are listed. Throws SOURCE_UNFIT if one exists with a different type. */
-export async function addMissingSearchAttributes(session: NamespaceSession, wanted: AttributeTypes, signal?: AbortSignal): Promise<void> {
-  const missing = async () => {
-    const existing = await readSearchAttributes(session)
-    const [clash] = findConflictingAttributes(wanted, existing)
-    if (clash !== undefined)
-      throw errors.sourceUnfit(
-        `Cannot restore into ${session.namespace}: its search attribute ${clash} has the type ${existing[clash]}, not ${wanted[clash]}`,
-        {
-          object: clash,
-          next: `restore into another namespace, or remove the attribute: temporal operator search-attribute remove --name ${clash}`,
-        },
-      )
-    return Object.entries(wanted).filter(([name]) => existing[name] === undefined)
-  }
+/** Adds missing search attributes and waits until they are listed. */
+export async function addMissingSearchAttributes(
+  session: NamespaceSession,
+  attributes: AttributeTypes,
+  signal?: AbortSignal,
+): Promise<void> {
+  const missing = await findMissingSearchAttributes(session, attributes)
+  if (missing.length === 0) return
   const types = IndexedValueType as unknown as Record<string, number>
-  const searchAttributes = Object.fromEntries((await missing()).map(([name, type]) => [name, types[type] ?? 0]))
-  if (Object.keys(searchAttributes).length === 0) return
-  await session.ask(({ operatorService }) => operatorService.addSearchAttributes({ namespace: session.namespace, searchAttributes }))
-  await until(async () => (await missing()).length === 0, { timeoutMs: 60_000, what: 'the search attributes', signal })
+  const searchAttributes = Object.fromEntries(missing.map(([name, type]) => [name, types[type] ?? 0]))
+  await session.call(({ operatorService }) => operatorService.addSearchAttributes({ namespace: session.namespace, searchAttributes }))
+  const areListed = async () => (await findMissingSearchAttributes(session, attributes)).length === 0
+  await until(areListed, { timeoutMs: 60_000, what: 'the search attributes', signal })
 }

@@ -4,48 +4,39 @@
 import { readFile, writeFile } from 'node:fs/promises'
 import { extname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
-import type { VerificationCheck, Manifest } from '../../core/records.ts'
+import type { VerificationCheck } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
-import type { RestoredInstance } from '../job.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import { readIndexLines } from './bundles.ts'
-import type { ReplayRequest, ReplayVerdict } from '../../temporal/replay-program.ts'
+import type { ReplayRequest, ReplayResult } from '../../temporal/replay-program.ts'
+import type { VerifyJob } from '../job.ts'
+import { equalCheck } from '../kit/checks.ts'
+import { parseJsonLines, readIndexLines } from './bundles.ts'
+import type { TemporalSourceConfig } from './config.ts'
 
-export interface ReplayCheck {
-  workflowsPath: string
-  sample?: number
-  types?: readonly string[]
-}
+export type TemporalVerifyJob = Omit<VerifyJob<TemporalSourceConfig>, 'instance'>
 
 const REPLAY_TIMEOUT_MS = 15 * 60_000
 
 export async function runReplayCheck(
-  { context, manifest, target }: { context: DriverContext; manifest: Manifest; target: RestoredInstance },
-  { workflowsPath, sample = 20, types }: ReplayCheck,
-): Promise<Omit<VerificationCheck, 'name'>> {
-  const chosen = await sampleHistories(manifest, target.dir, sample, types)
-  const expected = `${chosen.length} histories replay with ${workflowsPath}`
-  if (chosen.length === 0) return { ok: false, expected: 'histories to replay', actual: 'the point has none' }
-  context.onProgress({ phase: 'replay' })
-  const file = join(target.dir, 'replay.ndjson')
-  await writeFile(file, '')
-  const order: ReplayRequest = { workflowsPath, verdicts: file, histories: chosen }
+  job: TemporalVerifyJob,
+  name: string,
+  { workflowsPath, sample = 20, types }: { workflowsPath: string; sample?: number; types?: string[] },
+): Promise<VerificationCheck> {
+  const histories = await sampleHistories(job, sample, types)
+  if (histories.length === 0) return equalCheck(name, 'histories to replay', 'the recovery point has none')
+  job.onProgress({ phase: 'replay' })
+  const request: ReplayRequest = { workflowsPath, resultsFile: join(job.dir, 'replay.ndjson'), histories }
+  await writeFile(request.resultsFile, '')
   const program = fileURLToPath(new URL(`../../temporal/replay-program${extname(fileURLToPath(import.meta.url))}`, import.meta.url))
-  const command = { program: process.execPath, args: [program], cwd: target.dir, stdin: JSON.stringify(order) }
-  await run(command, { signal: context.signal, timeoutMs: REPLAY_TIMEOUT_MS })
-  const verdicts = (await readFile(file, 'utf8')).split('\n').flatMap((line) => (line === '' ? [] : [JSON.parse(line) as ReplayVerdict]))
-  const broken = verdicts.flatMap(({ run: of, error }) => (error === undefined ? [] : [`${of}: ${error}`]))
-  const ok = broken.length === 0 && verdicts.length === chosen.length
-  return { ok, expected, actual: ok ? expected : broken.slice(0, 3).join('; ') || `${verdicts.length} of ${chosen.length} were replayed` }
+  const command = { program: process.execPath, args: [program], cwd: job.dir, stdin: JSON.stringify(request) }
+  await run(command, { signal: job.signal, timeoutMs: REPLAY_TIMEOUT_MS })
+  const results = parseJsonLines<ReplayResult>(await readFile(request.resultsFile, 'utf8'))
+  const failures = results.filter(({ error }) => error !== undefined).map((result) => `${result.run}: ${result.error}`)
+  const describe = (count: number) => `${count} histories replay with ${workflowsPath}`
+  return equalCheck(name, describe(histories.length), failures.slice(0, 3).join('; ') || describe(results.length))
 }
 
 /** Selects up to `sample` histories round-robin across workflow types, newest first. */
-async function sampleHistories(
-  manifest: Manifest,
-  dir: string,
-  sample: number,
-  types: readonly string[] | undefined,
-): Promise<ReplayRequest['histories']> {
+async function sampleHistories({ manifest, dir }: TemporalVerifyJob, sample: number, types?: string[]) {
   const byType = new Map<string, { start: string; history: ReplayRequest['histories'][number] }[]>()
   for await (const { line, file, at } of readIndexLines(manifest, dir)) {
     if (types && !types.includes(line.type)) continue

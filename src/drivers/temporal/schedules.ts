@@ -1,134 +1,143 @@
 /** Reads and recreates schedules through the raw gRPC API, because the SDK's schedule objects drop fields that they do not know. */
-import { canonicalBytes, blake3Hex } from '../../repository/catalog/signing.ts'
-import { getGrpcStatusCode, GRPC, Memo, type NamespaceSession, Schedule, SearchAttributes } from '../../temporal/namespace-session.ts'
-import { type MapOrderedLimits, mapOrdered } from '../../process/concurrency.ts'
-import { messageToJson } from './namespace.ts'
+import { randomUUID } from 'node:crypto'
+import type { Manifest } from '../../core/records.ts'
+import { mapConcurrently, mapOrdered } from '../../process/concurrency.ts'
+import { until } from '../../process/wait.ts'
+import { blake3Hex, canonicalBytes } from '../../repository/catalog/signing.ts'
+import {
+  GRPC,
+  getGrpcStatusCode,
+  ifNotFound,
+  Memo,
+  type NamespaceSession,
+  paginate,
+  Schedule,
+  SearchAttributes,
+} from '../../temporal/namespace-session.ts'
+import type { RestoreJob } from '../job.ts'
 
-/** A schedule in protobufjs JSON. */
+/** A schedule in protobufjs JSON. Only the fields that the driver reads are declared. */
 export interface ScheduleRecord {
   id: string
-  schedule: { state?: ScheduleState } & Record<string, unknown>
+  schedule: { state?: { paused?: boolean; notes?: string } }
   memo?: Record<string, unknown>
   searchAttributes?: Record<string, unknown>
 }
-interface ScheduleState {
-  paused?: boolean
-  notes?: string
-  [more: string]: unknown
-}
 
 const FETCH_CONCURRENCY = 16
-const FETCH_LIMITS: MapOrderedLimits<{ id: string }> = { width: FETCH_CONCURRENCY, weight: () => 1, most: FETCH_CONCURRENCY }
 
 /** Yields all schedules in list order, skipping any that are deleted during the iteration. */
 export async function* readSchedules(session: NamespaceSession): AsyncGenerator<ScheduleRecord> {
-  for await (const record of mapOrdered(listSchedules(session), FETCH_LIMITS, ({ id }) => findSchedule(session, id)))
-    if (record) yield record
+  const limits = { width: FETCH_CONCURRENCY, weight: () => 1, most: FETCH_CONCURRENCY }
+  for await (const record of mapOrdered(listSchedules(session), limits, ({ id }) => findSchedule(session, id))) if (record) yield record
 }
 
-/** Fetches schedules by ID, because the list of schedules is only eventually consistent. Yields undefined for a missing schedule. */
-export async function* findSchedules(
-  session: NamespaceSession,
-  wanted: readonly { id: string }[],
-): AsyncGenerator<ScheduleRecord | undefined> {
-  async function* all(): AsyncGenerator<{ id: string }> {
-    yield* wanted
-  }
-  yield* mapOrdered(all(), FETCH_LIMITS, ({ id }) => findSchedule(session, id))
+/** Returns the live versions of the schedules that exist. Fetches each by ID, because the list is only eventually consistent. */
+export async function findSchedules(session: NamespaceSession, records: readonly ScheduleRecord[]): Promise<ScheduleRecord[]> {
+  const live = await mapConcurrently(records, ({ id }) => findSchedule(session, id), FETCH_CONCURRENCY)
+  return live.filter((record) => record !== undefined)
 }
 
-export async function* listSchedules(session: NamespaceSession): AsyncGenerator<{ id: string }> {
-  let nextPageToken: Uint8Array = new Uint8Array()
-  do {
-    const page = await session.ask(({ workflowService }) =>
-      workflowService.listSchedules({ namespace: session.namespace, maximumPageSize: 1000, nextPageToken }),
-    )
-    for (const { scheduleId } of page.schedules) if (scheduleId) yield { id: scheduleId }
-    nextPageToken = page.nextPageToken
-  } while (nextPageToken.length > 0)
+export async function* listSchedules({ call, namespace }: NamespaceSession): AsyncGenerator<{ id: string }> {
+  const readPage = (nextPageToken: Uint8Array) =>
+    call(({ workflowService }) => workflowService.listSchedules({ namespace, maximumPageSize: 1000, nextPageToken }))
+  for await (const page of paginate(readPage)) for (const { scheduleId } of page.schedules) if (scheduleId) yield { id: scheduleId }
 }
 
-export async function findSchedule(session: NamespaceSession, id: string): Promise<ScheduleRecord | undefined> {
-  try {
-    const described = await session.ask(({ workflowService }) =>
-      workflowService.describeSchedule({ namespace: session.namespace, scheduleId: id }),
-    )
-    const { schedule, memo, searchAttributes } = messageToJson<Omit<ScheduleRecord, 'id'>>(described)
-    return { id, schedule, ...(memo && { memo }), ...(searchAttributes && { searchAttributes }) }
-  } catch (error) {
-    if (getGrpcStatusCode(error) === GRPC.notFound) return undefined
-    throw error
-  }
+export async function findSchedule({ call, namespace }: NamespaceSession, id: string): Promise<ScheduleRecord | undefined> {
+  const response = await call(({ workflowService }) => workflowService.describeSchedule({ namespace, scheduleId: id })).catch(ifNotFound)
+  if (!response) return undefined
+  const { schedule, memo, searchAttributes } = response.toJSON() as ScheduleRecord
+  return { id, schedule, memo, searchAttributes }
 }
 
 export const isPaused = ({ schedule }: ScheduleRecord): boolean => schedule.state?.paused === true
 
 /** Returns a digest of the schedule without its paused flag and note, which a restore changes. */
-export function hashScheduleDefinition({
-  schedule: { state = {}, ...schedule },
-  memo = {},
-  searchAttributes = {},
-  id,
-}: ScheduleRecord): string {
-  const { paused: _, notes: __, ...rest } = state
-  return blake3Hex(canonicalBytes({ id, schedule, state: rest, memo, searchAttributes }))
+export function hashSchedule({ id, schedule, memo = {}, searchAttributes = {} }: ScheduleRecord): string {
+  const { paused: _, notes: __, ...state } = schedule.state ?? {}
+  return blake3Hex(canonicalBytes({ id, schedule: { ...schedule, state }, memo, searchAttributes }))
 }
+
+/** Returns the inventory entry for the schedules with these digests. */
+export const summarizeSchedules = (digests: string[], paused: number) => ({
+  schedules: digests.length,
+  paused,
+  digest: blake3Hex(canonicalBytes(digests.toSorted())),
+})
 
 /** Returns the note prefix that marks a schedule as restored from the recovery point. */
-const formatRestoreMarker = (point: string): string => `restored by Holdfast from ${point}`
+const formatRestoreMarker = ({ source, id }: Manifest): string => `restored by Holdfast from ${source}/${id};`
 
 /** Returns true if the schedule's note says that it was restored from this recovery point, for example by an earlier attempt. */
-export const isRestoredFrom = ({ schedule }: ScheduleRecord, point: string): boolean =>
-  schedule.state?.notes?.startsWith(`${formatRestoreMarker(point)};`) === true
+export const isRestoredFrom = ({ schedule }: ScheduleRecord, manifest: Manifest): boolean =>
+  schedule.state?.notes?.startsWith(formatRestoreMarker(manifest)) === true
 
-/** Returns the state for a restored schedule. Its note records the original note and whether the original was paused. */
-export function buildRestoredState(record: ScheduleRecord, point: string, running: boolean): ScheduleState {
-  const { paused = false, notes = '', ...rest } = record.schedule.state ?? {}
-  const was = `${paused ? 'paused' : 'running'} there${notes ? `, with the note: ${notes}` : ''}`
-  return { ...rest, ...(!(running && !paused) && { paused: true }), notes: `${formatRestoreMarker(point)}; ${was}` }
-}
-
-export interface ScheduleRestoreOptions {
-  /** `<source>/<id>`. */
-  point: string
-  /** If true, schedules that were active at backup time are restored unpaused. */
-  running: boolean
-  /** The restore's directory. It is the same for all attempts and differs between restores. */
-  dir: string
-}
-
-/** The ID must differ between restores: the server ignores a repeated request ID, even if the schedule was deleted in the meantime. */
-const buildRequestId = (dir: string, id: string): string => blake3Hex(Buffer.from(`${dir} ${id}`))
-
-/** Creates the schedule. It is paused unless `running` is set and the original was active. */
-export async function createSchedule(
+/**
+ * Creates the schedules, paused and with a note that records their original state. Returns the IDs of existing schedules that were left
+ * unchanged and do not come from this recovery point.
+ *
+ * @param unpause - If true, schedules that were active at backup time are not paused.
+ * @param replace - If true, existing schedules are overwritten.
+ */
+export async function restoreSchedules(
+  job: RestoreJob<unknown>,
   session: NamespaceSession,
-  record: ScheduleRecord,
-  { point, running, dir }: ScheduleRestoreOptions,
-): Promise<void> {
-  const { id: scheduleId, schedule, memo, searchAttributes } = record
-  await session.ask(({ workflowService }) =>
-    workflowService.createSchedule({
-      namespace: session.namespace,
-      scheduleId,
-      schedule: Schedule.fromObject({ ...schedule, state: buildRestoredState(record, point, running) }),
-      ...(memo && { memo: Memo.fromObject(memo) }),
-      ...(searchAttributes && { searchAttributes: SearchAttributes.fromObject(searchAttributes) }),
-      requestId: buildRequestId(dir, scheduleId),
-    }),
-  )
+  records: readonly ScheduleRecord[],
+  { unpause, replace }: { unpause: boolean; replace: boolean },
+): Promise<string[]> {
+  const unchanged: string[] = []
+  for (const [index, original] of records.entries()) {
+    if (index % 50 === 0) job.onProgress({ phase: 'schedules', parts: index })
+    const { paused = false, notes, ...rest } = original.schedule.state ?? {}
+    const description = `${paused ? 'paused' : 'running'} there${notes ? `, with the note: ${notes}` : ''}`
+    const state = { ...rest, paused: paused || !unpause, notes: `${formatRestoreMarker(job.manifest)} ${description}` }
+    const record = { ...original, schedule: { ...original.schedule, state } }
+    if (await createScheduleIfMissing(session, record, job.dir)) continue
+    if (replace) await updateSchedule(job, session, record)
+    else {
+      const live = await findSchedule(session, record.id)
+      if (live && !isRestoredFrom(live, job.manifest)) unchanged.push(record.id)
+    }
+  }
+  return unchanged
+}
+
+/** Creates a schedule. Returns false and changes nothing if the ID is already in use. */
+async function createScheduleIfMissing({ call, namespace }: NamespaceSession, record: ScheduleRecord, dir: string): Promise<boolean> {
+  const request = {
+    namespace,
+    scheduleId: record.id,
+    schedule: Schedule.fromObject(record.schedule),
+    memo: record.memo && Memo.fromObject(record.memo),
+    searchAttributes: record.searchAttributes && SearchAttributes.fromObject(record.searchAttributes),
+    // The server ignores a repeated request ID, even if the schedule was deleted in the meantime. The restore's directory is the same
+    // for all attempts, and differs between restores.
+    requestId: blake3Hex(Buffer.from(`${dir} ${record.id}`)),
+  }
+  try {
+    await call(({ workflowService }) => workflowService.createSchedule(request))
+    return true
+  } catch (error) {
+    if (getGrpcStatusCode(error) === GRPC.alreadyExists) return false
+    throw error
+  }
 }
 
 /** Replaces the definition of an existing schedule. The memo is unchanged, because the API does not update it. */
-export async function updateSchedule(session: NamespaceSession, record: ScheduleRecord, point: string, running: boolean): Promise<void> {
-  const { id: scheduleId, schedule, searchAttributes = {} } = record
-  await session.ask(({ workflowService }) =>
-    workflowService.updateSchedule({
-      namespace: session.namespace,
-      scheduleId,
-      schedule: Schedule.fromObject({ ...schedule, state: buildRestoredState(record, point, running) }),
-      searchAttributes: SearchAttributes.fromObject(searchAttributes),
-      requestId: blake3Hex(Buffer.from(`${point} ${scheduleId} ${Date.now()}`)),
-    }),
-  )
+async function updateSchedule({ signal }: RestoreJob<unknown>, session: NamespaceSession, record: ScheduleRecord): Promise<void> {
+  const request = {
+    namespace: session.namespace,
+    scheduleId: record.id,
+    schedule: Schedule.fromObject(record.schedule),
+    searchAttributes: SearchAttributes.fromObject(record.searchAttributes ?? {}),
+    requestId: randomUUID(),
+  }
+  await session.call(({ workflowService }) => workflowService.updateSchedule(request))
+  // The server acknowledges an update before the schedule's workflow applies it.
+  const isApplied = async () => {
+    const live = await findSchedule(session, record.id)
+    return live !== undefined && live.schedule.state?.notes === record.schedule.state?.notes && isPaused(live) === isPaused(record)
+  }
+  await until(isApplied, { timeoutMs: 60_000, what: `the schedule ${record.id} to show its restored state`, signal })
 }

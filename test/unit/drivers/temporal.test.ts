@@ -123,8 +123,8 @@ describe('a workflow history', () => {
 
   it('is valid only if it begins with the start event and has no missing events', () => {
     expect(problemOf([1, started], [2, timer], [3, timer])).toBeUndefined()
-    expect(problemOf([1, started], [3, timer])).toBe('in the place of event 2 is event 3')
-    expect(problemOf([2, started], [3, timer])).toBe('in the place of event 1 is event 2')
+    expect(problemOf([1, started], [3, timer])).toBe('event 2 has the ID 3')
+    expect(problemOf([2, started], [3, timer])).toBe('event 1 has the ID 2')
     expect(problemOf([1, timer])).toBe('it does not begin with its start')
     expect(problemOf()).toBe('it has no events')
     expect(inspectHistory(Buffer.from([0x0a, 0x7f, 1])).problem).toMatch(/cannot be decoded/)
