@@ -76,7 +76,7 @@ export async function mapConcurrently<T, R>(
 export async function forEachConcurrently<T>(
   items: AsyncIterable<T>,
   concurrency: number,
-  work: (item: T) => Promise<void>,
+  work: (item: T) => Promise<unknown>,
 ): Promise<void> {
   const running = new Set<Promise<unknown>>()
   const failures: unknown[] = []

@@ -10,7 +10,7 @@ import {
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { listKeys, putObject, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import type { UserDefinedCheck } from '../../src/drivers/job.ts'
 import { keyToPath } from '../../src/drivers/bucket/restore.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
@@ -28,15 +28,10 @@ const versionsOf = async (prefix: string) => {
   const { Versions = [], DeleteMarkers = [] } = await shop.client.send(new ListObjectVersionsCommand({ Bucket: DR, Prefix: prefix }))
   return { versions: Versions.length, markers: DeleteMarkers.length, ids: Versions.map(({ VersionId = '' }) => VersionId) }
 }
-const incremental = (driver: SourceDriver, base: Manifest) =>
+const incremental = (driver: Source, base: Manifest) =>
   takePoint(driver, bench.repository, { ...nextRequest(), kind: 'incremental', base, baseSource: bench.source() })
 
-async function listFailedChecks(
-  driver: SourceDriver,
-  manifest: Manifest,
-  depth: 'restore' | 'full' = 'full',
-  checks: UserDefinedCheck[] = [],
-) {
+async function listFailedChecks(driver: Source, manifest: Manifest, depth: 'restore' | 'full' = 'full', checks: UserDefinedCheck[] = []) {
   const dir = join(shop.scratchRoot, 'verification')
   const { target } = await driver.restore(contextFor(), manifest, bench.source(), { dir })
   const found = await driver.verify(contextFor(), manifest, target, { depth, checks })
@@ -51,7 +46,7 @@ const COPY_METHODS = [
 ] as const
 
 describe.each(COPY_METHODS)('a bucket %s', (_, keys, digested) => {
-  let driver: SourceDriver
+  let driver: Source
   beforeEach(async () => {
     bench = await openBench()
     shop = bench.shop
@@ -73,7 +68,7 @@ describe.each(COPY_METHODS)('a bucket %s', (_, keys, digested) => {
     // The ETag of a multipart copy differs from that of its source, which must not count as a change.
     await incremental(driver, manifest)
     expect((await versionsOf('copies/big.bin')).versions).toBe(1)
-    const options = { dir: join(shop.scratchRoot, 'new-instance'), promote: true, choice: { parts: ['readme.txt', 'photos/3/'] } }
+    const options = { dir: join(shop.scratchRoot, 'new-instance'), promote: true, options: { parts: ['readme.txt', 'photos/3/'] } }
     const { target } = await driver.restore(contextFor(), manifest, bench.source(), options)
     expect(await readFile(join(target.connection, keyToPath('readme.txt')), 'utf8')).toBe('a shop')
     // Only objects streamed through Holdfast have a digest.
@@ -131,7 +126,7 @@ describe.each(COPY_METHODS)('a bucket %s', (_, keys, digested) => {
 })
 
 describe('a bucket source with copyTo', () => {
-  let driver: SourceDriver
+  let driver: Source
   beforeEach(async () => {
     // Twice as many objects as a verification samples, so that it skips some.
     bench = await openBench(40)

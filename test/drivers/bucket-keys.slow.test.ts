@@ -68,10 +68,9 @@ it('backs up unusual keys and empty objects, and restores them both to files and
 
   for (const Key of KEYS.slice(0, 12)) await client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key }))
   await putObject(client, 'too many', { body: 'x' })
-  const choice = {}
   const live = driver.inPlace
-  const confirm = (await live?.fingerprint()) ?? ''
-  await live?.commit(manifest, confirm, undefined, { context: contextFor(), source, dir: join(scratch, 'swap'), choice })
+  const confirm = (await live?.fingerprint(contextFor())) ?? ''
+  await live?.commit({ context: contextFor(), manifest, artifacts: source, dir: join(scratch, 'swap') }, confirm, undefined)
   expect(await bucketContents(client)).toBe(before)
 })
 

@@ -9,7 +9,7 @@ import { HoldfastError } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { keyToPath } from '../../src/drivers/bucket/restore.ts'
 import { formatChangeLines } from '../../src/drivers/kit/confirm.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { run } from '../../src/process/run.ts'
@@ -20,7 +20,7 @@ import { type Bench, openBench } from '../support/bucket.ts'
 let bench: Bench
 let shop: Bench['shop']
 let repository: Bench['repository']
-let driver: SourceDriver
+let driver: Source
 beforeEach(async () => {
   bench = await openBench()
   ;({ shop, repository } = bench)
@@ -31,7 +31,7 @@ afterEach(() => bench?.close())
 const source = () => bench.source()
 const incremental = (base: Manifest, baseSource = source()) =>
   takePoint(driver, repository, { ...nextRequest(), kind: 'incremental', base, baseSource })
-const restoreLive = (manifest: Manifest, choice?: DriverRestoreOptions) => bench.restoreLive(driver, manifest, choice)
+const restoreLive = (manifest: Manifest, options?: DriverRestoreOptions) => bench.restoreLive(driver, manifest, options)
 
 it('an incremental backup stores only new objects, reuses the packs that it needs, and restores on its own', async () => {
   const full = await takePoint(driver, repository, nextRequest())
@@ -100,11 +100,11 @@ it('restores a large object by multipart upload and leaves no pending upload', a
 it('restores selected keys and prefixes to a new instance, or in place without touching other keys', async () => {
   const manifest = await takePoint(driver, repository, nextRequest())
   const parts = ['readme.txt', 'photos/3/']
-  const { target } = await driver.restore(contextFor(), manifest, source(), { dir: join(shop.scratchRoot, 'some'), choice: { parts } })
+  const { target } = await driver.restore(contextFor(), manifest, source(), { dir: join(shop.scratchRoot, 'some'), options: { parts } })
   expect(await readFile(join(target.connection, keyToPath('readme.txt')), 'utf8')).toBe('a shop')
   expect((await readFile(join(target.dir, 'index.ndjson'), 'utf8')).split('\n').filter(Boolean)).toHaveLength(4)
 
-  const missing = driver.restore(contextFor(), manifest, source(), { dir: join(shop.scratchRoot, 'none'), choice: { parts: ['nope/'] } })
+  const missing = driver.restore(contextFor(), manifest, source(), { dir: join(shop.scratchRoot, 'none'), options: { parts: ['nope/'] } })
   await expect(missing).rejects.toMatchObject({ code: 'NOT_FOUND' })
 
   await putObject(shop.client, 'readme.txt', { body: 'a ship' })
@@ -123,7 +123,7 @@ it('leaves the bucket unchanged on a wrong confirmation, a non-empty target in m
   const manifest = await takePoint(driver, repository, nextRequest())
   await putObject(shop.client, 'readme.txt', { body: 'a ship' })
   const before = await shop.contents()
-  await expect(driver.inPlace?.check(manifest, 'another')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+  await expect(driver.inPlace?.check(bench.request(manifest), 'another')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
   await expect(restoreLive(manifest, { mode: 'empty' })).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
   const damaged = {
     ...manifest,
@@ -137,7 +137,7 @@ it('a restore that is cancelled during staging throws CANCELLED and leaves the b
   const manifest = await takePoint(driver, repository, nextRequest())
   const before = await shop.contents()
   const context = contextFor(({ phase }) => phase.startsWith('pack-'))
-  await expect(driver.inPlace?.stage(context, manifest, source(), bench.place('aside'))).rejects.toMatchObject({ code: 'CANCELLED' })
+  await expect(driver.inPlace?.stage(bench.request(manifest, {}, context))).rejects.toMatchObject({ code: 'CANCELLED' })
   expect(await shop.contents()).toBe(before)
 })
 
@@ -147,7 +147,7 @@ describe('a restore to another bucket or prefix', () => {
     manifest = await takePoint(driver, repository, nextRequest())
   })
 
-  const restoreLive = (choice: DriverRestoreOptions) => bench.restoreLive(driver, manifest, choice)
+  const restoreLive = (options: DriverRestoreOptions) => bench.restoreLive(driver, manifest, options)
 
   it('restores below a prefix of the source bucket without touching other keys', async () => {
     const before = await shop.contents()
@@ -164,13 +164,13 @@ describe('a restore to another bucket or prefix', () => {
     await putObject(shop.client, 'photos/3/mine.jpg', { body: 'mine' }, 'other')
     await putObject(shop.client, 'photos/1/mine.jpg', { body: 'mine' }, 'other')
     const before = await shop.contents('other')
-    const choice = { into: 'other', parts: ['photos/3/'] }
-    await expect(restoreLive(choice)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('mine.jpg') })
+    const options = { into: 'other', parts: ['photos/3/'] }
+    await expect(restoreLive(options)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('mine.jpg') })
     expect(await shop.contents('other')).toBe(before)
 
-    await restoreLive({ ...choice, mode: 'upsert' })
+    await restoreLive({ ...options, mode: 'upsert' })
     expect(await listKeys(shop.client, 'other')).toHaveLength(5)
-    await restoreLive({ ...choice, mode: 'replace' })
+    await restoreLive({ ...options, mode: 'replace' })
     expect(await listKeys(shop.client, 'other')).toHaveLength(4)
     expect(await listKeys(shop.client, 'other')).toContain('photos/1/mine.jpg')
     expect(await shop.contents('other', 'photos/3/')).toBe(await shop.contents(SHOP_BUCKET, 'photos/3/'))
@@ -180,16 +180,14 @@ describe('a restore to another bucket or prefix', () => {
     await shop.createBucket('other')
     await putObject(shop.client, 'mine.txt', { body: 'mine' }, 'other')
     const before = await shop.contents('other')
-    const ofSource = (await driver.inPlace?.fingerprint()) ?? ''
-    const context = contextFor()
-    for (const choice of [
+    const ofSource = (await driver.inPlace?.fingerprint(contextFor())) ?? ''
+    for (const options of [
       { into: 'other', mode: 'replace' },
       { into: 'other/deep/', mode: 'upsert' },
     ] as const) {
-      const refusal = { code: 'CONFIRM_MISMATCH', object: expect.stringContaining(`/${choice.into}`) }
-      await expect(driver.inPlace?.check(manifest, ofSource, choice)).rejects.toMatchObject(refusal)
-      const filling = { context, source: bench.source(), ...bench.place('swap', choice) }
-      await expect(driver.inPlace?.commit(manifest, ofSource, undefined, filling)).rejects.toMatchObject(refusal)
+      const refusal = { code: 'CONFIRM_MISMATCH', object: expect.stringContaining(`/${options.into}`) }
+      await expect(driver.inPlace?.check(bench.request(manifest, options), ofSource)).rejects.toMatchObject(refusal)
+      await expect(driver.inPlace?.commit(bench.request(manifest, options), ofSource, undefined)).rejects.toMatchObject(refusal)
     }
     expect(await shop.contents('other')).toBe(before)
   })
@@ -213,9 +211,8 @@ describe('a restore to another bucket or prefix', () => {
 
   it('resumes an interrupted restore into a target that was empty', async () => {
     await shop.createBucket('other')
-    const confirm = (await driver.inPlace?.fingerprint()) ?? ''
-    const swap = (context = contextFor()) =>
-      driver.inPlace?.commit(manifest, confirm, undefined, { context, source: bench.source(), ...bench.place('swap', { into: 'other' }) })
+    const confirm = (await driver.inPlace?.fingerprint(contextFor())) ?? ''
+    const swap = (context = contextFor()) => driver.inPlace?.commit(bench.request(manifest, { into: 'other' }, context), confirm, undefined)
     // Eight uploads run at once, so the ninth starts only after one has finished.
     await expect(swap(contextFor(({ phase, parts = 0 }) => phase.startsWith('pack-') && parts > 8))).rejects.toMatchObject({
       code: 'CANCELLED',
@@ -229,7 +226,7 @@ describe('a restore to another bucket or prefix', () => {
     const before = await shop.contents()
     const versions = await shop.removeBucket(SHOP_BUCKET)
     expect(versions).toBeGreaterThan(0)
-    await expect(driver.inPlace?.fingerprint()).resolves.toMatch(/#absent$/)
+    await expect(driver.inPlace?.fingerprint(contextFor())).resolves.toMatch(/#absent$/)
     await expect(restoreLive({ into: 'nowhere' })).rejects.toMatchObject({
       code: 'NOT_FOUND',
       next: expect.stringContaining('create the bucket'),
@@ -240,8 +237,8 @@ describe('a restore to another bucket or prefix', () => {
   })
 
   it('refuses a prefix that makes a key too long, and a target without a bucket name', async () => {
-    const choice = { into: `${SHOP_BUCKET}/${'deep/'.repeat(203)}`, parts: ['readme.txt'] }
-    await expect(restoreLive(choice)).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'readme.txt' })
+    const options = { into: `${SHOP_BUCKET}/${'deep/'.repeat(203)}`, parts: ['readme.txt'] }
+    await expect(restoreLive(options)).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'readme.txt' })
     await expect(restoreLive({ into: '/restored' })).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'into' })
   })
 })
@@ -253,8 +250,8 @@ describe('a diff', () => {
     manifest = await takePoint(driver, repository, nextRequest())
   })
 
-  async function runDiff(choice: DriverRestoreOptions = {}) {
-    const found = await driver.diff?.(manifest, choice, { context: contextFor(), source: bench.source() })
+  async function runDiff(options: DriverRestoreOptions = {}) {
+    const found = await driver.inPlace?.diff?.(bench.request(manifest, options))
     if (!found) throw new Error('the driver compares nothing')
     return { found, lines: formatChangeLines(found) }
   }
@@ -338,8 +335,8 @@ describe('a diff', () => {
       const read = async () => {
         throw new HoldfastError(code, 'the repository has other things to do', { object: 'hot' })
       }
-      const looked = driver.diff?.(manifest, {}, { context: contextFor(), source: { ...bench.source(), read } })
-      await expect(looked).rejects.toMatchObject({ code, object: 'hot' })
+      const diff = driver.inPlace?.diff?.({ ...bench.request(manifest), artifacts: { ...bench.source(), read } })
+      await expect(diff).rejects.toMatchObject({ code, object: 'hot' })
     }
     const { store } = bench.repository
     const key = manifest.artifacts.find(({ part }) => part === 'index')?.key ?? ''

@@ -6,7 +6,7 @@ import type { Services } from '../../activities/runtime/services.ts'
 import { putObject, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
 import { readStagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import type { Artifact, Manifest } from '../../src/core/records.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import type { BackupRequest } from '../../src/drivers/job.ts'
 import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
@@ -17,7 +17,7 @@ import { catalogOn } from '../support/catalog.ts'
 
 let bench: Bench
 let shop: Bench['shop']
-let driver: SourceDriver
+let driver: Source
 let request: BackupRequest
 let kept: Artifact | undefined
 beforeAll(async () => {

@@ -13,16 +13,16 @@ import {
 } from '../../scripts/sources/bucket.ts'
 import { startS3 } from '../../scripts/toolbox/s3.ts'
 import { bucketSource } from '../../src/drivers/bucket/config.ts'
-import { createBucketDriver } from '../../src/drivers/bucket/driver.ts'
+import { driver as bucketDriver } from '../../src/drivers/bucket/driver.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { contextFor, openRepository } from '../conformance/driver.ts'
+import { contextFor, openRepository, openTestSource } from '../conformance/driver.ts'
 
 export interface Shop {
   client: S3Client
-  driver(more?: object): SourceDriver
+  driver(more?: object): Source
   contents(bucket?: string, below?: string): Promise<string>
   /** Returns the contents of one object. */
   text(key: string, bucket?: string): Promise<string>
@@ -34,7 +34,7 @@ export interface Shop {
   close(): Promise<void>
 }
 
-export function driverOn(access: BucketAccess, more: object): SourceDriver {
+export function driverOn(access: BucketAccess, more: object): Source {
   const { endpoint, caFile, ...keys } = access
   const config = bucketSource.parse({
     driver: 'bucket',
@@ -49,7 +49,7 @@ export function driverOn(access: BucketAccess, more: object): SourceDriver {
   })
   // References with the prefix `other ` resolve to the same values, but the driver treats them as different credentials.
   const secret = async (reference: string) => keys[reference.replace('other ', '') as keyof typeof keys]
-  return createBucketDriver({ config, wiring: { source: 'orders', secret } })
+  return openTestSource(bucketDriver, config, { secret })
 }
 
 interface Stage {
@@ -106,19 +106,25 @@ export async function openBench(photos?: number) {
   const shop = await openShop(photos)
   const repository = await openRepository()
   const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-  const place = (name: string, choice: DriverRestoreOptions = {}) => ({ dir: join(shop.scratchRoot, name), choice })
+  const request = (manifest: Manifest, options: DriverRestoreOptions = {}, context = contextFor()) => ({
+    context,
+    manifest,
+    artifacts: source(),
+    dir: join(shop.scratchRoot, 'in-place'),
+    options,
+  })
   return {
     shop,
     repository,
     source,
-    place,
+    request,
     /** Restores in place with the same steps as the workflow: check, stage, commit. */
-    async restoreLive({ inPlace: live }: SourceDriver, manifest: Manifest, choice: DriverRestoreOptions = {}) {
+    async restoreLive({ inPlace: live }: Source, manifest: Manifest, options: DriverRestoreOptions = {}) {
       if (!live) throw new Error('no live restore')
-      const confirm = await live.fingerprint(choice)
-      await live.check(manifest, confirm, choice)
-      await live.stage(contextFor(), manifest, source(), place('aside', choice))
-      return live.commit(manifest, confirm, undefined, { context: contextFor(), source: source(), ...place('swap', choice) })
+      const confirm = await live.fingerprint(contextFor(), options)
+      await live.check(request(manifest, options), confirm)
+      const { staged } = await live.stage(request(manifest, options))
+      return live.commit(request(manifest, options), confirm, staged)
     },
     async close() {
       await shop.close()

@@ -102,7 +102,7 @@ describe('request validation', () => {
       expect(await refusalOf(() => inActivity(() => checkRestore({ source: 'photos', id: 'x', target, choice })))).toMatchObject({
         code: 'INPUT_INVALID',
         message: 'Cannot restore photos with "to": its driver bucket does not have this option',
-        next: 'leave it out; the driver has parts, into, mode',
+        next: `leave it out; the driver has ${target === 'in-place' ? 'parts, into, mode' : 'parts'}`,
       })
     },
   )

@@ -2,55 +2,62 @@
  * Resolves and validates the destination of a restore into a bucket: the source bucket or another one in the same store, with an optional
  * prefix.
  */
-import { errors } from '../../core/errors.ts'
+import { GetBucketAclCommand } from '@aws-sdk/client-s3'
+import { errors, hasErrorCode } from '../../core/errors.ts'
+import type { LiveTarget } from '../driver.ts'
 import type { DriverRestoreOptions } from '../job.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import { type BucketAccess, withBucket } from './client.ts'
-import type { ObjectIndexEntry } from './object-index.ts'
+import { type BucketClient, type BucketJob, type BucketLocation, withBucket } from './client.ts'
+import type { BucketSourceConfig } from './config.ts'
 import { listObjects } from './listing.ts'
+import type { BucketRestoreJob } from './object-index.ts'
 import { createRestoreFilter } from './selection.ts'
 
-export interface BucketDestination {
-  origin: BucketAccess
-  /** Prefix that is added to every key. */
-  below: string
+export interface BucketDestination extends Required<BucketLocation> {
   mode: NonNullable<DriverRestoreOptions['mode']>
+}
+
+/** Parses `into` as `bucket` or `bucket/prefix/`, and applies the default mode. Bucket names cannot contain a slash. */
+export function resolveDestination(config: BucketSourceConfig, { into, mode, parts }: DriverRestoreOptions): BucketDestination {
+  // A partial restore keeps the other objects, and a full restore deletes them.
+  if (into === undefined) return { config, keyPrefix: '', mode: mode ?? (parts ? 'upsert' : 'replace') }
+  const [bucket = '', ...rest] = into.split('/')
+  if (bucket.length < 3)
+    throw errors.inputInvalid(`Cannot restore into ${JSON.stringify(into)}: it is not the name of a bucket`, {
+      object: 'into',
+      next: `give a bucket, or a bucket and a prefix: ${config.bucket}/restored/`,
+    })
+  // Another destination must be empty by default, because the safety backup does not cover it.
+  return { config: { ...config, bucket }, keyPrefix: rest.join('/'), mode: mode ?? 'empty' }
+}
+
+/**
+ * Identifies the bucket that the operator must confirm: the destination, except in mode `empty`, which replaces nothing and uses the source
+ * bucket. The fingerprint has the host, name, prefix and owner, and does not depend on the contents or the creation time.
+ */
+export function identifyDestination(job: BucketJob, options: DriverRestoreOptions): Promise<LiveTarget> {
+  const destination = resolveDestination(job.config, options)
+  return withBucket(job, destination.mode === 'empty' ? job : destination, async ({ name, config, keyPrefix, send }) => {
+    const { Owner } = await send('read the owner of', name, new GetBucketAclCommand({ Bucket: name })).catch((error: unknown) => {
+      // The backups of a deleted bucket can still be restored to another bucket.
+      if (hasErrorCode(error, 'NOT_FOUND')) return { Owner: { ID: 'absent' } }
+      throw error
+    })
+    const host = config.endpoint ? new URL(config.endpoint).host : config.region
+    return {
+      fingerprint: `s3://${host}/${name}/${keyPrefix}${config.prefix}#${Owner?.ID ?? 'unknown'}`,
+      name: `the live bucket ${name}${keyPrefix && ` below ${keyPrefix}`}`,
+      meaning: 'this is the bucket to replace',
+    }
+  })
 }
 
 /** The S3 limit. */
 const MAX_KEY_BYTES = 1024
 
-/** Parses `into` as `bucket` or `bucket/prefix/`, and applies the default mode. Bucket names cannot contain a slash. */
-export function resolveDestination(origin: BucketAccess, { into, mode, parts }: DriverRestoreOptions): BucketDestination {
-  // A partial restore keeps the other objects, and a full restore deletes them. Another destination must be empty by default, because the
-  // safety backup does not cover it.
-  const defaultMode = into !== undefined ? 'empty' : parts ? 'upsert' : 'replace'
-  const [name = '', ...rest] = (into ?? origin.config.bucket).split('/')
-  if (name.length < 3)
-    throw errors.inputInvalid(`Cannot restore into ${JSON.stringify(into)}: it is not the name of a bucket`, {
-      object: 'into',
-      next: `give a bucket, or a bucket and a prefix: ${origin.config.bucket}/restored/`,
-    })
-  return {
-    origin: { ...origin, config: { ...origin.config, bucket: name } },
-    below: rest.join('/'),
-    mode: mode ?? defaultMode,
-  }
-}
-
-/**
- * Returns the location whose fingerprint the operator must confirm. This is the destination, except in mode `empty`, which replaces nothing
- * and uses the source bucket.
- */
-export function getConfirmationTarget(origin: BucketAccess, choice: DriverRestoreOptions): Pick<BucketDestination, 'origin' | 'below'> {
-  const { origin: destination, below, mode } = resolveDestination(origin, choice)
-  return choice.into === undefined || mode === 'empty' ? { origin, below: '' } : { origin: destination, below }
-}
-
-export function requireValidKeyLength({ below }: BucketDestination, { key }: Pick<ObjectIndexEntry, 'key'>): void {
-  if (Buffer.byteLength(below) + Buffer.byteLength(key) <= MAX_KEY_BYTES) return
+export function requireValidKeyLength({ keyPrefix }: BucketDestination, key: string): void {
+  if (Buffer.byteLength(keyPrefix + key) <= MAX_KEY_BYTES) return
   throw errors.inputInvalid(
-    `Cannot restore ${JSON.stringify(key)} below ${JSON.stringify(below)}: its key would be longer than ${MAX_KEY_BYTES} bytes`,
+    `Cannot restore ${JSON.stringify(key)} below ${JSON.stringify(keyPrefix)}: its key would be longer than ${MAX_KEY_BYTES} bytes`,
     { object: key, next: 'choose a shorter prefix with --into, or another bucket' },
   )
 }
@@ -59,37 +66,38 @@ export function requireValidKeyLength({ below }: BucketDestination, { key }: Pic
 const REPOSITORY_KEY = /(^|\/)holdfast\/v1\//
 
 /**
- * Throws INPUT_INVALID if `into` is a Holdfast repository or the source's `copyTo` bucket. A confirmation cannot override this. Mode
- * `empty` is exempt, because it replaces nothing.
+ * Checks the destination before the restore starts, because an attempt leaves its own objects there. A confirmation cannot override this.
+ *
+ * @throws SOURCE_UNFIT in mode `empty`, if the destination has a selected key.
+ * @throws INPUT_INVALID in other modes, if `into` is a Holdfast repository or the source's `copyTo` bucket.
  */
-export async function requireUnprotectedDestination(
-  origin: BucketAccess,
-  choice: DriverRestoreOptions,
-  context: DriverContext,
-): Promise<void> {
-  const { origin: destination, below, mode } = resolveDestination(origin, choice)
-  if (choice.into === undefined || mode === 'empty') return
-  const { bucket: name, endpoint, copyTo } = origin.config
-  if (copyTo && copyTo.bucket === destination.config.bucket && (copyTo.endpoint ?? endpoint) === endpoint)
-    throw protectedBucketError(
-      copyTo.bucket,
-      `Cannot restore into ${copyTo.bucket}: recovery points of ${origin.wiring.source} have their data there (copyTo)`,
-      name,
-    )
-  const takes = createRestoreFilter(origin.config, choice.parts)
-  await withBucket(destination, async (bucket) => {
-    for await (const { key } of listObjects(bucket, { below, prefix: destination.config.prefix }, context))
-      if (takes(key) && REPOSITORY_KEY.test(below + key))
-        throw protectedBucketError(
-          below + key,
-          `Cannot restore into ${bucket.title}: it is a repository of Holdfast, with ${JSON.stringify(below + key)}`,
-          name,
-        )
+export async function checkDestination(job: BucketRestoreJob): Promise<void> {
+  const { config, options } = job
+  const { copyTo, endpoint } = config
+  const destination = resolveDestination(config, options)
+  const mustBeEmpty = destination.mode === 'empty'
+  if (!mustBeEmpty && options.into === undefined) return
+  const next = `restore into another bucket, or into an empty prefix: --mode empty --into ${config.bucket}/restored/`
+  if (!mustBeEmpty && copyTo?.bucket === destination.config.bucket && (copyTo.endpoint ?? endpoint) === endpoint)
+    throw errors.inputInvalid(`Cannot restore into ${copyTo.bucket}: recovery points of ${job.source} have their data there (copyTo)`, {
+      object: copyTo.bucket,
+      next,
+    })
+  const isSelected = createRestoreFilter(config, options.parts)
+  await withBucket(job, destination, async (bucket) => {
+    for await (const { key } of listObjects(bucket)) {
+      if (!isSelected(key)) continue
+      if (mustBeEmpty) throw notEmptyError(bucket, key)
+      const object = bucket.keyPrefix + key
+      if (!REPOSITORY_KEY.test(object)) continue
+      const message = `Cannot restore into ${bucket.title}: it is a repository of Holdfast, with ${JSON.stringify(object)}`
+      throw errors.inputInvalid(message, { object, next })
+    }
   })
 }
 
-const protectedBucketError = (object: string, why: string, sourceBucket: string) =>
-  errors.inputInvalid(why, {
-    object,
-    next: `restore into another bucket, or into an empty prefix: --mode empty --into ${sourceBucket}/restored/`,
+export const notEmptyError = ({ title, keyPrefix }: BucketClient, key: string) =>
+  errors.sourceUnfit(`Cannot restore into ${title}: it is not empty, it has ${JSON.stringify(keyPrefix + key)}`, {
+    object: keyPrefix + key,
+    next: 'add --mode upsert or --mode replace, or choose another destination with --into',
   })

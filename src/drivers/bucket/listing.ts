@@ -1,44 +1,67 @@
 /** Lists the objects and object versions of a bucket in key order, with workarounds for SeaweedFS. */
 import type { Readable } from 'node:stream'
-import { GetObjectCommand, ListObjectVersionsCommand, type ListObjectVersionsCommandOutput } from '@aws-sdk/client-s3'
+import { GetObjectCommand, ListObjectsV2Command, ListObjectVersionsCommand, type ListObjectVersionsCommandOutput } from '@aws-sdk/client-s3'
 import { errors } from '../../core/errors.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import { type BucketClient, decodeKey, type ListedBucketObject, type ListingPage, listPages, unquoteEtag } from './client.ts'
-import { compareKeys } from './object-index.ts'
-import { ignoreMissingObject } from './read-object.ts'
+import { mapConcurrently } from '../../process/concurrency.ts'
+import { type BucketClient, ignoreMissingObject, isSeaweedFs, unquoteEtag } from './client.ts'
+import { compareKeys, type ListedObject } from './object-index.ts'
 
-/** Selects the keys that start with `below + prefix`. Listings return them without `below`. */
-export interface KeyRange {
-  below?: string
-  prefix: string
-}
-
-/** Yields the current objects in key order. Keys whose current version is a delete marker are not included. */
-export async function* listObjects(
-  bucket: BucketClient,
-  { below = '', prefix }: KeyRange,
-  context: DriverContext,
-): AsyncGenerator<ListedBucketObject> {
+/** Yields the current objects below the configured prefix in key order. Keys whose current version is a delete marker are not included. */
+export async function* listObjects(bucket: BucketClient): AsyncGenerator<ListedObject> {
   let previousKey: string | undefined
   let parts = 0
-  for await (const page of listSortedPages(bucket, below + prefix, context)) {
-    for (const { key, ...facts } of page) {
-      requireKeyOrder(bucket, previousKey, key)
-      previousKey = key
+  for await (const page of listSortedPages(bucket, bucket.keyPrefix + bucket.config.prefix)) {
+    for (const object of page) {
+      requireKeyOrder(bucket, previousKey, object.key)
+      previousKey = object.key
       parts += 1
-      yield { ...facts, key: key.slice(below.length) }
+      yield { ...object, key: object.key.slice(bucket.keyPrefix.length) }
     }
-    context.onProgress({ phase: 'list', parts })
+    bucket.onProgress({ phase: 'list', parts })
   }
 }
 
 /** Switches to the SeaweedFS workaround if the first response identifies the store as SeaweedFS. */
-async function* listSortedPages(bucket: BucketClient, prefix: string, context: DriverContext): AsyncGenerator<ListedBucketObject[]> {
-  for await (const page of listPages(bucket, { prefix }, context)) {
-    if (/seaweedfs/i.test(bucket.server)) return yield* listSeaweedFs(bucket, prefix, context, page)
+async function* listSortedPages(bucket: BucketClient, prefix: string): AsyncGenerator<ListedObject[]> {
+  for await (const page of listPages(bucket, prefix)) {
+    if (isSeaweedFs(bucket)) return yield* listSeaweedFs(bucket, prefix, page)
     yield page.objects
   }
 }
+
+interface ListingPage {
+  objects: ListedObject[]
+  /** Common prefixes up to the next slash. Empty unless the request has a delimiter. */
+  folders: string[]
+  isLast: boolean
+}
+
+/** Yields the pages of a `ListObjectsV2` listing in the order that the store returns them. */
+async function* listPages({ name, send }: BucketClient, Prefix: string, Delimiter?: '/'): AsyncGenerator<ListingPage> {
+  let ContinuationToken: string | undefined
+  do {
+    // Keys are URL-encoded, because they may contain characters that XML cannot represent.
+    const command = new ListObjectsV2Command({ Bucket: name, Prefix, Delimiter, ContinuationToken, EncodingType: 'url' })
+    const page = await send('list', Prefix || 'all keys', command)
+    ContinuationToken = page.IsTruncated ? page.NextContinuationToken : undefined
+    yield {
+      objects: (page.Contents ?? []).map((item) => toListedObject(decodeKey(page, item.Key), item)),
+      folders: (page.CommonPrefixes ?? []).map((item) => decodeKey(page, item.Prefix)),
+      isLast: ContinuationToken === undefined,
+    }
+  } while (ContinuationToken !== undefined)
+}
+
+function toListedObject(
+  key: string,
+  { Size = 0, ETag, LastModified }: { Size?: number; ETag?: string; LastModified?: Date },
+): ListedObject {
+  return { key, size: Size, etag: unquoteEtag(ETag), modified: LastModified?.toISOString() ?? '' }
+}
+
+/** Decodes a key if the response is URL-encoded. */
+const decodeKey = ({ EncodingType }: { EncodingType?: string }, key = ''): string =>
+  EncodingType === 'url' ? decodeURIComponent(key.replaceAll('+', ' ')) : key
 
 /**
  * Throws SOURCE_UNFIT if keys are not in byte order. Every comparison of a listing with an index relies on this order, and would treat a
@@ -67,51 +90,42 @@ const FULL_PAGE_SIZE = 1000
  *
  * @param first - The first page of the listing, if the caller has already fetched it.
  */
-async function* listSeaweedFs(
-  bucket: BucketClient,
-  prefix: string,
-  context: DriverContext,
-  first?: ListingPage,
-): AsyncGenerator<ListedBucketObject[]> {
-  const page: ListingPage | undefined = first ?? (await listPages(bucket, { prefix }, context).next()).value
+async function* listSeaweedFs(bucket: BucketClient, prefix: string, first?: ListingPage): AsyncGenerator<ListedObject[]> {
+  const page: ListingPage | undefined = first ?? (await listPages(bucket, prefix).next()).value
   if (!page) return
   if (page.isLast && page.objects.length < FULL_PAGE_SIZE) {
     const names = page.objects.flatMap(({ key }) => getKeyPrefixes(key, prefix, /\//g))
-    return yield sortByKey(await addUnlistedObjects(bucket, page.objects, names, context))
+    return yield sortByKey(await addUnlistedObjects(bucket, page.objects, names))
   }
-  const { objects, folders } = await listDirectory(bucket, prefix, context)
-  const known = new Map(objects.map((one) => [one.key, one]))
-  let ready: ListedBucketObject[] = []
+  const { objects, folders } = await listDirectory(bucket, prefix)
+  const known = new Map(objects.map((object) => [object.key, object]))
+  let ready: ListedObject[] = []
   for (const { key } of sortByKey([...objects, ...folders.map((folder) => ({ key: folder }))])) {
     const object = known.get(key)
     if (object) ready.push(object)
     else {
       yield ready
       ready = []
-      yield* listSeaweedFs(bucket, key, context)
+      yield* listSeaweedFs(bucket, key)
     }
   }
   yield ready
 }
 
-async function listDirectory(
-  bucket: BucketClient,
-  prefix: string,
-  context: DriverContext,
-): Promise<{ objects: ListedBucketObject[]; folders: string[] }> {
-  const objects = new Map<string, ListedBucketObject>()
+async function listDirectory(bucket: BucketClient, prefix: string): Promise<{ objects: ListedObject[]; folders: string[] }> {
+  const objects = new Map<string, ListedObject>()
   const folders = new Set<string>()
   const names: string[] = []
-  for await (const page of listPages(bucket, { prefix, delimiter: '/' }, context)) {
-    for (const one of page.objects) objects.set(one.key, one)
-    for (const one of page.folders) folders.add(one)
+  for await (const page of listPages(bucket, prefix, '/')) {
+    for (const object of page.objects) objects.set(object.key, object)
+    for (const folder of page.folders) folders.add(folder)
     // At a page boundary, also probe the prefixes of the last key that end before a character from space to slash. Such a key can sort
     // before the name under which SeaweedFS stores the versions of that prefix.
     const last = sortByKey([...page.objects, ...page.folders.map((key) => ({ key }))]).at(-1)
     if (!page.isLast && last) names.push(...getKeyPrefixes(last.key, prefix, /[ -/]/g))
   }
   names.push(...[...folders].map((folder) => folder.slice(0, -1)))
-  return { objects: await addUnlistedObjects(bucket, [...objects.values()], names, context), folders: [...folders] }
+  return { objects: await addUnlistedObjects(bucket, [...objects.values()], names), folders: [...folders] }
 }
 
 /** Returns the prefixes of `key` that end before each match of `separator`. For `a/b.c` and a slash, the result is `['a']`. */
@@ -125,112 +139,83 @@ const PROBE_CONCURRENCY = 8
 /** Returns `objects`, plus the keys in `names` that exist but were not listed. */
 async function addUnlistedObjects(
   bucket: BucketClient,
-  objects: readonly ListedBucketObject[],
+  objects: readonly ListedObject[],
   names: readonly string[],
-  context: DriverContext,
-): Promise<ListedBucketObject[]> {
+): Promise<ListedObject[]> {
   const known = new Set(objects.map(({ key }) => key))
   const candidates = [...new Set(names)].filter((name) => !known.has(name))
-  const unlisted: ListedBucketObject[] = []
-  for (let next = 0; next < candidates.length; next += PROBE_CONCURRENCY) {
-    const found = await Promise.all(candidates.slice(next, next + PROBE_CONCURRENCY).map((key) => probeObject(bucket, key, context)))
-    unlisted.push(...found.filter((one) => one !== undefined))
-  }
-  bucket.forgotten.count += unlisted.length
-  bucket.forgotten.first ??= unlisted[0]?.key
+  const probed = await mapConcurrently(candidates, (key) => probeObject(bucket, key), PROBE_CONCURRENCY)
+  const unlisted = probed.filter((object) => object !== undefined)
+  bucket.unlisted.count += unlisted.length
+  bucket.unlisted.firstKey ??= unlisted[0]?.key
   return [...objects, ...unlisted]
 }
 
 /** Uses GET, because some SeaweedFS versions answer HEAD with "not found" for these keys. A response without an ETag is a directory. */
-async function probeObject(
-  { call, client, name }: BucketClient,
-  key: string,
-  { signal }: DriverContext,
-): Promise<ListedBucketObject | undefined> {
-  const found = await ignoreMissingObject(
-    call('look at', key, signal, () => client.send(new GetObjectCommand({ Bucket: name, Key: key }), { abortSignal: signal })),
-  )
+async function probeObject({ name, send }: BucketClient, key: string): Promise<ListedObject | undefined> {
+  const found = await ignoreMissingObject(send('check', key, new GetObjectCommand({ Bucket: name, Key: key })))
   ;(found?.Body as Readable | undefined)?.destroy()
-  if (!found?.ETag || found.ETag === '""') return undefined
-  const { ContentLength: size = 0, ETag, LastModified } = found
-  return { key, size, etag: unquoteEtag(ETag), modified: LastModified?.toISOString() ?? '' }
+  return found && unquoteEtag(found.ETag) !== '' ? toListedObject(key, { ...found, Size: found.ContentLength }) : undefined
 }
 
-const sortByKey = <T extends { key: string }>(keyed: readonly T[]): T[] => [...keyed].sort((one, other) => compareKeys(one.key, other.key))
+const sortByKey = <T extends { key: string }>(items: readonly T[]): T[] => items.toSorted((a, b) => compareKeys(a.key, b.key))
 
 /** Returns a warning if the store omitted objects from its listing. */
-export const warnAboutUnlistedObjects = ({ title, forgotten: { count, first } }: BucketClient): string[] =>
-  count === 0
-    ? []
-    : [
-        `${title} left ${count} objects out of its listing, like ${JSON.stringify(first)}: they were found by asking for them, and are in the backup`,
-      ]
-
-export interface ListedVersion extends ListedBucketObject {
-  version: string
-  latest: boolean
-  /** True for a delete marker, which has no data and no ETag. */
-  deleted: boolean
+export function warnAboutUnlistedObjects({ title, unlisted: { count, firstKey } }: BucketClient): string[] {
+  if (count === 0) return []
+  const omission = `${title} left ${count} objects out of its listing, like ${JSON.stringify(firstKey)}`
+  return [`${omission}: they were found by asking for them, and are in the backup`]
 }
 
-/** Yields all versions, including delete markers, in key order and newest first within each key. */
-export async function* listVersions(
-  bucket: BucketClient,
-  { below = '', prefix }: KeyRange,
-  context: DriverContext,
-): AsyncGenerator<ListedVersion> {
-  const { signal, onProgress } = context
-  let marker: { KeyMarker?: string; VersionIdMarker?: string } | undefined = {}
+export interface ListedVersion extends ListedObject {
+  version: string
+  isLatest: boolean
+  /** True for a delete marker, which has no data and no ETag. */
+  isDeleted: boolean
+}
+
+/** Yields all versions below the configured prefix, including delete markers, in key order and newest first within each key. */
+export async function* listVersions(bucket: BucketClient): AsyncGenerator<ListedVersion> {
+  const Prefix = bucket.keyPrefix + bucket.config.prefix
+  let marker: { KeyMarker?: string; VersionIdMarker?: string } = {}
   let previousKey: string | undefined
   let parts = 0
-  while (marker) {
-    const from: { KeyMarker?: string; VersionIdMarker?: string } = marker
-    const page = await bucket.call('list the versions of', below + prefix || 'all keys', signal, () =>
-      bucket.client.send(new ListObjectVersionsCommand({ Bucket: bucket.name, Prefix: below + prefix, EncodingType: 'url', ...from }), {
-        abortSignal: signal,
-      }),
-    )
+  for (;;) {
+    const command = new ListObjectVersionsCommand({ Bucket: bucket.name, Prefix, EncodingType: 'url', ...marker })
+    const page = await bucket.send('list the versions of', Prefix || 'all keys', command)
     for (const { key, ...version } of mergePageVersions(page)) {
       if (key !== previousKey) requireKeyOrder(bucket, previousKey, key)
       previousKey = key
       parts += 1
-      yield { ...version, key: key.slice(below.length) }
+      yield { ...version, key: key.slice(bucket.keyPrefix.length) }
     }
-    onProgress({ phase: 'list versions', parts })
-    marker = page.IsTruncated ? getNextMarker(page) : undefined
+    bucket.onProgress({ phase: 'list versions', parts })
+    if (!page.IsTruncated) return
+    marker = { KeyMarker: decodeKey(page, page.NextKeyMarker), VersionIdMarker: page.NextVersionIdMarker || undefined }
   }
 }
-
-const getNextMarker = (page: ListObjectVersionsCommandOutput) => ({
-  KeyMarker: decodeKey(page, page.NextKeyMarker ?? ''),
-  ...(page.NextVersionIdMarker && { VersionIdMarker: page.NextVersionIdMarker }),
-})
 
 /** Merges the versions and delete markers of a page, which S3 returns as two sorted lists. */
 function mergePageVersions(page: ListObjectVersionsCommandOutput): ListedVersion[] {
   const { Versions = [], DeleteMarkers = [] } = page
-  const common = ({ Key = '', VersionId = '', LastModified, IsLatest = false }: (typeof DeleteMarkers)[number]) => ({
-    key: decodeKey(page, Key),
-    version: VersionId,
-    modified: LastModified?.toISOString() ?? '',
-    latest: IsLatest,
-  })
-  const all = [
-    ...Versions.map((one) => ({ ...common(one), size: one.Size ?? 0, etag: unquoteEtag(one.ETag ?? ''), deleted: false })),
-    ...DeleteMarkers.map((one) => ({ ...common(one), size: 0, etag: '', deleted: true })),
-  ]
-  return all.sort(
-    (a, b) =>
-      compareKeys(a.key, b.key) || Number(b.latest) - Number(a.latest) || (a.modified < b.modified ? 1 : a.modified > b.modified ? -1 : 0),
-  )
+  const all = [...Versions, ...DeleteMarkers].map((item, index) => ({
+    ...toListedObject(decodeKey(page, item.Key), item),
+    version: item.VersionId ?? '',
+    isLatest: item.IsLatest ?? false,
+    isDeleted: index >= Versions.length,
+  }))
+  return all.sort((a, b) => compareKeys(a.key, b.key) || Number(b.isLatest) - Number(a.isLatest) || compareKeys(b.modified, a.modified))
 }
 
+/** Yields each key with its versions by their ID. */
 export async function* groupVersionsByKey(versions: AsyncIterable<ListedVersion>) {
-  let open: { key: string; versions: Map<string, ListedVersion> } | undefined
+  let group: { key: string; versions: Map<string, ListedVersion> } | undefined
   for await (const version of versions) {
-    if (open && open.key !== version.key) yield open
-    if (open?.key !== version.key) open = { key: version.key, versions: new Map() }
-    open?.versions.set(version.version, version)
+    if (group?.key !== version.key) {
+      if (group) yield group
+      group = { key: version.key, versions: new Map() }
+    }
+    group.versions.set(version.version, version)
   }
-  if (open) yield open
+  if (group) yield group
 }

@@ -1,104 +1,61 @@
 /** Reads an object with its headers, metadata and tags. An interrupted download resumes at the same offset of the same version. */
 import { createHash } from 'node:crypto'
 import type { Readable } from 'node:stream'
+import { buffer } from 'node:stream/consumers'
 import {
   GetObjectCommand,
   type GetObjectCommandInput,
   type GetObjectCommandOutput,
   GetObjectTaggingCommand,
   HeadObjectCommand,
+  type HeadObjectCommandOutput,
 } from '@aws-sdk/client-s3'
-import { errors, HoldfastError } from '../../core/errors.ts'
-import { type BucketClient, unquoteEtag } from './client.ts'
-import type { BucketSourceConfig } from './config.ts'
+import { errors } from '../../core/errors.ts'
+import { type BucketClient, ignoreMissingObject, unquoteEtag } from './client.ts'
 import type { BucketObjectInfo } from './object-index.ts'
 
+/** Objects up to this size may be held in memory, so that several are transferred at once. */
+export const MAX_BUFFERED_BYTES = 1024 * 1024
+
 export interface OpenObject {
-  facts: BucketObjectInfo
-  /** The expected MD5 of the body, if the ETag provides one. */
-  md5: string | undefined
+  info: BucketObjectInfo
+  /** Throws INTEGRITY after the last chunk if the ETag is an MD5 sum and does not match. */
   body: AsyncIterable<Buffer>
 }
 
-export interface ObjectReadOptions {
-  bucket: BucketClient
-  tags: boolean
-  /** If true, ETags are not treated as MD5 sums, even if they have that format. */
-  opaque: boolean
-  signal: AbortSignal
-}
-
-export const createReadOptions = ({ tags, etags }: BucketSourceConfig, bucket: BucketClient, signal: AbortSignal): ObjectReadOptions => ({
-  bucket,
-  tags,
-  opaque: etags === 'opaque',
-  signal,
-})
-
 /** Opens the given version, or the current one by default. Returns undefined if it no longer exists. */
-export async function openObject(reading: ObjectReadOptions, key: string, version?: string): Promise<OpenObject | undefined> {
-  const { bucket, tags, opaque, signal } = reading
-  const answer = await getObject(bucket, key, signal, { ...(version !== undefined && { VersionId: version }) })
+export async function openObject(bucket: BucketClient, key: string, version?: string): Promise<OpenObject | undefined> {
+  const answer = await getObject(bucket, key, { VersionId: version })
   if (!answer) return undefined
-  const facts = toObjectInfo(key, answer)
-  if (tags) facts.tags = await getObjectTags(bucket, key, facts.version, signal)
-  return { facts, md5: opaque ? undefined : getMd5FromEtag(answer), body: readResumableBody(bucket, answer, facts, signal) }
+  const info = toObjectInfo(key, answer)
+  if (bucket.config.tags) info.tags = await getObjectTags(bucket, key, info.version)
+  const body = readResumableBody(bucket, answer, info)
+  return { info, body: bucket.config.etags === 'md5' && isEtagMd5(answer) ? checkMd5(body, info) : body }
 }
 
-type GetConditions = Pick<GetObjectCommandInput, 'VersionId' | 'Range' | 'IfMatch'>
-
-async function getObject(
-  bucket: BucketClient,
-  key: string,
-  signal: AbortSignal,
-  conditions: GetConditions,
-): Promise<GetObjectCommandOutput | undefined> {
-  return ignoreMissingObject(
-    bucket.call('read', key, signal, () =>
-      bucket.client.send(new GetObjectCommand({ Bucket: bucket.name, Key: key, ...conditions }), { abortSignal: signal }),
-    ),
-  )
+function getObject({ name, keyPrefix, send }: BucketClient, key: string, conditions: Partial<GetObjectCommandInput>) {
+  const Key = keyPrefix + key
+  return ignoreMissingObject(send('read', Key, new GetObjectCommand({ Bucket: name, Key, ...conditions })))
 }
 
 /** Returns the size, ETag and attributes of a version without reading its body, or undefined if it does not exist. */
-export async function headObject(
-  { bucket, tags, signal }: ObjectReadOptions,
+export async function headObject(bucket: BucketClient, key: string, version?: string): Promise<BucketObjectInfo | undefined> {
+  const Key = bucket.keyPrefix + key
+  const answer = await ignoreMissingObject(
+    bucket.send('check', Key, new HeadObjectCommand({ Bucket: bucket.name, Key, VersionId: version })),
+  )
+  return answer && { ...toObjectInfo(key, answer), tags: bucket.config.tags ? await getObjectTags(bucket, key, version) : {} }
+}
+
+/** Returns no tags if the object does not exist. */
+export async function getObjectTags(
+  { name, keyPrefix, send }: BucketClient,
   key: string,
   version?: string,
-): Promise<BucketObjectInfo | undefined> {
-  const request = { Bucket: bucket.name, Key: key, ...(version !== undefined && { VersionId: version }) }
-  const answer = await ignoreMissingObject(
-    bucket.call('look at', key, signal, () => bucket.client.send(new HeadObjectCommand(request), { abortSignal: signal })),
-  )
-  if (!answer) return undefined
-  return { ...toObjectInfo(key, answer), tags: tags ? await getObjectTags(bucket, key, version, signal) : {} }
-}
-
-/** Yields the body. Throws INTEGRITY after the last chunk if the body does not match the MD5 from the ETag. */
-export async function* readCheckedBody({ facts: { key }, md5, body }: OpenObject): AsyncGenerator<Buffer> {
-  const hash = md5 === undefined ? undefined : createHash('md5')
-  for await (const chunk of body) {
-    hash?.update(chunk)
-    yield chunk
-  }
-  const found = hash?.digest('hex')
-  if (found !== md5)
-    throw errors.integrity(`${key} has the MD5 ${found}, but the store gives the ETag ${md5}`, {
-      object: key,
-      retryable: true,
-      next: 'start it again; if the ETags of this store are not MD5 sums, set etags: opaque for the source',
-    })
-}
-
-/** Resolves to undefined if the requested object is missing. A missing bucket or multipart upload still throws. */
-export async function ignoreMissingObject<T>(answer: Promise<T>): Promise<T | undefined> {
-  try {
-    return await answer
-  } catch (error) {
-    const name = error instanceof HoldfastError && error.code === 'NOT_FOUND' ? (error.cause as Error | undefined)?.name : undefined
-    if (name === undefined || name === 'NoSuchBucket' || name === 'NoSuchUpload') throw error
-    return undefined
-  }
+): Promise<Record<string, string>> {
+  const command = new GetObjectTaggingCommand({ Bucket: name, Key: keyPrefix + key, VersionId: version })
+  const answer = await ignoreMissingObject(send('read the tags of', keyPrefix + key, command))
+  return Object.fromEntries((answer?.TagSet ?? []).map(({ Key = '', Value = '' }) => [Key, Value]))
 }
 
 const HEADERS = [
@@ -109,73 +66,82 @@ const HEADERS = [
   'ContentLanguage',
   'WebsiteRedirectLocation',
 ] as const
-type ObjectResponse = Partial<Record<(typeof HEADERS)[number], string>> &
-  Pick<GetObjectCommandOutput, 'ContentLength' | 'ETag' | 'VersionId' | 'LastModified' | 'Metadata' | 'ExpiresString'>
 
-export function toObjectInfo(key: string, answer: ObjectResponse): BucketObjectInfo {
+function toObjectInfo(key: string, answer: HeadObjectCommandOutput): BucketObjectInfo {
+  const { ContentLength = 0, ETag, VersionId, LastModified, Metadata = {}, ExpiresString } = answer
   const headers = Object.fromEntries(HEADERS.flatMap((name) => (answer[name] ? [[name, answer[name]]] : [])))
-  const { ContentLength = 0, ETag = '', VersionId, LastModified, Metadata = {}, ExpiresString } = answer
+  if (ExpiresString) headers['Expires'] = ExpiresString
   return {
     key,
     size: ContentLength,
     etag: unquoteEtag(ETag),
-    ...(VersionId !== undefined && VersionId !== 'null' && { version: VersionId }),
+    version: VersionId === 'null' ? undefined : VersionId,
     modified: LastModified?.toISOString() ?? '',
-    headers: { ...headers, ...(ExpiresString && { Expires: ExpiresString }) },
+    headers,
     metadata: Metadata,
     tags: {},
   }
 }
 
-export async function getObjectTags(
-  bucket: BucketClient,
-  key: string,
-  version: string | undefined,
-  signal: AbortSignal | undefined,
-): Promise<Record<string, string>> {
-  const request = { Bucket: bucket.name, Key: key, ...(version !== undefined && { VersionId: version }) }
-  const answer = await ignoreMissingObject(
-    bucket.call('read the tags of', key, signal, () =>
-      bucket.client.send(new GetObjectTaggingCommand(request), signal ? { abortSignal: signal } : {}),
-    ),
-  )
-  return Object.fromEntries((answer?.TagSet ?? []).map(({ Key = '', Value = '' }) => [Key, Value]))
+/** An ETag is not an MD5 sum for SSE-KMS, SSE-C or multipart uploads. */
+function isEtagMd5({ ETag, ServerSideEncryption = 'AES256', SSECustomerAlgorithm }: GetObjectCommandOutput): boolean {
+  return SSECustomerAlgorithm === undefined && ServerSideEncryption === 'AES256' && /^[0-9a-f]{32}$/.test(unquoteEtag(ETag))
 }
 
-/** Returns the ETag if it is an MD5 sum. It is not one for SSE-KMS, SSE-C or multipart uploads. */
-function getMd5FromEtag({ ETag = '', ServerSideEncryption, SSECustomerAlgorithm }: GetObjectCommandOutput): string | undefined {
-  const etag = unquoteEtag(ETag)
-  const plain = SSECustomerAlgorithm === undefined && (ServerSideEncryption === undefined || ServerSideEncryption === 'AES256')
-  return plain && /^[0-9a-f]{32}$/.test(etag) ? etag : undefined
+async function* checkMd5(body: AsyncIterable<Buffer>, { key, etag }: BucketObjectInfo): AsyncGenerator<Buffer> {
+  const hash = createHash('md5')
+  yield* hashChunks(body, hash)
+  const md5 = hash.digest('hex')
+  if (md5 === etag) return
+  throw errors.integrity(`${key} has the MD5 ${md5}, but the store gives the ETag ${etag}`, {
+    object: key,
+    retryable: true,
+    next: 'start it again; if the ETags of this store are not MD5 sums, set etags: opaque for the source',
+  })
 }
 
 async function* readResumableBody(
   bucket: BucketClient,
   first: GetObjectCommandOutput,
   { key, size, etag, version }: BucketObjectInfo,
-  signal: AbortSignal,
 ): AsyncGenerator<Buffer> {
-  const retries = bucket.begin(`read ${key}`, signal)
-  const conditions = { IfMatch: `"${etag}"`, ...(version !== undefined && { VersionId: version }) }
+  const backoff = bucket.startBackoff('read', bucket.keyPrefix + key)
+  let answer: GetObjectCommandOutput | undefined = first
   let offset = 0
-  for (
-    let answer: GetObjectCommandOutput | undefined = first;
-    ;
-    answer = await getObject(bucket, key, signal, { ...conditions, Range: `bytes=${offset}-` })
-  ) {
+  for (;;) {
+    const body = answer?.Body as Readable | undefined
     try {
-      for await (const chunk of (answer?.Body ?? []) as Readable) {
+      for await (const chunk of body ?? []) {
         offset += chunk.length
-        retries.progressed()
+        backoff.progressed()
         yield chunk
       }
       if (offset === size) return
       throw new Error(`it ended after ${offset} of ${size} bytes`)
     } catch (error) {
       if (answer === undefined || offset > size) throw error
-      await retries.failed(bucket.problem(error, 'read', key))
+      await backoff.failed(error)
     } finally {
-      ;(answer?.Body as Readable | undefined)?.destroy()
+      body?.destroy()
     }
+    answer = await getObject(bucket, key, { IfMatch: `"${etag}"`, VersionId: version, Range: `bytes=${offset}-` })
+  }
+}
+
+/** Passes a body through, and adds it to `hash`. */
+export async function* hashChunks(body: AsyncIterable<Buffer>, hash: { update(chunk: Buffer): unknown }): AsyncGenerator<Buffer> {
+  for await (const chunk of body) {
+    hash.update(chunk)
+    yield chunk
+  }
+}
+
+/** Reads a whole body into memory, and returns it as a body again. */
+export async function bufferBody(body: AsyncIterable<Buffer>): Promise<AsyncIterable<Buffer>> {
+  const bytes = await buffer(body)
+  return {
+    async *[Symbol.asyncIterator]() {
+      if (bytes.length > 0) yield bytes
+    },
   }
 }

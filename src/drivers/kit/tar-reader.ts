@@ -2,6 +2,7 @@
 import { setImmediate } from 'node:timers/promises'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, type HoldfastError } from '../../core/errors.ts'
+import { ByteReader } from './byte-reader.ts'
 
 /**
  * A piece of a tar stream. Each member yields one `header`, any number of `data`, `hole` and `filler` pieces, and one `end`.
@@ -25,7 +26,7 @@ const NO_BYTES = Buffer.alloc(0)
  * @throws INTEGRITY if the archive is truncated or has an invalid header.
  */
 export async function* readTar(stream: AsyncIterable<Buffer>): AsyncGenerator<TarPiece> {
-  const reader = new ByteReader(stream)
+  const reader = new ByteReader(stream, () => errors.integrity('the tar archive is cut off', { object: 'tar' }))
   let block = await reader.take(BLOCK_BYTES)
   for (; !isEndMarker(block); block = await reader.take(BLOCK_BYTES)) {
     const { member, bytes } = await readMemberHeader(reader, block)
@@ -140,49 +141,6 @@ async function hashZeros(hasher: Blake3Hasher | undefined, count: number): Promi
   for (let done = 0; done < count; done += ZEROS.length) {
     hasher?.update(ZEROS.subarray(0, Math.min(ZEROS.length, count - done)))
     if (done % YIELD_AFTER_BYTES === 0) await setImmediate()
-  }
-}
-
-/** Reads a stream in pieces of a requested length. */
-class ByteReader {
-  readonly #chunks: AsyncIterator<Buffer>
-  #buffer: Buffer = NO_BYTES
-  /** The number of bytes that were taken so far. */
-  position = 0
-
-  constructor(stream: AsyncIterable<Buffer>) {
-    this.#chunks = stream[Symbol.asyncIterator]()
-  }
-
-  /** Returns exactly `count` bytes. Throws INTEGRITY if the stream ends first. */
-  async take(count: number): Promise<Buffer> {
-    while (this.#buffer.length < count) this.#buffer = Buffer.concat([this.#buffer, await this.#next()])
-    return this.#cut(count)
-  }
-
-  /** Returns between 1 and `count` bytes, and reads from the stream only if the buffer is empty. */
-  async takeAtMost(count: number): Promise<Buffer> {
-    while (this.#buffer.length === 0) this.#buffer = await this.#next()
-    return this.#cut(Math.min(count, this.#buffer.length))
-  }
-
-  /** Yields the rest of the stream. */
-  async *rest(): AsyncGenerator<Buffer> {
-    yield this.#buffer
-    yield* { [Symbol.asyncIterator]: () => this.#chunks }
-  }
-
-  async #next(): Promise<Buffer> {
-    const { done, value } = await this.#chunks.next()
-    if (done) throw errors.integrity('the tar archive is cut off', { object: 'tar' })
-    return value
-  }
-
-  #cut(count: number): Buffer {
-    const bytes = this.#buffer.subarray(0, count)
-    this.#buffer = this.#buffer.subarray(count)
-    this.position += count
-    return bytes
   }
 }
 

@@ -1,4 +1,4 @@
-/** Copies an S3 object on the server side with a multipart upload. */
+/** Writes or copies an S3 object part by part, in one multipart upload that is aborted on failure. */
 import {
   AbortMultipartUploadCommand,
   CompleteMultipartUploadCommand,
@@ -14,19 +14,23 @@ import {
 /** The S3 limit on the number of parts in one upload. */
 export const MAX_S3_PARTS = 10_000
 
-export interface MultipartCopyOptions {
+/** The destination of a multipart upload, and how its requests are sent. */
+export interface MultipartOptions {
   client: S3Client
   /** The destination and its metadata. */
   create: CreateMultipartUploadCommandInput
+  /** Size and checksum of the whole object, if known. */
+  complete?: Pick<CompleteMultipartUploadCommandInput, 'ChecksumType' | 'MpuObjectSize' | 'ChecksumCRC32'>
+  signal: AbortSignal | undefined
+  /** Wraps each request, for example with retries. `action` describes the request, such as `copy part 3 of`. */
+  call?<T>(action: string, request: () => Promise<T>): Promise<T>
+}
+
+export interface MultipartCopyOptions extends MultipartOptions {
   source: { CopySource: string; CopySourceIfMatch?: string | undefined }
   size: number
   /** Part size. It is increased if the copy would exceed `MAX_S3_PARTS`. */
   partBytes: number
-  /** Size and checksum of the whole object, if known. */
-  complete?: Pick<CompleteMultipartUploadCommandInput, 'ChecksumType' | 'MpuObjectSize' | 'ChecksumCRC32'>
-  signal: AbortSignal | undefined
-  /** Wraps each request, for example with retries. `what` describes the request, such as `copy part 3 of`. */
-  call?<T>(what: string, ask: () => Promise<T>): Promise<T>
   /** Called with the size of each copied part. */
   onBytes?(bytes: number): void
 }
@@ -37,29 +41,40 @@ export function formatCopySource(bucket: string, key: string, version?: string):
   return version === undefined ? path : `${path}?versionId=${encodeURIComponent(version)}`
 }
 
-/** Copies an object part by part within S3. On failure, it aborts the upload and rethrows the error. */
-export async function copyInParts(copy: MultipartCopyOptions): Promise<CompleteMultipartUploadCommandOutput> {
-  const { client, create, source, size, partBytes, complete, signal, call = (_, ask) => ask(), onBytes } = copy
-  const aborting = { abortSignal: signal }
-  const { UploadId } = await call('start an upload of', () => client.send(new CreateMultipartUploadCommand(create), aborting))
+/** Starts an upload, lets `sendParts` fill it, and completes it. On failure, it aborts the upload and rethrows the error. */
+export async function runMultipartUpload(
+  { client, create, complete, signal, call = (_, request) => request() }: MultipartOptions,
+  sendParts: (upload: Pick<CompleteMultipartUploadCommandInput, 'Bucket' | 'Key' | 'UploadId'>) => Promise<CompletedPart[]>,
+): Promise<CompleteMultipartUploadCommandOutput> {
+  const { UploadId } = await call('start an upload of', () =>
+    client.send(new CreateMultipartUploadCommand(create), { abortSignal: signal }),
+  )
   const upload = { Bucket: create.Bucket, Key: create.Key, UploadId }
   try {
-    const Parts: CompletedPart[] = []
-    const step = Math.max(partBytes, Math.ceil(size / MAX_S3_PARTS))
-    for (let from = 0; from < size; from += step) {
-      const PartNumber = Parts.length + 1
-      const to = Math.min(from + step, size)
-      const part = { ...upload, ...source, PartNumber, CopySourceRange: `bytes=${from}-${to - 1}` }
-      const answer = await call(`copy part ${PartNumber} of`, () => client.send(new UploadPartCopyCommand(part), aborting))
-      const { ETag, ChecksumCRC32 } = answer.CopyPartResult ?? {}
-      Parts.push({ PartNumber, ETag, ...(ChecksumCRC32 && { ChecksumCRC32 }) })
-      onBytes?.(to - from)
-    }
-    const whole = new CompleteMultipartUploadCommand({ ...upload, ...complete, MultipartUpload: { Parts } })
-    return await call('complete', () => client.send(whole))
+    const command = new CompleteMultipartUploadCommand({ ...upload, ...complete, MultipartUpload: { Parts: await sendParts(upload) } })
+    return await call('complete', () => client.send(command))
   } catch (error) {
     // The parts of an incomplete upload are billed until it is aborted.
     await client.send(new AbortMultipartUploadCommand(upload)).catch(() => {})
     throw error
   }
+}
+
+/** Copies an object part by part within S3. */
+export function copyInParts(copy: MultipartCopyOptions): Promise<CompleteMultipartUploadCommandOutput> {
+  const { client, source, size, partBytes, signal, call = (_, request) => request(), onBytes } = copy
+  return runMultipartUpload(copy, async (upload) => {
+    const parts: CompletedPart[] = []
+    const step = Math.max(partBytes, Math.ceil(size / MAX_S3_PARTS))
+    for (let from = 0; from < size; from += step) {
+      const PartNumber = parts.length + 1
+      const to = Math.min(from + step, size)
+      const command = new UploadPartCopyCommand({ ...upload, ...source, PartNumber, CopySourceRange: `bytes=${from}-${to - 1}` })
+      const answer = await call(`copy part ${PartNumber} of`, () => client.send(command, { abortSignal: signal }))
+      const { ETag, ChecksumCRC32 } = answer.CopyPartResult ?? {}
+      parts.push({ PartNumber, ETag, ...(ChecksumCRC32 && { ChecksumCRC32 }) })
+      onBytes?.(to - from)
+    }
+    return parts
+  })
 }

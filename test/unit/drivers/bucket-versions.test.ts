@@ -16,15 +16,12 @@ it('lists all versions of a key that spans two pages, newest first, including de
     },
     'b/b2': { Versions: [version('b', 'b1', 1), version('c', 'c1', 1)] },
   }
-  const send = async ({ input: { KeyMarker = '', VersionIdMarker = '' } }: ListObjectVersionsCommand) =>
+  const send = async (_action: string, _key: string, { input: { KeyMarker = '', VersionIdMarker = '' } }: ListObjectVersionsCommand) =>
     pages[`${KeyMarker}/${VersionIdMarker}`]
-  const call: BucketClient['call'] = (_action, _object, _signal, request) => request()
-  const bucket = { name: 'copies', client: { send }, call } as unknown as BucketClient
-  const context = { signal: new AbortController().signal, onProgress: () => {} }
+  const bucket = { name: 'copies', keyPrefix: '', config: { prefix: '' }, send, onProgress: () => {} } as unknown as BucketClient
 
   const found: [string, string[]][] = []
-  for await (const { key, versions } of groupVersionsByKey(listVersions(bucket, { prefix: '' }, context)))
-    found.push([key, [...versions.keys()]])
+  for await (const { key, versions } of groupVersionsByKey(listVersions(bucket))) found.push([key, [...versions.keys()]])
   expect(found).toEqual([
     ['a', ['a1']],
     ['b', ['b3', 'b2', 'b1']],
