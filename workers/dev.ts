@@ -1,20 +1,19 @@
 /** Implements `holdfast dev`, which runs a Temporal server, a worker with all roles and the web page until Ctrl-C. */
 import { once } from 'node:events'
 import { mkdtemp, readFile, rm } from 'node:fs/promises'
-import { connect } from 'node:net'
 import { homedir, tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { DevOptions } from '../src/cli/context.ts'
 import { loadConfig } from '../src/config/load.ts'
 import type { Config } from '../src/config/schema.ts'
-import { errors, HoldfastError } from '../src/core/errors.ts'
+import { errors, hasErrorCode } from '../src/core/errors.ts'
 import { type Daemon, startDaemon } from '../src/process/run.ts'
-import { requireProgram } from '../src/process/command.ts'
-import { until } from '../src/process/wait.ts'
+import { findProgram } from '../src/process/command.ts'
+import { isPortOpen, until } from '../src/process/wait.ts'
 import { connectClient } from '../src/temporal/connection.ts'
 import { registerSearchAttributes } from '../src/temporal/search-attributes.ts'
 import { DEFAULT_WEB_PORT } from '../src/server/urls.ts'
-import { type RunningWebServer, startWebServer } from '../src/server/serve.ts'
+import { startWebServer } from '../src/server/serve.ts'
 import { installRuntime, parseRoles, startWorker } from './worker.ts'
 import { openServices } from './services.ts'
 
@@ -27,7 +26,7 @@ const STARTUP_TIMEOUT_MS = 60_000
  */
 export async function dev({ configFile, dbFile, uiPort, onReady }: DevOptions): Promise<void> {
   const config = await loadConfig(configFile)
-  const { address } = config.temporal
+  const { address, namespace } = config.temporal
   const stopping = new AbortController()
   const stop = () => stopping.abort(new Error('stopped'))
   for (const signal of ['SIGINT', 'SIGTERM'] as const) process.on(signal, stop)
@@ -36,21 +35,32 @@ export async function dev({ configFile, dbFile, uiPort, onReady }: DevOptions): 
   let server: Daemon | undefined
   try {
     const endpoint = await resolveServerAddress(config, uiPort)
-    server = await startDaemon(serverCommand({ ...endpoint, dbFile, namespace: config.temporal.namespace }), { logFile })
+    const { ip, port } = endpoint
+    const args = ['server', 'start-dev', '--ip', ip, '--port', `${port}`, '--ui-port', `${endpoint.uiPort}`, '--log-level', 'error']
+    if (dbFile) args.push('--db-filename', dbFile)
+    if (namespace !== 'default') args.push('--namespace', namespace)
+    server = await startDaemon({ program: findTemporalProgram(), args }, { logFile })
     if (!(await waitUntilServerReady(config, server, logFile, stopping.signal))) return
     const roles = listAllRoles(config)
     installRuntime()
     const worker = await startWorker(config, parseRoles(roles))
+    const services = openServices(config)
     try {
-      const uiUrl = `http://${endpoint.ip}:${endpoint.uiPort}`
-      const page = await openPage({ ...config, temporal: { ui: uiUrl, ...config.temporal } })
+      const uiUrl = `http://${ip}:${endpoint.uiPort}`
+      const pageOptions = { services, config: { ...config, temporal: { ui: uiUrl, ...config.temporal } } }
+      const page = await startWebServer({ ...pageOptions, port: DEFAULT_WEB_PORT }).catch((error: unknown) => {
+        // If the default port is in use, any free port will do.
+        if (hasErrorCode(error, 'BUSY')) return startWebServer({ ...pageOptions, port: 0 })
+        throw error
+      })
       onReady({ address, uiUrl, pageUrl: page.url, canAct: page.canAct, roles })
       await Promise.race([waitForAbort(stopping.signal), worker.ended, server.exited])
       await page.stop()
+      await services.close()
     } finally {
       await worker.stop()
     }
-    if (!stopping.signal.aborted) throw serverStoppedError(address, await readLogTail(logFile))
+    if (!stopping.signal.aborted) throw await serverStoppedError(address, logFile)
   } finally {
     for (const signal of ['SIGINT', 'SIGTERM'] as const) process.off(signal, stop)
     await server?.stop()
@@ -58,36 +68,18 @@ export async function dev({ configFile, dbFile, uiPort, onReady }: DevOptions): 
   }
 }
 
-/** Starts the page on the default port, or on a free port if the default is in use. */
-async function openPage(config: Config): Promise<RunningWebServer> {
-  const services = openServices(config)
-  const page = await startWebServer({ services, config, port: DEFAULT_WEB_PORT }).catch((error: unknown) => {
-    if (error instanceof HoldfastError && error.code === 'BUSY') return startWebServer({ services, config, port: 0 })
-    throw error
-  })
-  return {
-    ...page,
-    async stop() {
-      await page.stop()
-      await services.close()
-    },
-  }
-}
-
 /** Returns the address for the dev server. The configured address must be on the loopback interface and not in use. */
 async function resolveServerAddress(config: Config, uiPort: number | undefined): Promise<{ ip: string; port: number; uiPort: number }> {
   const { address } = config.temporal
   const found = /^(127\.[\d.]+|localhost|\[::1\]):(\d+)$/.exec(address)
-  if (!found) {
-    const next = 'set temporal.address to 127.0.0.1:7233, or run holdfast worker against the server there'
+  if (!found)
     throw errors.configInvalid(`Cannot start Temporal at ${address}: holdfast dev starts it on this machine only`, {
       object: address,
-      next,
+      next: 'set temporal.address to 127.0.0.1:7233, or run holdfast worker against the server there',
     })
-  }
   const ip = found[1] === 'localhost' ? '127.0.0.1' : (found[1] ?? '').replace(/[[\]]/g, '')
   const port = Number(found[2])
-  if (await isPortInUse(ip, port)) {
+  if (await isPortOpen(ip, port)) {
     throw errors.busy(`Cannot start Temporal: another program uses the address ${address}`, {
       object: address,
       next: 'if it is a Temporal server, start holdfast worker instead; if not, change temporal.address in holdfast.yaml',
@@ -96,43 +88,11 @@ async function resolveServerAddress(config: Config, uiPort: number | undefined):
   return { ip, port, uiPort: uiPort ?? (port < 64_000 ? port + 1000 : port - 1000) }
 }
 
-function isPortInUse(host: string, port: number): Promise<boolean> {
-  return new Promise((resolve) => {
-    const socket = connect({ host, port })
-    const answer = (open: boolean) => {
-      socket.destroy()
-      resolve(open)
-    }
-    socket.once('connect', () => answer(true)).once('error', () => answer(false))
-  })
-}
-
-function serverCommand(endpoint: { ip: string; port: number; uiPort: number; dbFile: string | undefined; namespace: string }) {
-  const args = [
-    'server',
-    'start-dev',
-    '--ip',
-    endpoint.ip,
-    '--port',
-    String(endpoint.port),
-    '--ui-port',
-    String(endpoint.uiPort),
-    '--log-level',
-    'error',
-  ]
-  if (endpoint.dbFile) args.push('--db-filename', endpoint.dbFile)
-  if (endpoint.namespace !== 'default') args.push('--namespace', endpoint.namespace)
-  return { program: findTemporalProgram(), args }
-}
-
 /** Finds the `temporal` program on PATH or in the toolbox cache. */
 function findTemporalProgram(): string {
   const cached = join(process.env['HOLDFAST_CACHE'] || join(homedir(), '.cache', 'holdfast'), 'bin', 'temporal')
-  for (const program of ['temporal', cached]) {
-    try {
-      return requireProgram({ program })
-    } catch {}
-  }
+  const program = findProgram({ program: 'temporal' }) ?? findProgram({ program: cached })
+  if (program) return program
   throw errors.toolMissing(`Cannot start Temporal: the program is neither on PATH nor at ${cached}`, {
     object: 'temporal',
     next: 'npm run toolbox -- temporal',
@@ -146,7 +106,7 @@ async function waitUntilServerReady(config: Config, server: Daemon, logFile: str
     hasExited = true
   })
   const ready = async () => {
-    if (hasExited) throw serverStoppedError(config.temporal.address, await readLogTail(logFile))
+    if (hasExited) throw await serverStoppedError(config.temporal.address, logFile)
     const client = await connectClient(config.temporal).catch(() => undefined)
     if (!client) return false
     try {
@@ -177,12 +137,10 @@ function listAllRoles({ sources, failoverGroups }: Config): string {
 /** Also resolves if the signal arrived while the worker or the page was starting. */
 const waitForAbort = (signal: AbortSignal) => (signal.aborted ? Promise.resolve() : once(signal, 'abort'))
 
-const serverStoppedError = (address: string, output: string) =>
-  errors.temporalUnreachable(`The Temporal server at ${address} stopped: ${output || 'it printed no reason'}`, {
+async function serverStoppedError(address: string, logFile: string): Promise<Error> {
+  const logTail = (await readFile(logFile, 'utf8').catch(() => '')).trim().split('\n').slice(-5).join(' | ')
+  return errors.temporalUnreachable(`The Temporal server at ${address} stopped: ${logTail || 'it printed no reason'}`, {
     object: address,
     next: 'if a port is in use, choose another: holdfast dev --ui-port <port>',
   })
-
-async function readLogTail(file: string): Promise<string> {
-  return (await readFile(file, 'utf8').catch(() => '')).trim().split('\n').slice(-5).join(' | ')
 }

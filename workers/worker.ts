@@ -45,8 +45,15 @@ export interface RunningWorker {
   stop(): Promise<void>
 }
 
-/** Effectively unlimited. Activities queue inside the worker instead, where they can report which runs they wait for. */
-const MAX_CONCURRENT_ACTIVITIES = 1_000
+const WORKER_SETTINGS = {
+  // With the default, a cancellation could take 8 of the 10 seconds in which a preempted run must release its lock.
+  maxHeartbeatThrottleInterval: '2s',
+  shutdownGraceTime: '5s',
+  shutdownForceTime: '20s',
+  // Effectively unlimited. Activities queue inside the worker instead, where they can report which runs they wait for.
+  maxConcurrentActivityTaskExecutions: 1_000,
+} as const
+
 /**
  * Concurrency limits of long activities per task queue, and the extra slots for restores. Each buffers about 4 parts of an object in
  * memory.
@@ -60,12 +67,12 @@ const LONG_ACTIVITY_LIMITS = { data: 2, host: 4, restores: 2 }
  */
 export function parseRoles(text: string): WorkerRoles {
   const roles: WorkerRoles = { control: false, data: false, hosts: [] }
-  for (const word of text.split(',').map((part) => part.trim())) {
-    if (word === 'control' || word === 'data') roles[word] = true
-    else if (/^host:[a-z0-9_-]+$/.test(word)) roles.hosts.push(word.slice('host:'.length))
+  for (const role of text.split(',').map((part) => part.trim())) {
+    if (role === 'control' || role === 'data') roles[role] = true
+    else if (/^host:[a-z0-9_-]+$/.test(role)) roles.hosts.push(role.slice('host:'.length))
     else
-      throw errors.inputInvalid(`There is no role "${word}": the roles are control, data and host:<name>`, {
-        object: word,
+      throw errors.inputInvalid(`There is no role "${role}": the roles are control, data and host:<name>`, {
+        object: role,
         next: 'write them like --roles control,data,host:db1',
       })
   }
@@ -84,16 +91,6 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
   const client = new Client({ connection, namespace: config.temporal.namespace })
   const services = createServices(config, client)
   const tracing = await openTracing()
-  const queues: WorkerOptions[] = []
-  const common = {
-    connection,
-    namespace: config.temporal.namespace,
-    // With the default, a cancellation could take 8 of the 10 seconds in which a preempted run must release its lock.
-    maxHeartbeatThrottleInterval: '2s',
-    shutdownGraceTime: '5s',
-    shutdownForceTime: '20s',
-    maxConcurrentActivityTaskExecutions: MAX_CONCURRENT_ACTIVITIES,
-  } as const
   const interruptible = {
     ...createImportActivities(services),
     ...createBackupActivities(services),
@@ -111,11 +108,6 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
   const watched = new Set(Object.keys({ ...interruptible, ...audit }))
   watched.delete('commitRestore' satisfies keyof typeof interruptible)
   const watchdog = new WatchdogInterceptor(config.sources, watched)
-  // Few pollers, because each open poll of a suspended worker can receive a task that then has to time out.
-  const withConcurrencyLimit = (limit: number) => ({
-    ...interceptors(tracing, watchdog, createSemaphore(limit, LONG_ACTIVITY_LIMITS.restores)),
-    maxConcurrentActivityTaskPolls: 2,
-  })
   const data = {
     ...interruptible,
     ...createApplicationActivities(services),
@@ -129,26 +121,29 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
     ...createFailoverActivities(services),
     ...createNotifyActivities(services),
   }
-  if (roles.control) {
-    // Workflow tasks wait on the sticky queue of a killed worker until this timeout. The default of ten seconds is too long for a failover.
-    queues.push({
-      ...common,
-      ...interceptors(tracing, watchdog),
-      ...(tracing && { sinks: tracing.sinks }),
-      taskQueue: CONTROL_QUEUE,
-      activities: control,
-      ...(await loadWorkflowBundle()),
-      stickyQueueScheduleToStartTimeout: '1s',
-    })
+  const createQueueOptions = (taskQueue: string, activities: object, longActivityLimit?: number): WorkerOptions => {
+    const semaphore = longActivityLimit ? createSemaphore(longActivityLimit, LONG_ACTIVITY_LIMITS.restores) : undefined
+    return {
+      ...WORKER_SETTINGS,
+      connection,
+      namespace: config.temporal.namespace,
+      taskQueue,
+      activities,
+      interceptors: { activity: listInterceptors(tracing, watchdog, semaphore) },
+      // Few pollers, because each open poll of a suspended worker can receive a task that then has to time out.
+      ...(semaphore && { maxConcurrentActivityTaskPolls: 2 }),
+    }
   }
-  if (roles.data) queues.push({ ...common, ...withConcurrencyLimit(LONG_ACTIVITY_LIMITS.data), taskQueue: DATA_QUEUE, activities: data })
+  const queues: WorkerOptions[] = []
+  if (roles.control) {
+    const workflowBundle = await loadWorkflowBundle()
+    // Workflow tasks wait on the sticky queue of a killed worker until this timeout. The default of ten seconds is too long for a failover.
+    const workflowOptions = { workflowBundle, sinks: tracing?.sinks, stickyQueueScheduleToStartTimeout: '1s' } as const
+    queues.push({ ...createQueueOptions(CONTROL_QUEUE, control), ...workflowOptions })
+  }
+  if (roles.data) queues.push(createQueueOptions(DATA_QUEUE, data, LONG_ACTIVITY_LIMITS.data))
   for (const host of roles.hosts)
-    queues.push({
-      ...common,
-      ...withConcurrencyLimit(LONG_ACTIVITY_LIMITS.host),
-      taskQueue: hostQueue(host),
-      activities: { ...data, ...createHostActivities(services) },
-    })
+    queues.push(createQueueOptions(hostQueue(host), { ...data, ...createHostActivities(services) }, LONG_ACTIVITY_LIMITS.host))
   if (queues.length === 0) throw errors.inputInvalid('A worker needs at least one role', { next: 'holdfast worker --roles control,data' })
 
   const workers = await Promise.all(queues.map((options) => Worker.create(options)))
@@ -171,30 +166,22 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
   }
 }
 
-function interceptors(
-  tracing: Tracing | undefined,
-  watchdog: WatchdogInterceptor,
-  semaphore?: Semaphore,
-): Pick<WorkerOptions, 'interceptors'> {
-  return {
-    interceptors: {
-      activity: [
-        ...(tracing?.activity ?? []),
-        () => ({ inbound: new HeartbeatInterceptor() }),
-        () => ({ inbound: new ErrorInterceptor() }),
-        ...(semaphore ? [() => ({ inbound: new ConcurrencyLimitInterceptor(semaphore) })] : []),
-        // The watchdog runs inside the concurrency limit, so waiting for a slot is not a stall, and an abandoned attempt frees its slot.
-        () => ({ inbound: watchdog }),
-        () => ({ inbound: new StaleAttemptInterceptor() }),
-      ],
-    },
-  }
+function listInterceptors(tracing: Tracing | undefined, watchdog: WatchdogInterceptor, semaphore?: Semaphore) {
+  return [
+    ...(tracing?.activity ?? []),
+    () => ({ inbound: new HeartbeatInterceptor() }),
+    () => ({ inbound: new ErrorInterceptor() }),
+    ...(semaphore ? [() => ({ inbound: new ConcurrencyLimitInterceptor(semaphore) })] : []),
+    // The watchdog runs inside the concurrency limit, so waiting for a slot is not a stall, and an abandoned attempt frees its slot.
+    () => ({ inbound: watchdog }),
+    () => ({ inbound: new StaleAttemptInterceptor() }),
+  ]
 }
 
 /** Uses the prebuilt bundle in HOLDFAST_WORKFLOW_BUNDLE unless tracing is enabled. Otherwise bundles the workflows, which takes seconds. */
-async function loadWorkflowBundle(): Promise<Pick<WorkerOptions, 'workflowBundle'>> {
+async function loadWorkflowBundle(): Promise<WorkerOptions['workflowBundle']> {
   const codePath = isTraced() ? undefined : process.env['HOLDFAST_WORKFLOW_BUNDLE']
-  return { workflowBundle: codePath ? { codePath } : { code: await bundleWorkflows() } }
+  return codePath ? { codePath } : { code: await bundleWorkflows() }
 }
 
 const SDK_LOG_LEVELS = { TRACE: 'trace', DEBUG: 'debug', INFO: 'info', WARN: 'warn', ERROR: 'error' } as const

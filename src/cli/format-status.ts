@@ -9,19 +9,12 @@ import { formatColumns } from './output.ts'
 
 /** Formats a table with the health and the newest recovery point of each source. */
 export function formatSourceTable(sources: readonly SourceOverview[]): string[] {
-  const rows = sources.map((s) => [
-    s.source,
-    s.health === 'recoverable' ? s.health : s.health.toUpperCase(),
-    ...(s.isUnknown
-      ? ['?', '?', '?', '?', '?']
-      : [
-          String(s.points),
-          s.newest ?? '-',
-          s.ageHours === undefined ? '-' : `${s.ageHours.toFixed(1)} h`,
-          s.newestVerified ?? 'NONE',
-          s.fresh === undefined ? '-' : s.fresh ? 'yes' : 'STALE',
-        ]),
-  ])
+  const rows = sources.map(({ source, health, isUnknown, points, newest = '-', ageHours, newestVerified = 'NONE', fresh }) => {
+    const age = ageHours === undefined ? '-' : `${ageHours.toFixed(1)} h`
+    const freshness = fresh ? 'yes' : 'STALE'
+    const figures = [String(points), newest, age, newestVerified, fresh === undefined ? '-' : freshness]
+    return [source, health === 'recoverable' ? health : health.toUpperCase(), ...(isUnknown ? figures.map(() => '?') : figures)]
+  })
   return formatColumns([['source', 'health', 'points', 'newest', 'age', 'newest verified', 'fresh'], ...rows])
 }
 
@@ -63,23 +56,16 @@ export function formatRecoveryWindows({ source, window, windowProblem }: SourceS
   if (!window) return []
   const { windows, gaps } = window
   if (windows.length === 0) return [`window of ${source}: NONE: there is no backup with its WAL`]
-  return [
-    ...windows
-      .filter(({ alone }) => alone)
-      .map(({ from }) => `only the moment ${from.time} (${from.lsn}) of ${source}, from ${from.label}: the WAL after it has expired`),
-    ...windows
-      .filter(({ alone }) => !alone)
-      .map(
-        ({ timeline, from, to }) =>
-          `window of ${source}: ${from.time} (${from.lsn}) to ${to.time} (${to.lsn}), timeline ${timeline}, from ${from.label}`,
-      ),
-    ...gaps
-      .filter(({ expired }) => !expired)
-      .map(
-        ({ timeline, missing, counts = 'WAL segments', afterWal, beforeWal }) =>
-          `  GAP on timeline ${timeline}: ${missing} ${counts} between ${afterWal} and ${beforeWal} are missing: nothing in between can be recovered`,
-      ),
-  ]
+  const lines: string[] = []
+  for (const { from } of windows.filter(({ alone }) => alone))
+    lines.push(`only the moment ${from.time} (${from.lsn}) of ${source}, from ${from.label}: the WAL after it has expired`)
+  for (const { timeline, from, to } of windows.filter(({ alone }) => !alone))
+    lines.push(`window of ${source}: ${from.time} (${from.lsn}) to ${to.time} (${to.lsn}), timeline ${timeline}, from ${from.label}`)
+  for (const { timeline, missing, counts = 'WAL segments', afterWal, beforeWal } of gaps.filter(({ expired }) => !expired)) {
+    const gap = `${missing} ${counts} between ${afterWal} and ${beforeWal}`
+    lines.push(`  GAP on timeline ${timeline}: ${gap} are missing: nothing in between can be recovered`)
+  }
+  return lines
 }
 
 /** Formats one line per replica repository of a source. */
@@ -94,20 +80,11 @@ export function formatReplicas({ source, replicas = [] }: Pick<SourceOverview, '
 /** Formats the output of `holdfast point stats`. */
 export function formatSourceStats(source: string, stats: SourceStats): string[] {
   const kinds = Object.entries(stats.by_type).map(([kind, count]) => `${count} ${kind}`)
+  const sizes = [stats.total_size_bytes, stats.total_stored_bytes].map(formatBytes)
+  const range = [stats.oldest_backup ?? '-', stats.newest_backup ?? '-']
+  const row = [source, stats.total_backups, ...sizes, ...range, stats.verified_count, stats.unverified_count].map(String)
   return [
-    ...formatColumns([
-      ['source', 'points', 'size', 'stored', 'oldest', 'newest', 'verified', 'unverified'],
-      [
-        source,
-        String(stats.total_backups),
-        formatBytes(stats.total_size_bytes),
-        formatBytes(stats.total_stored_bytes),
-        stats.oldest_backup ?? '-',
-        stats.newest_backup ?? '-',
-        String(stats.verified_count),
-        String(stats.unverified_count),
-      ],
-    ]),
+    ...formatColumns([['source', 'points', 'size', 'stored', 'oldest', 'newest', 'verified', 'unverified'], row]),
     ...(kinds.length > 0 ? [`by kind: ${kinds.join(', ')}`] : []),
     ...stats.alerts.map((alert) => `ALERT ${alert}`),
   ]

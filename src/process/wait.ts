@@ -1,4 +1,6 @@
 /** Polls for a condition, with a timeout and cancellation. */
+import { once } from 'node:events'
+import { connect } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, HoldfastError } from '../core/errors.ts'
 import { asPolling } from './watchdog.ts'
@@ -56,4 +58,17 @@ function rejectOnTimeoutOrAbort({ timeoutMs, what, signal }: UntilOptions, ended
       signal?.removeEventListener('abort', cancel)
     })
   })
+}
+
+/** Returns true if a TCP connection succeeds within two seconds. */
+export async function isPortOpen(host: string, port: number): Promise<boolean> {
+  const socket = connect({ host, port })
+  try {
+    await once(socket, 'connect', { signal: AbortSignal.timeout(2_000) })
+    return true
+  } catch {
+    return false
+  } finally {
+    socket.destroy()
+  }
 }

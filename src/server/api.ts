@@ -1,4 +1,5 @@
 /** Implements the HTTP API. The route schemas also generate its OpenAPI description. */
+import { setTimeout as sleep } from 'node:timers/promises'
 import swagger from '@fastify/swagger'
 import swaggerUi from '@fastify/swagger-ui'
 import type { Client } from '@temporalio/client'
@@ -21,6 +22,7 @@ import { openPoint, listRecoveryPoints } from '../status/points.ts'
 import { listRuns, VISIBLE_RUNS_QUERY } from '../status/temporal.ts'
 import { runApiPath, toKebabCase } from './urls.ts'
 import { toHttpProblem } from './errors.ts'
+import { startEventStream } from './events.ts'
 import type { Config } from '../config/schema.ts'
 import type { CollectorOptions } from '../status/collect.ts'
 import type { Overview } from '../status/health.ts'
@@ -36,7 +38,7 @@ export interface WebContext {
 }
 
 /** Registers all API routes, the OpenAPI document and the interactive documentation at /api/docs. */
-export async function addApi(server: FastifyInstance, parts: WebContext): Promise<void> {
+export async function addApi(server: FastifyInstance, context: WebContext): Promise<void> {
   server.setValidatorCompiler(validatorCompiler)
   server.setSerializerCompiler(serializerCompiler)
   await server.register(swagger, {
@@ -48,21 +50,22 @@ export async function addApi(server: FastifyInstance, parts: WebContext): Promis
     },
     transform: jsonSchemaTransform,
   })
-  addBackupRoutes(server, parts)
-  addStartRoutes(server, parts)
-  addRunRoutes(server, parts)
+  addBackupRoutes(server, context)
+  addStartRoutes(server, context)
+  addRunRoutes(server, context)
   server.get('/api/v1/openapi.json', { schema: { hide: true } }, async () => server.swagger())
   await server.register(swaggerUi, { routePrefix: '/api/docs', staticCSP: true })
 }
 
 const POINT_TAGS = ['Recovery points']
+const nameSchema = z.string().regex(/^[\w-]+$/)
 const booleanParameter = z.enum(['true', 'false']).transform((text) => text === 'true')
 const pointFilterSchema = z.object({
   source: z.string().optional(),
   kind: z.enum(POINT_KINDS).optional(),
   tag: z.string().optional(),
-  verified: booleanParameter.optional().describe('only those whose restore was verified, or only the others'),
-  after: z.string().optional().describe('the cursor of the last page'),
+  verified: booleanParameter.optional().describe('only verified, or only unverified, recovery points'),
+  after: z.string().optional().describe('the cursor of the previous page'),
   limit: z.coerce.number().int().min(1).max(1000).default(100),
 })
 
@@ -75,20 +78,17 @@ function addBackupRoutes(server: FastifyInstance, { state, services, config }: O
 
   const status = {
     tags: POINT_TAGS,
-    summary: 'Show whether each source is backed up, and what runs',
+    summary: 'Show the backup status and the last backup run of each source',
     querystring: z.object({ source: z.string().optional() }),
   }
   api.get('/api/v1/admin/backup/status', { schema: status }, async ({ query: { source } }) => {
     if (source !== undefined) getConfigEntry('source', config.sources, source)
     const { at, health, reasons, sources, runs } = await state.read()
     const backups = runs.filter(({ type }) => type === 'backup')
-    const known = sources.filter((one) => source === undefined || one.source === source)
-    return {
-      at,
-      health,
-      reasons,
-      sources: known.map((one) => ({ ...one, lastRun: backups.find(({ about }) => about === one.source) ?? null })),
-    }
+    const selected = sources
+      .filter((status) => source === undefined || status.source === source)
+      .map((status) => ({ ...status, lastRun: backups.find(({ about }) => about === status.source) ?? null }))
+    return { at, health, reasons, sources: selected }
   })
 
   const list = { tags: POINT_TAGS, summary: 'List recovery points, newest first', querystring: pointFilterSchema }
@@ -104,12 +104,11 @@ function addBackupRoutes(server: FastifyInstance, { state, services, config }: O
     const begin = after === undefined ? 0 : matching.findIndex((point) => toCursor(point) === after) + 1
     const backups = matching.slice(begin, begin + limit)
     const last = backups.at(-1)
-    return { backups, total: matching.length, problems, ...(last && begin + limit < matching.length && { after: toCursor(last) }) }
+    return { backups, total: matching.length, problems, after: last && begin + limit < matching.length ? toCursor(last) : undefined }
   })
 
-  const id = z.string().regex(/^[\w-]+$/)
-  const point = z.object({ source: id, id })
-  const show = { tags: POINT_TAGS, summary: 'Show everything known of one recovery point', params: point }
+  const point = z.object({ source: nameSchema, id: nameSchema })
+  const show = { tags: POINT_TAGS, summary: 'Show the manifest, verifications and holds of a recovery point', params: point }
   api.get('/api/v1/admin/backups/:source/:id', { schema: show }, async ({ params: { source, id } }) => {
     const { catalog, manifest, digest, repository, others } = await openPoint(services, config, { source, id })
     const [verifications, holds] = await Promise.all([catalog.listVerifications(source, id), catalog.holdsOf(source, id)])
@@ -120,63 +119,50 @@ function addBackupRoutes(server: FastifyInstance, { state, services, config }: O
 const toCursor = ({ source, id }: { source: string; id: string }): string => `${source}/${id}`
 
 const RUN_TAGS = ['Runs']
-const runParamsSchema = z.object({ run: z.string().describe('its id, URL-encoded: backup%2Forders%2F…') })
-const nameSchema = z.string().regex(/^[\w-]+$/)
+const runParamsSchema = z.object({ run: z.string().describe('the ID of the run, URL-encoded: backup%2Forders%2F…') })
 const runFilterSchema = z.object({
   source: nameSchema.optional(),
   group: nameSchema.optional().describe('a failover group'),
   type: z.enum(Object.keys(WORKFLOWS) as [string, ...string[]]).optional(),
-  before: z.iso
-    .datetime({ offset: true })
-    .optional()
-    .describe('only runs that began before: the next page begins where the last one ended'),
+  before: z.iso.datetime({ offset: true }).optional().describe('only runs that started before this time; the cursor of the previous page'),
   limit: z.coerce.number().int().min(1).max(500).default(50),
 })
 
 function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebContext, 'client' | 'config'>): void {
   const api = server.withTypeProvider<ZodTypeProvider>()
 
-  api.get(
-    '/api/v1/runs',
-    { schema: { tags: RUN_TAGS, summary: 'List runs, newest first', querystring: runFilterSchema } },
-    async ({ query }) => {
-      const runs = await findRuns(await client(), query)
-      return { runs, ...(runs.length === query.limit && { before: runs.at(-1)?.startedAt }) }
-    },
-  )
+  const list = { tags: RUN_TAGS, summary: 'List runs, newest first', querystring: runFilterSchema }
+  api.get('/api/v1/runs', { schema: list }, async ({ query }) => {
+    const runs = await findRuns(await client(), query)
+    return { runs, before: runs.length === query.limit ? runs.at(-1)?.startedAt : undefined }
+  })
 
-  const one = { tags: RUN_TAGS, summary: 'Show a run: its steps, what it waits for, and how it ended', params: runParamsSchema }
-  api.get('/api/v1/runs/:run', { schema: one }, async ({ params: { run } }) => describeRun(await client(), run))
+  const show = { tags: RUN_TAGS, summary: 'Show a run: its steps, what it waits for, and how it ended', params: runParamsSchema }
+  api.get('/api/v1/runs/:run', { schema: show }, async ({ params: { run } }) => describeRun(await client(), run))
 
   const events = { tags: RUN_TAGS, summary: 'Follow a run: server-sent events "progress", then "end"', params: runParamsSchema }
   api.get('/api/v1/runs/:run/events', { schema: events }, async ({ params: { run } }, reply) => streamRunEvents(await client(), run, reply))
 
-  const cancel = { tags: RUN_TAGS, summary: 'Ask a run to stop; what it has begun is undone', params: runParamsSchema }
+  const cancel = { tags: RUN_TAGS, summary: 'Cancel a run, which rolls back its steps', params: runParamsSchema }
   api.post('/api/v1/runs/:run/cancel', { schema: cancel, config: { role: 'operator' } }, async ({ params: { run } }, reply) => {
     await cancelRun(await client(), run)
     return reply.code(202).send({ run, cancelRequested: true })
   })
 
   for (const update of Object.keys(UPDATES) as UpdateName[]) {
-    const schema = {
-      tags: RUN_TAGS,
-      summary: UPDATES[update].description,
-      operationId: update,
-      params: runParamsSchema,
-      body: updateBodySchemas[update] ?? reasonBodySchema,
-    }
+    const body = updateBodySchemas[update] ?? reasonBodySchema
+    const schema = { tags: RUN_TAGS, summary: UPDATES[update].description, operationId: update, params: runParamsSchema, body }
     api.post(`/api/v1/runs/:run/${toKebabCase(update)}`, { schema, config: { role: roleToUpdate(update) } }, async (request) => {
-      const body = request.body as { secondToken?: string }
-      const updateInput = await buildUpdateInput(body, request.person, config.access.tokensFile)
-      return updateRun(await client(), request.params.run, update, updateInput)
+      const input = await buildUpdateInput(request.body as object, request.person, config.access.tokensFile)
+      return updateRun(await client(), request.params.run, update, input)
     })
   }
 }
 
-const reasonBodySchema = z.strictObject({ reason: z.string().min(1).describe('why; stands in the record') })
+const reasonBodySchema = z.strictObject({ reason: z.string().min(1).describe('the reason, for the audit log') })
 const stepBodySchema = reasonBodySchema.extend({ step: z.string().min(1) })
 const updateBodySchemas: Partial<Record<UpdateName, z.ZodObject>> = {
-  approve: reasonBodySchema.extend({ planHash: z.string().min(1).describe('of the plan as it was seen') }),
+  approve: reasonBodySchema.extend({ planHash: z.string().min(1).describe('the hash of the plan that was reviewed') }),
   retryStep: stepBodySchema,
   skipStep: stepBodySchema,
   attestFenced: reasonBodySchema.extend({ secondToken: z.string().describe('the token of the second person, who types it in') }),
@@ -220,9 +206,8 @@ const POLL_INTERVAL_MS = 1_000
 async function streamRunEvents(client: Client, run: string, reply: FastifyReply): Promise<void> {
   // Check the run before the stream starts, so that an unknown ID gets a normal error response.
   await client.workflow.getHandle(run).describe()
-  reply.hijack()
+  startEventStream(reply)
   const { raw } = reply
-  raw.writeHead(200, { ...(reply.getHeaders() as Record<string, string>), 'content-type': 'text/event-stream' })
   let shown = ''
   try {
     while (!raw.destroyed) {
@@ -232,7 +217,7 @@ async function streamRunEvents(client: Client, run: string, reply: FastifyReply)
       if (now !== shown) raw.write(`event: ${ended ? 'end' : 'progress'}\ndata: ${now}\n\n`)
       if (ended) break
       shown = now
-      await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS))
+      await sleep(POLL_INTERVAL_MS)
     }
   } catch (error) {
     raw.write(`event: problem\ndata: ${JSON.stringify(toHttpProblem(error))}\n\n`)
@@ -242,38 +227,25 @@ async function streamRunEvents(client: Client, run: string, reply: FastifyReply)
 }
 
 const startedRunSchema = z.object({
-  run: z.string().describe('the id of the run, here, in the Temporal UI and for holdfast run follow'),
-  status: z.string().describe('where its state is'),
-  events: z.string().describe('its progress, as server-sent events'),
+  run: z.string().describe('the ID of the run in this API, the Temporal UI and the command line'),
+  status: z.string().describe('the path of its state'),
+  events: z.string().describe('the path of its progress, as server-sent events'),
 })
 const startHeadersSchema = z.object({
-  'idempotency-key': z
-    .string()
-    .min(1)
-    .max(200)
-    .optional()
-    .describe('a request that is repeated with the same key gives the same run again'),
+  'idempotency-key': z.string().min(1).max(200).optional().describe('a repeated request with the same key returns the same run'),
 })
 
 /** Input fields that the server fills in from the authenticated user. */
-const ACTOR_FIELDS = ['requestedBy', 'actor'] as const
+const ACTOR_FIELDS = ['requestedBy', 'actor']
 
 /** Registers a route that starts each workflow type, with the same input as in the Temporal UI. */
 function addStartRoutes(server: FastifyInstance, { client }: Pick<WebContext, 'client'>): void {
   const api = server.withTypeProvider<ZodTypeProvider>()
   for (const type of Object.keys(WORKFLOWS) as WorkflowType[]) {
     const { description, example } = WORKFLOWS[type]
-    const body = schemaWithoutActor(type).meta({
-      example: Object.fromEntries(Object.entries(example).filter(([key]) => !isActorField(key))),
-    })
-    const schema = {
-      tags: ['Start'],
-      operationId: type,
-      summary: description,
-      headers: startHeadersSchema,
-      body,
-      response: { 202: startedRunSchema },
-    }
+    const body = schemaWithoutActor(type).meta({ example: omitActorFields<unknown>(example) })
+    const response = { 202: startedRunSchema }
+    const schema = { tags: ['Start'], operationId: type, summary: description, headers: startHeadersSchema, body, response }
     api.post(`/api/v1/admin/${toKebabCase(type)}`, { schema, config: { role: roleToStart(type) } }, async (request, reply) => {
       const key = request.headers['idempotency-key']
       const input = withActor(type, request.body as Record<string, unknown>, request.person)
@@ -281,15 +253,14 @@ function addStartRoutes(server: FastifyInstance, { client }: Pick<WebContext, 'c
       const idempotencyKey = key && JSON.stringify([request.person.name, key])
       const { workflowId } = await startRun(await client(), type, input, { idempotencyKey })
       const status = runApiPath(workflowId)
-      return reply
-        .code(202)
-        .header('location', status)
-        .send({ run: workflowId, status, events: `${status}/events` })
+      reply.code(202).header('location', status)
+      return { run: workflowId, status, events: `${status}/events` }
     })
   }
 }
 
-const isActorField = (key: string): boolean => (ACTOR_FIELDS as readonly string[]).includes(key)
+const omitActorFields = <T>(fields: Record<string, T>) =>
+  Object.fromEntries(Object.entries(fields).filter(([key]) => !ACTOR_FIELDS.includes(key)))
 const listActorFields = (type: WorkflowType) => ACTOR_FIELDS.filter((key) => key in WORKFLOWS[type].schema.shape)
 
 /** Sets the actor fields of a workflow input to the authenticated user, which prevents impersonation. */
@@ -300,6 +271,5 @@ export const withActor = (type: WorkflowType, input: Record<string, unknown>, { 
 
 function schemaWithoutActor(type: WorkflowType): z.ZodObject {
   const schema: z.ZodObject = WORKFLOWS[type].schema
-  const asked = Object.entries(schema.shape).filter(([key]) => !isActorField(key))
-  return listActorFields(type).length === 0 ? schema : z.strictObject(Object.fromEntries(asked))
+  return listActorFields(type).length === 0 ? schema : z.strictObject(omitActorFields(schema.shape))
 }

@@ -5,7 +5,7 @@ import { html } from 'ghtml'
 import type { Principal } from './auth/tokens.ts'
 import { errors, EXIT } from '../core/errors.ts'
 import { type Failure, failureOf } from '../temporal/runs/failure.ts'
-import { commandSnippet, currentTimestamp, renderPage } from './pages/components.ts'
+import { renderNextStep, renderPage } from './pages/components.ts'
 
 /** An RFC 9457 problem document, extended with Holdfast's error code and hint. */
 export interface HttpProblem extends Omit<Failure, 'exitCode'> {
@@ -55,7 +55,7 @@ function selectHttpStatus(code: string, exitCode: number, error: unknown): numbe
 const TITLES: Record<number, string> = {
   400: 'The request is not valid',
   401: 'Sign in first',
-  403: 'The role is not enough',
+  403: 'Permission denied',
   404: 'Not found',
   409: 'Refused in this state',
   413: 'The request is too large',
@@ -65,7 +65,7 @@ const TITLES: Record<number, string> = {
 
 /** Renders an error as an HTML page. */
 export function problemPage({ title, message, next, code }: HttpProblem, person: Principal | undefined): string {
-  const main = html`<h1>${title}</h1><p>${message}</p><p>Next: !${next.startsWith('holdfast ') ? commandSnippet(next) : html`${next}`}</p>
+  const main = html`<h1>${title}</h1><p>${message}</p>!${renderNextStep(next)}
 <p class="quiet">${code}. <a href="/">All sources</a></p>`
-  return renderPage({ title, at: currentTimestamp(), person }, main)
+  return renderPage({ title, person }, main)
 }

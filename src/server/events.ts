@@ -1,15 +1,21 @@
 /** Sends server-sent events that tell open pages to reload when the overview changes. */
-import { createHash } from 'node:crypto'
-import type { FastifyInstance } from 'fastify'
+import { hash } from 'node:crypto'
+import type { FastifyInstance, FastifyReply } from 'fastify'
 import type { Overview } from '../status/health.ts'
 import type { RefreshingCache } from '../status/cache.ts'
 
 const KEEP_ALIVE_MS = 25_000
 
+/** Takes over the response and sends the headers of an event stream. The caller writes the events to `reply.raw`. */
+export function startEventStream(reply: FastifyReply): void {
+  reply.hijack()
+  reply.raw.writeHead(200, { ...(reply.getHeaders() as Record<string, string>), 'content-type': 'text/event-stream' })
+}
+
+/** Registers `/events`. */
 export function addEventsRoute(server: FastifyInstance, state: RefreshingCache<Overview>): void {
   server.get<{ Querystring: { seen?: string } }>('/events', ({ raw, query }, reply) => {
-    reply.hijack()
-    reply.raw.writeHead(200, { ...(reply.getHeaders() as Record<string, string>), 'content-type': 'text/event-stream' })
+    startEventStream(reply)
     reply.raw.write(': watching\n\n')
     // `seen` is the version that the page rendered, so changes made before this connection are reported too.
     let shown = query.seen
@@ -31,13 +37,10 @@ export const getEventsUrl = (overview: Overview): string => `/events?seen=${hash
 
 /** Hashes the overview without the values that change merely because time passes. */
 function hashOverview(overview: Overview): string {
-  const { at: _, ...found } = overview
-  const version =
-    versions.get(overview) ??
-    createHash('sha256')
-      .update(JSON.stringify(found, (key, value) => (TIME_DEPENDENT_KEYS.has(key) ? undefined : value)))
-      .digest('hex')
-      .slice(0, 16)
+  const cached = versions.get(overview)
+  if (cached) return cached
+  const json = JSON.stringify({ ...overview, at: undefined }, (key, value) => (TIME_DEPENDENT_KEYS.has(key) ? undefined : value))
+  const version = hash('sha256', json).slice(0, 16)
   versions.set(overview, version)
   return version
 }

@@ -80,12 +80,14 @@ const isCompleteOverview = ({ temporal, silent }: Overview): boolean => temporal
 const isLoopback = (host: string): boolean => host === 'localhost' || host === '::1' || (isIP(host) === 4 && host.startsWith('127.'))
 
 function requireSecureListener(host: string, { canAct, isEncrypted }: { canAct: boolean; isEncrypted: boolean }): void {
-  const refuse = (why: string, next: string) => {
-    throw errors.inputInvalid(`Cannot listen on ${host}: ${why}`, { object: host, next })
-  }
+  const refuse = (reason: string, next: string) => errors.inputInvalid(`Cannot listen on ${host}: ${reason}`, { object: host, next })
   if (!canAct)
-    refuse('anybody who reaches it could read everything, because there is no token yet', 'holdfast token create --name ana --role admin')
-  if (!isEncrypted) refuse('tokens would travel unencrypted', 'give --tls-cert and --tls-key, or put a proxy in front and set access.proxy')
+    throw refuse(
+      'anybody who reaches it could read everything, because there is no token yet',
+      'holdfast token create --name ana --role admin',
+    )
+  if (!isEncrypted)
+    throw refuse('tokens would travel unencrypted', 'give --tls-cert and --tls-key, or put a proxy in front and set access.proxy')
 }
 
 async function readTls({ cert, key }: { cert: string; key: string }): Promise<TlsCredentials> {

@@ -11,6 +11,7 @@ import { addApi, type WebContext } from './api.ts'
 import { renderMetrics } from './metrics.ts'
 import { addFormRoutes, addPageRoutes } from './pages/routes.ts'
 import { problemPage, toHttpProblem } from './errors.ts'
+import { sendHtml } from './pages/components.ts'
 import { addAuthentication } from './sign-in.ts'
 
 export interface TlsCredentials {
@@ -28,7 +29,8 @@ const SECURITY_HEADERS = {
 const MAX_BODY_BYTES = 64 * 1024
 const RATE_LIMIT = { max: 600, timeWindow: '1 minute' }
 
-export async function createWebServer(parts: WebContext, tls?: TlsCredentials): Promise<FastifyInstance> {
+/** Creates the server without starting it. */
+export async function createWebServer(context: WebContext, tls?: TlsCredentials): Promise<FastifyInstance> {
   const server = fastify({
     forceCloseConnections: true,
     bodyLimit: MAX_BODY_BYTES,
@@ -36,18 +38,18 @@ export async function createWebServer(parts: WebContext, tls?: TlsCredentials): 
     ...(tls && { https: tls }),
   })
   server.addHook('onRequest', async (_, reply) => void reply.headers(SECURITY_HEADERS))
-  server.setErrorHandler((error, request, reply) => sendError(error, request, reply))
+  server.setErrorHandler(sendError)
   await server.register(cookie)
   await server.register(formbody)
   await server.register(rateLimit, RATE_LIMIT)
-  addAuthentication(server, parts.config)
+  addAuthentication(server, context.config)
   await addAssets(server)
-  await server.register(async (scope) => addApi(scope, parts))
-  addPageRoutes(server, parts)
-  addFormRoutes(server, parts)
-  addMcpRoute(server, parts)
+  await server.register(async (scope) => addApi(scope, context))
+  addPageRoutes(server, context)
+  addFormRoutes(server, context)
+  addMcpRoute(server, context)
   server.get('/metrics', async (_, reply) => {
-    const { contentType, text } = await renderMetrics(await parts.state.read())
+    const { contentType, text } = await renderMetrics(await context.state.read())
     return reply.type(contentType).send(text)
   })
   server.get('/healthz', { config: { open: true } }, async () => ({ ok: true }))
@@ -66,8 +68,7 @@ async function addAssets(server: FastifyInstance): Promise<void> {
 function sendError(error: unknown, { headers, url, person }: FastifyRequest, reply: FastifyReply) {
   const problem = toHttpProblem(error)
   reply.code(problem.status)
-  if (!url.startsWith('/api/') && headers.accept?.includes('text/html'))
-    return reply.type('text/html; charset=utf-8').send(problemPage(problem, person))
+  if (!url.startsWith('/api/') && headers.accept?.includes('text/html')) return sendHtml(reply, problemPage(problem, person))
   return reply.type('application/problem+json').send(JSON.stringify(problem))
 }
 
@@ -75,9 +76,9 @@ function sendError(error: unknown, { headers, url, person }: FastifyRequest, rep
 function addMcpRoute(server: FastifyInstance, { config, services, client, state }: WebContext): void {
   server.all('/mcp', async ({ raw, body, person, protocol, host }, reply) => {
     const agent = { ...person, agent: true } as const
-    const parts = { config, services, client, overview: () => state.read(), person: agent, pageUrl: `${protocol}://${host}` }
+    const context = { config, services, client, overview: () => state.read(), person: agent, pageUrl: `${protocol}://${host}` }
     reply.hijack()
     // Create a server per request, so that agents share no state.
-    await toNodeHandler(createMcpHandler(() => createMcpServer(parts)))(raw, reply.raw, body)
+    await toNodeHandler(createMcpHandler(() => createMcpServer(context)))(raw, reply.raw, body)
   })
 }

@@ -10,7 +10,7 @@ import { resolveSecret } from '../config/secrets.ts'
 import type { Role } from '../contract/constants.ts'
 import { errors } from '../core/errors.ts'
 import { inputField } from './pages/forms.ts'
-import { currentTimestamp, renderPage } from './pages/components.ts'
+import { renderPage, sendHtml } from './pages/components.ts'
 
 declare module 'fastify' {
   interface FastifyContextConfig {
@@ -27,7 +27,7 @@ declare module 'fastify' {
 const COOKIE = 'holdfast'
 const MONTH_SECONDS = 30 * 86_400
 /** While no token or proxy is configured, local requests get read-only access as this user. */
-const LOCAL_VIEWER: Principal = { name: 'somebody on this machine', role: 'viewer', by: 'place' }
+const LOCAL_VIEWER: Principal = { name: 'somebody on this machine', role: 'viewer', by: 'local' }
 const SIGN_IN_LIMIT = { max: 10, timeWindow: '1 minute' }
 
 /** Registers the hook that authenticates and authorizes every request, and the routes for signing in and out. */
@@ -47,21 +47,18 @@ export function addAuthentication(server: FastifyInstance, { access }: Pick<Conf
     }
     if (request.method === 'GET' && request.headers.accept?.includes('text/html'))
       return reply.redirect(`/sign-in?next=${encodeURIComponent(request.url)}`, 303)
-    throw errors.unauthenticated('This needs a token, and none that is valid came with the request')
+    throw errors.unauthenticated('The request has no valid token')
   })
 
   const open = { config: { open: true, rateLimit: SIGN_IN_LIMIT } } as const
   server.get<{ Querystring: { next?: string } }>('/sign-in', { config: { open: true } }, async ({ query }, reply) =>
-    reply.type('text/html; charset=utf-8').send(signInPage({ next: toLocalPath(query.next) })),
+    sendHtml(reply, signInPage({ next: toLocalPath(query.next) })),
   )
   server.post<{ Body: { token?: string; next?: string } }>('/sign-in', open, async ({ body, protocol }, reply) => {
     const token = String(body?.token ?? '').trim()
     const next = toLocalPath(body?.next)
     if (!authenticateToken(await readTokens(access.tokensFile), token))
-      return reply
-        .code(401)
-        .type('text/html; charset=utf-8')
-        .send(signInPage({ next, refused: true }))
+      return sendHtml(reply.code(401), signInPage({ next, refused: true }))
     const cookie = { httpOnly: true, sameSite: 'lax', path: '/', secure: protocol === 'https', maxAge: MONTH_SECONDS } as const
     return reply.setCookie(COOKIE, token, cookie).redirect(next, 303)
   })
@@ -80,19 +77,14 @@ async function authenticateRequest(request: FastifyRequest, { tokensFile, proxy 
   if (holder || !proxy) return holder
   const proxySecret = headers['x-holdfast-proxy']
   const name = headers[proxy.userHeader.toLowerCase()]
-  if (
-    typeof proxySecret !== 'string' ||
-    typeof name !== 'string' ||
-    name === '' ||
-    !isEqualInConstantTime(proxySecret, await resolveSecret(proxy.secret))
-  )
-    return undefined
+  if (typeof proxySecret !== 'string' || typeof name !== 'string' || name === '') return undefined
+  if (!isEqualInConstantTime(proxySecret, await resolveSecret(proxy.secret))) return undefined
   return { name, role: proxy.roles[name] ?? proxy.otherwise, by: 'proxy' }
 }
 
-function isEqualInConstantTime(a: string, b: string): boolean {
-  const [one, other] = [Buffer.from(a), Buffer.from(b)]
-  return one.length === other.length && timingSafeEqual(one, other)
+function isEqualInConstantTime(actual: string, expected: string): boolean {
+  const [actualBytes, expectedBytes] = [Buffer.from(actual), Buffer.from(expected)]
+  return actualBytes.length === expectedBytes.length && timingSafeEqual(actualBytes, expectedBytes)
 }
 
 const LOCAL_NAME = /^(localhost|127\.\d+\.\d+\.\d+|\[::1\])(:\d+)?$/
@@ -128,9 +120,9 @@ function refuseCrossSiteRequest({ method, headers }: FastifyRequest): void {
 
 /** Renders the sign-in form. `next` is the path to open after a successful sign-in. */
 function signInPage({ next, refused = false }: { next: string; refused?: boolean }): string {
-  const main = html`<h1>Sign in</h1>!${refused ? html`<p class="problem" role="alert">This token is not valid. It may have been revoked, or has ended.</p>` : ''}
+  const main = html`<h1>Sign in</h1>!${refused ? html`<p class="problem" role="alert">This token is not valid. It may have been revoked, or it has expired.</p>` : ''}
 <form class="card" method="post" action="/sign-in"><input type="hidden" name="next" value="${next}">
-!${inputField('token', 'Token', { type: 'password', required: true, hint: 'An administrator makes one with: holdfast token create --name ana --role operator' })}
+!${inputField('token', 'Token', { type: 'password', required: true, hint: 'An administrator creates one with: holdfast token create --name ana --role operator' })}
 <button>Sign in</button></form>`
-  return renderPage({ title: 'Sign in', at: currentTimestamp() }, main)
+  return renderPage({ title: 'Sign in' }, main)
 }

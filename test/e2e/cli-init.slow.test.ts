@@ -126,7 +126,7 @@ describe('holdfast init', () => {
   it('finds a server by its socket, and prints a working command to create a missing role', async () => {
     const here = { env: {}, socketFolders: [cluster.socketDir] }
     const found = await findServer(here)
-    expect(found?.words).toEqual({ host: cluster.socketDir, port: String(cluster.port), user: 'postgres' })
+    expect(found?.params).toEqual({ host: cluster.socketDir, port: String(cluster.port), user: 'postgres' })
 
     await writeFile(join(cluster.dataDir, 'pg_hba.conf'), `${HBA.slice(1).join('\n')}\n`)
     await cluster.query('select pg_reload_conf()')
@@ -136,6 +136,6 @@ describe('holdfast init', () => {
     )
     const sql = /-c '(create role .*)'$/m.exec(refused ?? '')?.[1] ?? ''
     await cluster.query(sql)
-    expect((await findServer(here))?.words['user']).toBe(userInfo().username)
+    expect((await findServer(here))?.params['user']).toBe(userInfo().username)
   })
 })

@@ -42,23 +42,24 @@ async function runInit(context: CommandContext, { keys, connection }: { keys?: s
   const files = await planInitPaths({ config: context.options.config, keys })
   const server =
     connection === false ? undefined : await findServer({ connection: typeof connection === 'string' ? connection : undefined })
-  const done = await createInstallation(files, server)
-  const { place, version, databases, warnings } = server ?? {}
-  context.output.result({ ...done, ...(server && { server: { place, version, databases, warnings } }) }, [
-    ...(server ? await formatServerSummary(server, done.sources) : []),
-    ...(server || connection === false
-      ? []
-      : [`Found no PostgreSQL server on this machine. To have the sources filled in, remove the new files and run ${INIT_EXAMPLE}`]),
-    `Wrote ${done.config}`,
-    `The repository is ${done.repository}, with the ID ${done.repositoryId}`,
-    `Wrote ${[done.identityFile, done.signingKeyFile, done.passwordFile].filter(Boolean).join(', ')}, which only you can read`,
-    ...done.keepSafe,
-    ...done.next,
+  const isServerMissing = !server && connection !== false
+  const installation = await createInstallation(files, server)
+  const { address, version, databases, warnings } = server ?? {}
+  context.output.result({ ...installation, server: server && { address, version, databases, warnings } }, [
+    ...(server ? await formatServerSummary(server, installation.sources) : []),
+    isServerMissing
+      ? `Found no PostgreSQL server on this machine. To have the sources filled in, remove the new files and run ${INIT_EXAMPLE}`
+      : undefined,
+    `Wrote ${installation.config}`,
+    `The repository is ${installation.repository}, with the ID ${installation.repositoryId}`,
+    `Wrote ${[installation.identityFile, installation.signingKeyFile, installation.passwordFile].filter(Boolean).join(', ')}, which only you can read`,
+    ...installation.keepSafe,
+    ...installation.next,
   ])
 }
 
 async function formatServerSummary(
-  { place, version, databases, warnings }: DiscoveredServer,
+  { address, version, databases, warnings }: DiscoveredServer,
   sources: { source: string; database: string }[],
 ): Promise<string[]> {
   const rows = databases.map(({ name, bytes: size, leftOut }) => [
@@ -67,7 +68,7 @@ async function formatServerSummary(
     leftOut === undefined ? `source ${sources.find(({ database }) => database === name)?.source}` : `left out: ${leftOut}`,
   ])
   return [
-    `PostgreSQL ${version} at ${place}`,
+    `PostgreSQL ${version} at ${address}`,
     ...formatColumns(rows),
     ...formatWarnings(warnings),
     ...(await warnAboutMissingPrograms(version)),

@@ -16,46 +16,42 @@ export interface DoctorCheck {
   next?: string
 }
 
-/** Collects check results. `well` records a passed check, and `ill` a failed one. */
-export interface DoctorRecorder {
-  well(object: string, name: string, detail: string): void
-  ill(object: string, name: string, detail: string, next: string): void
-  /** Records a passed or a failed check, depending on `ok`. */
-  say(ok: boolean, object: string, name: string, detail: string, next: string): void
-  /** Runs a check. If it throws, records a failed check with the message and hint of the error. */
-  guard(object: string, name: string, check: () => Promise<void>): Promise<void>
-  readonly all: DoctorCheck[]
-}
+/** Collects the check results of one area. */
+export type DoctorRecorder = ReturnType<typeof createDoctorRecorder>
 
-export function createDoctorRecorder(area: DoctorArea): DoctorRecorder {
+/** Creates a recorder. `all` has the results in the order in which they were recorded. */
+export function createDoctorRecorder(area: DoctorArea) {
   const all: DoctorCheck[] = []
-  const well = (object: string, name: string, detail: string) => void all.push({ area, object, name, ok: true, detail })
-  const ill = (object: string, name: string, detail: string, next: string) => void all.push({ area, object, name, ok: false, detail, next })
+  const pass = (object: string, name: string, detail: string) => void all.push({ area, object, name, ok: true, detail })
+  const fail = (object: string, name: string, detail: string, next: string) =>
+    void all.push({ area, object, name, ok: false, detail, next })
   return {
     all,
-    well,
-    ill,
-    say: (ok, object, name, detail, next) => (ok ? well(object, name, detail) : ill(object, name, detail, next)),
-    async guard(object, name, check) {
+    pass,
+    fail,
+    /** Records a result. Without `ok`, the check has failed if the result has a `next` step. */
+    record(object: string, name: string, { detail, next = '', ok = !next }: { ok?: boolean; detail: string; next?: string }): void {
+      if (ok) pass(object, name, detail)
+      else fail(object, name, detail, next)
+    },
+    /** Runs a check. If it throws, records a failed check with the message and hint of the error. */
+    async guard(object: string, name: string, check: () => Promise<void>): Promise<void> {
       try {
         await check()
       } catch (error) {
         const { code, message, next } = failureOf(error)
-        ill(object, name, `${code}: ${message}`, next)
+        fail(object, name, `${code}: ${message}`, next)
       }
     },
   }
 }
 
 /** Formats one line per check, the hint for each failed check, and a summary. */
-export function formatDoctorReport(findings: readonly DoctorCheck[]): string[] {
-  const lines = findings.flatMap(({ area, object, name, ok, detail, next }) => [
+export function formatDoctorReport(checks: readonly DoctorCheck[]): string[] {
+  const lines = checks.flatMap(({ area, object, name, ok, detail, next }) => [
     `${ok ? 'ok  ' : 'WARN'} ${area} ${object}: ${name}: ${detail}`,
     ...(ok ? [] : (next ?? '').split('\n').map((line, index) => `     ${index === 0 ? 'next: ' : '      '}${line}`)),
   ])
-  const failedCount = findings.filter(({ ok }) => !ok).length
-  return [
-    ...lines,
-    failedCount === 0 ? `all ${findings.length} checks passed` : `${failedCount} of ${findings.length} checks need attention`,
-  ]
+  const failedCount = checks.filter(({ ok }) => !ok).length
+  return [...lines, failedCount === 0 ? `all ${checks.length} checks passed` : `${failedCount} of ${checks.length} checks need attention`]
 }

@@ -11,34 +11,36 @@ import { run } from '../../process/run.ts'
 import { listUpcomingClockChanges } from '../../temporal/daylight-saving.ts'
 import type { DoctorRecorder } from './checks.ts'
 
-export async function checkConfig(config: Config, findings: DoctorRecorder): Promise<void> {
+/** Checks that the signing key and the encryption keys are usable and private. */
+export async function checkConfig(config: Config, recorder: DoctorRecorder): Promise<void> {
   const { sources, repositories, failoverGroups, encryption, signing } = config
-  const count = (what: object, name: string) => `${Object.keys(what).length} ${name}`
+  const count = (section: object, name: string) => `${Object.keys(section).length} ${name}`
   const shape = [count(sources, 'sources'), count(repositories, 'repositories'), count(failoverGroups, 'failover groups')]
-  findings.well('holdfast.yaml', 'shape', shape.join(', '))
-  for (const { schedule, said } of listUpcomingClockChanges(config, Date.now())) findings.well(schedule, 'clock change', said)
-  await findings.guard('signing', 'private key', () => checkSigningKey(signing, findings))
-  await findings.guard('encryption', 'recipients', async () => {
+  recorder.pass('holdfast.yaml', 'shape', shape.join(', '))
+  for (const { schedule, said } of listUpcomingClockChanges(config, Date.now())) recorder.pass(schedule, 'clock change', said)
+  await recorder.guard('signing', 'private key', () => checkSigningKey(signing, recorder))
+  await recorder.guard('encryption', 'recipients', async () => {
     const recipients = listRecipients(encryption)
     await checkAgeKeys(recipients)
-    findings.well('encryption', 'recipients', `a test message could be encrypted for all ${recipients.length}`)
+    recorder.pass('encryption', 'recipients', `a test message could be encrypted for all ${recipients.length}`)
   })
-  await findings.guard('encryption', 'identity', () => checkIdentity(encryption, findings))
+  await recorder.guard('encryption', 'identity', () => checkIdentity(encryption, recorder))
 }
 
-async function checkSigningKey({ keyId, privateKeyFile, publicKeys }: Config['signing'], findings: DoctorRecorder): Promise<void> {
-  if (!privateKeyFile) return findings.well('signing', 'private key', 'none on this machine: it can read backups, and not create any')
+async function checkSigningKey({ keyId, privateKeyFile, publicKeys }: Config['signing'], recorder: DoctorRecorder): Promise<void> {
+  if (!privateKeyFile) return recorder.pass('signing', 'private key', 'none on this machine: it can read backups, and not create any')
   const isMatch = derivePublicKey(await readKeyFile('signing key', privateKeyFile), { keyId, file: privateKeyFile }) === publicKeys[keyId]
   const detail = isMatch
     ? `${privateKeyFile} is the key "${keyId}"`
     : `${privateKeyFile} is not the private key of "${keyId}" in signing.publicKeys`
-  findings.say(isMatch, 'signing', 'private key', detail, 'correct keyId, or give the new key an id and a public key of its own')
-  await checkFileMode(privateKeyFile, 'signing', findings)
+  const next = 'correct keyId, or give the new key an id and a public key of its own'
+  recorder.record('signing', 'private key', { ok: isMatch, detail, next })
+  await checkFileMode(privateKeyFile, 'signing', recorder)
 }
 
-async function checkIdentity(encryption: Config['encryption'], findings: DoctorRecorder): Promise<void> {
+async function checkIdentity(encryption: Config['encryption'], recorder: DoctorRecorder): Promise<void> {
   const { identityFile } = encryption
-  if (!identityFile) return findings.well('encryption', 'identity', 'none on this machine: a worker that verifies or restores needs one')
+  if (!identityFile) return recorder.pass('encryption', 'identity', 'none on this machine: a worker that verifies or restores needs one')
   await readKeyFile('identity', identityFile)
   const identityRecipients = (await run({ program: 'age-keygen', args: ['-y', identityFile] })).stdout.split('\n').filter(Boolean)
   const canDecrypt = identityRecipients.some((recipient) => listRecipients(encryption).includes(recipient))
@@ -46,26 +48,15 @@ async function checkIdentity(encryption: Config['encryption'], findings: DoctorR
   const detail = canDecrypt
     ? `${identityFile} can decrypt new backups`
     : `${identityFile} cannot decrypt new backups: its public key is not in encryption.recipients`
-  findings.say(
-    canDecrypt,
-    'encryption',
-    'identity',
-    detail,
-    `add its public key to encryption.recipients: age-keygen -y ${quoteShellArg(identityFile)}`,
-  )
-  await checkFileMode(identityFile, 'encryption', findings)
+  const next = `add its public key to encryption.recipients: age-keygen -y ${quoteShellArg(identityFile)}`
+  recorder.record('encryption', 'identity', { ok: canDecrypt, detail, next })
+  await checkFileMode(identityFile, 'encryption', recorder)
 }
 
-async function checkFileMode(file: string, object: string, findings: DoctorRecorder): Promise<void> {
+async function checkFileMode(file: string, object: string, recorder: DoctorRecorder): Promise<void> {
   const { mode } = await stat(file)
-  const isPrivate = (mode & 0o007) === 0
-  findings.say(
-    isPrivate,
-    object,
-    'file mode',
-    isPrivate ? `${file} cannot be read by other users` : `every user can read ${file}`,
-    `chmod 600 ${file}`,
-  )
+  if ((mode & 0o007) === 0) recorder.pass(object, 'file mode', `${file} cannot be read by other users`)
+  else recorder.fail(object, 'file mode', `every user can read ${file}`, `chmod 600 ${file}`)
 }
 
 /** Fields in which a literal value is a plaintext secret. */
@@ -76,27 +67,19 @@ const SECRET_FIELDS = [
 /** Fields whose value may embed a password. */
 const ADDRESS_FIELDS = ['connection', 'url']
 
-export async function checkSecrets(config: Config, findings: DoctorRecorder): Promise<void> {
+/** Checks that every secret reference resolves, and that no secret is written in plain text. Never reports the value of a secret. */
+export async function checkSecrets(config: Config, recorder: DoctorRecorder): Promise<void> {
   for (const { path, field, value } of iterateStrings(config)) {
-    if (!isLiteralSecret(value))
-      await findings.guard(path, 'reference', async () =>
-        findings.well(path, 'reference', `${await resolveAndDescribe(value)} has a value`),
-      )
-    else if (SECRET_FIELDS.includes(field) || (ADDRESS_FIELDS.includes(field) && hasPassword(value))) {
-      findings.ill(
-        path,
-        'literal',
-        'the configuration contains a secret, and everybody who can read it can see it',
-        'move it to a file or an environment variable, and write ${file:/path} or ${env:NAME}',
-      )
+    if (!isLiteralSecret(value)) {
+      await recorder.guard(path, 'reference', async () => {
+        await resolveSecret(value)
+        recorder.pass(path, 'reference', `${value.match(/\$\{[^}]*\}/g)?.join(', ')} has a value`)
+      })
+    } else if (SECRET_FIELDS.includes(field) || (ADDRESS_FIELDS.includes(field) && hasPassword(value))) {
+      const next = 'move it to a file or an environment variable, and write ${file:/path} or ${env:NAME}'
+      recorder.fail(path, 'literal', 'the configuration contains a secret, and everybody who can read it can see it', next)
     }
   }
-}
-
-/** Checks that the secret references in a value resolve, and returns the references without their values. */
-async function resolveAndDescribe(reference: string): Promise<string> {
-  await resolveSecret(reference)
-  return [...reference.matchAll(/\$\{[^}]*\}/g)].map(([found]) => found).join(', ')
 }
 
 function hasPassword(address: string): boolean {
@@ -108,7 +91,8 @@ function hasPassword(address: string): boolean {
   }
 }
 
-function* iterateStrings(value: unknown, path: string[] = []): Generator<{ path: string; field: string; value: string }> {
+/** Yields every string of the configuration that may contain a secret reference, with its dotted path. */
+export function* iterateStrings(value: unknown, path: string[] = []): Generator<{ path: string; field: string; value: string }> {
   // For a list element, `field` is the name of the list.
   if (typeof value === 'string') yield { path: path.join('.'), field: path.findLast((key) => !/^\d+$/.test(key)) ?? '', value }
   else if (typeof value === 'object' && value !== null) {

@@ -1,8 +1,7 @@
 /** Runs the checks of `holdfast doctor` from this machine. They write nothing except temporary probe objects. */
-import { loadConfig } from '../../config/load.ts'
 import type { Config } from '../../config/schema.ts'
 import { errors } from '../../core/errors.ts'
-import type { CommandContext, OpenedServices } from '../context.ts'
+import { type CommandContext, type OpenedServices, withServices } from '../context.ts'
 import { checkConfig, checkSecrets } from './config.ts'
 import { DOCTOR_AREAS, type DoctorArea, createDoctorRecorder, type DoctorCheck, type DoctorRecorder } from './checks.ts'
 import { checkRepositories } from './repositories.ts'
@@ -12,7 +11,7 @@ import { checkTools } from './tools.ts'
 
 export { DOCTOR_AREAS, formatDoctorReport } from './checks.ts'
 
-type AreaCheck = (config: Config, findings: DoctorRecorder, services: OpenedServices) => Promise<void>
+type AreaCheck = (config: Config, recorder: DoctorRecorder, services: OpenedServices) => Promise<void>
 
 const AREA_CHECKS: Record<DoctorArea, AreaCheck> = {
   config: checkConfig,
@@ -30,26 +29,16 @@ const AREA_CHECKS: Record<DoctorArea, AreaCheck> = {
  * @throws INPUT_INVALID if an area is unknown.
  * @throws CONFIG_INVALID if the configuration cannot be loaded.
  */
-export async function runDoctor({ options, wiring }: CommandContext, only: readonly string[] = DOCTOR_AREAS): Promise<DoctorCheck[]> {
+export async function runDoctor(context: CommandContext, only: readonly string[] = DOCTOR_AREAS): Promise<DoctorCheck[]> {
   const unknown = only.find((area) => !DOCTOR_AREAS.includes(area as DoctorArea))
-  if (unknown)
-    throw errors.inputInvalid(`holdfast doctor has no area "${unknown}"`, {
-      object: unknown,
-      next: `choose from ${DOCTOR_AREAS.join(', ')}`,
+  const next = `choose from ${DOCTOR_AREAS.join(', ')}`
+  if (unknown) throw errors.inputInvalid(`holdfast doctor has no area "${unknown}"`, { object: unknown, next })
+  return withServices(context, async (services, config) => {
+    const results = DOCTOR_AREAS.filter((area) => only.includes(area)).map(async (area) => {
+      const recorder = createDoctorRecorder(area)
+      await recorder.guard(area, 'examination', () => AREA_CHECKS[area](config, recorder, services))
+      return recorder.all
     })
-  const config = await loadConfig(options.config)
-  const services = await wiring.openServices(config)
-  try {
-    const areas = DOCTOR_AREAS.filter((area) => only.includes(area))
-    const examined = await Promise.all(
-      areas.map(async (area) => {
-        const findings = createDoctorRecorder(area)
-        await findings.guard(area, 'examination', () => AREA_CHECKS[area](config, findings, services))
-        return findings.all
-      }),
-    )
-    return examined.flat()
-  } finally {
-    await services.close()
-  }
+    return (await Promise.all(results)).flat()
+  })
 }

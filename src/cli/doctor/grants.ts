@@ -18,18 +18,13 @@ interface DatabaseRole {
 export async function backupGrants(client: Client, { physical, barrier }: { physical: boolean; barrier: boolean }): Promise<string[]> {
   const role = await readCurrentRole(client)
   if (role.superuser) return []
+  if (!physical) return readGrants(client, role)
+  const functions = ['pg_create_restore_point(text)', 'pg_switch_wal()', 'pg_control_checkpoint()', 'pg_control_system()']
   return [
     ...(await readGrants(client, role)),
-    ...(physical
-      ? await functionGrants(client, role, [
-          'pg_create_restore_point(text)',
-          'pg_switch_wal()',
-          'pg_control_checkpoint()',
-          'pg_control_system()',
-        ])
-      : []),
-    ...(physical ? await memberGrants(client, role, 'pg_checkpoint', 150_000) : []),
-    ...(physical && barrier ? await lockGrants(client, role) : []),
+    ...(await functionGrants(client, role, functions)),
+    ...(await memberGrants(client, role, 'pg_checkpoint', 150_000)),
+    ...(barrier ? await lockGrants(client, role) : []),
   ]
 }
 
@@ -113,16 +108,9 @@ async function readGrants(client: Client, role: DatabaseRole): Promise<string[]>
        count(*) filter (where row_security_active(c.oid)) as hidden ${USER_RELATIONS} and c.relkind in ('r', 'p', 'm', 'S')`,
   )
   const { unreadable = '0', hidden = '0' } = rows[0] ?? {}
-  return [
-    ...(unreadable === '0'
-      ? []
-      : [
-          role.version >= 140_000
-            ? `grant pg_read_all_data to ${role.name};`
-            : `grant select on all tables in schema public to ${role.name};`,
-        ]),
-    ...(hidden === '0' ? [] : [`alter role ${role.name} bypassrls;`]),
-  ]
+  const readAccess = role.version >= 140_000 ? 'pg_read_all_data' : 'select on all tables in schema public'
+  const grants = unreadable === '0' ? [] : [`grant ${readAccess} to ${role.name};`]
+  return hidden === '0' ? grants : [...grants, `alter role ${role.name} bypassrls;`]
 }
 
 /** The SHARE lock that briefly blocks writers requires a write privilege on each table. */
@@ -136,13 +124,13 @@ async function lockGrants(client: Client, role: DatabaseRole): Promise<string[]>
 
 async function canaryGrants(client: Client, role: DatabaseRole): Promise<string[]> {
   // Query the catalog directly, because `to_regclass` raises an error if the role may not use the schema.
-  const { rows } = await client.query<{ database: string; there: boolean; may: boolean }>(
-    `select quote_ident(current_database()) as database, c.oid is not null as there,
+  const { rows } = await client.query<{ database: string; tableExists: boolean; isAllowed: boolean }>(
+    `select quote_ident(current_database()) as database, c.oid is not null as "tableExists",
        case when c.oid is null then has_database_privilege(current_database(), 'create')
-         else has_schema_privilege(n.oid, 'usage') and has_table_privilege(c.oid, 'select') and has_table_privilege(c.oid, 'insert') end as may
+         else has_schema_privilege(n.oid, 'usage') and has_table_privilege(c.oid, 'select') and has_table_privilege(c.oid, 'insert') end as "isAllowed"
      from (select 1) as one left join pg_namespace n on n.nspname = 'holdfast' left join pg_class c on c.relnamespace = n.oid and c.relname = 'canary'`,
   )
-  const { database = '', there: tableExists = false, may: isAllowed = true } = rows[0] ?? {}
+  const { database = '', tableExists = false, isAllowed = true } = rows[0] ?? {}
   if (isAllowed) return []
   return tableExists
     ? [`grant usage on schema holdfast to ${role.name};`, `grant select, insert on holdfast.canary to ${role.name};`]

@@ -9,16 +9,13 @@ import { checkUrlTls } from './tls.ts'
 /** The user is waiting. Two attempts are enough to distinguish an outage from a transient error. */
 const RETRY_POLICY = { attempts: 2, firstPauseMs: 500 }
 
-export async function checkRepositories({ repositories }: Config, findings: DoctorRecorder): Promise<void> {
+export async function checkRepositories({ repositories }: Config, recorder: DoctorRecorder): Promise<void> {
   for (const [name, repository] of Object.entries(repositories)) {
-    if (repository.type === 's3' && repository.endpoint) {
-      const { detail, next } = checkUrlTls(repository.endpoint)
-      findings.say(!next, name, 'TLS', detail, next ?? '')
-    }
-    await findings.guard(name, 'reachable', async () => {
+    if (repository.type === 's3' && repository.endpoint) recorder.record(name, 'TLS', checkUrlTls(repository.endpoint))
+    await recorder.guard(name, 'reachable', async () => {
       const store = await openStore(name, withoutEmulation(repository), RETRY_POLICY)
       try {
-        await checkStore(name, store, findings)
+        await checkStore(name, store, recorder)
       } finally {
         store.close()
       }
@@ -31,19 +28,14 @@ function withoutEmulation(repository: RepositoryConfig): RepositoryConfig {
   return repository.type === 's3' && repository.conditionalWrites === 'auto' ? { ...repository, conditionalWrites: 'native' } : repository
 }
 
-async function checkStore(name: string, store: Store, findings: DoctorRecorder): Promise<void> {
+async function checkStore(name: string, store: Store, recorder: DoctorRecorder): Promise<void> {
   // Fail early if listing fails. Otherwise every probe would report the same error.
   for await (const _ of store.list('holdfast/v1/')) break
-  findings.well(name, 'reachable', store.name)
-  await findings.guard(name, 'repository ID', async () => {
+  recorder.pass(name, 'reachable', store.name)
+  await recorder.guard(name, 'repository ID', async () => {
     await store.checkId?.()
-    findings.well(name, 'repository ID', 'the repository has the configured ID')
-    await reportProbes(name, store, findings)
+    recorder.pass(name, 'repository ID', 'the repository has the configured ID')
+    for (const probe of await probeStore(store))
+      recorder.record(name, probe.name.replace(/^store: /, ''), { ...probe, next: probe.next ?? 'check the repository' })
   })
-}
-
-async function reportProbes(name: string, store: Store, findings: DoctorRecorder): Promise<void> {
-  for (const { name: probe, ok, detail, next } of await probeStore(store)) {
-    findings.say(ok, name, probe.replace(/^store: /, ''), detail, next ?? 'check the repository')
-  }
 }

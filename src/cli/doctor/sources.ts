@@ -11,6 +11,7 @@ import {
   usesPgbackrest,
 } from '../../config/schema.ts'
 import { resolveSecret } from '../../config/secrets.ts'
+import { createSilentContext } from '../../core/progress.ts'
 import type { HealthCheckResult } from '../../drivers/job.ts'
 import { type Client, type ConnectionParams, formatConnection, parseConnection, withClient } from '../../postgres/client.ts'
 import { parseMajorVersion, findBinDir, readProgramVersion } from '../../postgres/programs.ts'
@@ -26,27 +27,20 @@ import { checkPostgresTls } from './tls.ts'
 const PREFLIGHT_MS = 120_000
 
 /** Runs the preflight checks of each source, which detect problems that would fail or degrade its next backup. */
-export async function checkSources(config: Config, findings: DoctorRecorder, services: OpenedServices): Promise<void> {
-  const { sources } = config
-  checkArchiveOwners(config, findings)
-  for (const [name, source] of Object.entries(sources)) {
+export async function checkSources(config: Config, recorder: DoctorRecorder, services: OpenedServices): Promise<void> {
+  checkArchiveOwners(config, recorder)
+  for (const [name, source] of Object.entries(config.sources)) {
     if (usesPgbackrest(source) && !(await isReadable(source.pgbackrestConfig))) {
       const detail = `${source.pgbackrestConfig} is not on this machine, so the host was not checked`
-      findings.ill(name, 'preflight', detail, `also run holdfast doctor on the host ${source.host}`)
+      recorder.fail(name, 'preflight', detail, `also run holdfast doctor on the host ${source.host}`)
       continue
     }
-    await findings.guard(name, 'preflight', async () => {
+    await recorder.guard(name, 'preflight', async () => {
       const driver = await services.driver(name)
-      const signal = AbortSignal.timeout(PREFLIGHT_MS)
-      const { versions, checks: found } = await driver.preflight({ signal, onProgress: () => {} })
-      findings.well(
-        name,
-        'versions',
-        Object.entries(versions)
-          .map(([what, version]) => `${what} ${version}`)
-          .join(', '),
-      )
-      for (const { name: check, ok, detail, next } of found) findings.say(ok, name, check, detail, next ?? `correct ${check} of the source`)
+      const { versions, checks } = await driver.preflight(createSilentContext(AbortSignal.timeout(PREFLIGHT_MS)))
+      const versionTexts = Object.entries(versions).map(([component, version]) => `${component} ${version}`)
+      recorder.pass(name, 'versions', versionTexts.join(', '))
+      for (const check of checks) recorder.record(name, check.name, { ...check, next: check.next ?? `correct ${check.name} of the source` })
     })
   }
 }
@@ -55,32 +49,29 @@ export async function checkSources(config: Config, findings: DoctorRecorder, ser
  * Reports archives with a `keep` setting that no source uses. Configuration validation allows them, because a host that only archives WAL
  * needs no sources.
  */
-function checkArchiveOwners(config: Config, findings: DoctorRecorder): void {
+function checkArchiveOwners(config: Config, recorder: DoctorRecorder): void {
   for (const [name, { keep }] of Object.entries(config.archives)) {
     if (keep === undefined) continue
     const owners = listArchiveOwners(config, name)
-    findings.say(
-      owners.length > 0,
-      `archives.${name}`,
-      'keep',
-      owners.length > 0
-        ? `segments older than ${keep} are deleted with the backups of ${owners.join(', ')}`
-        : 'no source uses it, so nothing is ever deleted',
-      'set wal.archive of its source to it; after a restore of that source, add it to wal.earlier',
-    )
+    const object = `archives.${name}`
+    const next = 'set wal.archive of its source to it; after a restore of that source, add it to wal.earlier'
+    if (owners.length > 0) recorder.pass(object, 'keep', `segments older than ${keep} are deleted with the backups of ${owners.join(', ')}`)
+    else recorder.fail(object, 'keep', 'no source uses it, so nothing is ever deleted', next)
   }
 }
 
-async function isReadable(file: string): Promise<boolean> {
-  return access(file, constants.R_OK).then(
+const isReadable = (file: string): Promise<boolean> =>
+  access(file, constants.R_OK).then(
     () => true,
     () => false,
   )
-}
+
+const findFailoverGroup = ({ failoverGroups }: Config, name: string, source: PostgresSourceConfig): FailoverGroupConfig | undefined =>
+  Object.entries(failoverGroups).find(([groupName, group]) => groupName === source.group || group.source === name)?.[1]
 
 interface SourceCoverage {
   source: string
-  words: ConnectionParams
+  params: ConnectionParams
   /** The system identifier, which is the same for every address of a server and for its standbys. */
   server: string
   databases: string[]
@@ -94,37 +85,33 @@ const DATABASES_QUERY = `select system_identifier::text as server, current_datab
 /**
  * Reports databases that no source backs up. A user who creates a database on a server with backups may wrongly assume that it is covered.
  */
-async function checkDatabaseCoverage({ sources, failoverGroups }: Config, findings: DoctorRecorder): Promise<void> {
+async function checkDatabaseCoverage(config: Config, recorder: DoctorRecorder): Promise<void> {
   const coverages: SourceCoverage[] = []
-  for (const [name, source] of Object.entries(sources)) {
+  for (const [name, source] of Object.entries(config.sources)) {
     // The connection check has already reported an unreachable server.
-    const isUnreachable = findings.all.some(({ object, name: check, ok }) => object === name && check === 'connection' && !ok)
+    const isUnreachable = recorder.all.some(({ object, name: check, ok }) => object === name && check === 'connection' && !ok)
     if (!isPostgres(source) || isUnreachable) continue
     // A failover group has no fixed server, and its physical source covers all databases.
-    if (Object.entries(failoverGroups).some(([group, { source: of }]) => group === source.group || of === name)) continue
-    await findings.guard(name, 'other databases', async () => {
+    if (findFailoverGroup(config, name, source)) continue
+    await recorder.guard(name, 'other databases', async () => {
       const connection = await resolveSecret(source.connection)
       const { rows } = await withClient(connection, {}, (client) =>
         client.query<Pick<SourceCoverage, 'server' | 'databases'> & { own: string }>(DATABASES_QUERY),
       )
       for (const { server, own, databases } of rows) {
         const covered = isCluster(source) ? databases : [own, ...(source.ignoreDatabases ?? [])]
-        coverages.push({ source: name, words: parseConnection(connection), server, databases, covered })
+        coverages.push({ source: name, params: parseConnection(connection), server, databases, covered })
       }
     })
   }
   for (const sameServer of Map.groupBy(coverages, ({ server }) => server).values()) {
-    const [{ source, words, databases }] = sameServer as [SourceCoverage]
+    const [{ source, params, databases }] = sameServer as [SourceCoverage]
     let uncovered = databases.filter((name) => !sameServer.some(({ covered }) => covered.includes(name)))
-    if (uncovered.includes('postgres') && (await isPostgresDatabaseEmpty(words)))
+    if (uncovered.includes('postgres') && (await isPostgresDatabaseEmpty(params)))
       uncovered = uncovered.filter((name) => name !== 'postgres')
-    findings.say(
-      uncovered.length === 0,
-      source,
-      'other databases',
-      uncovered.length === 0 ? 'each database of its server has a source, or is ignored' : `no source backs up ${uncovered.join(', ')}`,
-      `add a source for each, or add to ${source}: ignoreDatabases: ${JSON.stringify(uncovered)}`,
-    )
+    const next = `add a source for each, or add to ${source}: ignoreDatabases: ${JSON.stringify(uncovered)}`
+    if (uncovered.length === 0) recorder.pass(source, 'other databases', 'each database of its server has a source, or is ignored')
+    else recorder.fail(source, 'other databases', `no source backs up ${uncovered.join(', ')}`, next)
   }
 }
 
@@ -139,48 +126,46 @@ interface ServerTarget {
   /** Checks the server's WAL archiving and replication slots. */
   state?(): Promise<HealthCheckResult[]>
   /** Checks the privileges of the roles. Called only on a primary. */
-  roles(client: Client, findings: DoctorRecorder): Promise<void>
+  roles(client: Client, recorder: DoctorRecorder): Promise<void>
 }
 
 /** The largest accepted clock offset. A larger offset would shift point-in-time recovery targets. */
 const MAX_CLOCK_OFFSET_MS = 1_000
 
 /** Connects to the PostgreSQL server of each source and site, and checks its TLS, clock, version and privileges. */
-export async function checkServers(config: Config, findings: DoctorRecorder): Promise<void> {
-  await findings.guard('sources', 'connections', async () => {
-    for (const [name, source] of Object.entries(config.sources)) {
-      if (!isPostgres(source)) continue
-      await findings.guard(name, 'connection', async () => {
-        for (const server of await listSourceServers(config, name, source)) await checkServer(server, findings)
-      })
-    }
-  })
-  await checkDatabaseCoverage(config, findings)
+export async function checkServers(config: Config, recorder: DoctorRecorder): Promise<void> {
+  for (const [name, source] of Object.entries(config.sources)) {
+    if (!isPostgres(source)) continue
+    await recorder.guard(name, 'connection', async () => {
+      for (const server of await listSourceServers(config, name, source)) await checkServer(server, recorder)
+    })
+  }
+  await checkDatabaseCoverage(config, recorder)
   for (const [name, group] of Object.entries(config.failoverGroups)) {
     for (const site of Object.keys(group.sites)) {
-      await findings.guard(`${name}/${site}`, 'connection', async () => checkServer(await resolveSiteServer(name, group, site), findings))
+      await recorder.guard(`${name}/${site}`, 'connection', async () => checkServer(await resolveSiteServer(name, group, site), recorder))
     }
   }
 }
 
 /** Returns the server of a source, or one server per site if the source belongs to a failover group. */
-async function listSourceServers({ failoverGroups }: Config, name: string, source: PostgresSourceConfig): Promise<ServerTarget[]> {
-  const words = parseConnection(await resolveSecret(source.connection))
-  const [, failoverGroup] = Object.entries(failoverGroups).find(([group, { source: of }]) => group === source.group || of === name) ?? []
-  const places = failoverGroup
+async function listSourceServers(config: Config, name: string, source: PostgresSourceConfig): Promise<ServerTarget[]> {
+  const params = parseConnection(await resolveSecret(source.connection))
+  const failoverGroup = findFailoverGroup(config, name, source)
+  const endpoints = failoverGroup
     ? Object.values(failoverGroup.sites).map(({ address, port }) => ({ host: address, port: String(port), hostaddr: undefined }))
     : [{}]
   const physical = isCluster(source)
-  return places.map((place) => ({
-    object: 'host' in place ? `${name} on ${place.host}` : name,
-    connection: formatConnection(words, place),
+  return endpoints.map((endpoint) => ({
+    object: 'host' in endpoint ? `${name} on ${endpoint.host}` : name,
+    connection: formatConnection(params, endpoint),
     binDir: source.binDir,
     sameVersion: physical,
-    roles: async (client, findings) => {
+    roles: async (client, recorder) => {
       const missing = await backupGrants(client, { physical, barrier: isCluster(source) && source.barrier })
-      recordGrants(findings, name, 'backup', missing)
+      recordGrants(recorder, name, 'backup', missing)
       // A logical dump is verified on a separate cluster as a superuser, so it needs no grants.
-      recordGrants(findings, name, 'verify', usesPgbackrest(source) ? await verifyGrants(client) : [])
+      recordGrants(recorder, name, 'verify', usesPgbackrest(source) ? await verifyGrants(client) : [])
     },
   }))
 }
@@ -196,11 +181,10 @@ async function resolveSiteServer(groupName: string, group: FailoverGroupConfig, 
     binDir: config.binDir,
     sameVersion: true,
     state: () => checkServerHealth(site),
-    roles: async (client, findings) => {
-      recordGrants(findings, groupName, 'fence', await fenceGrants(client, { canary: database.canary }))
-      recordGrants(findings, groupName, 'rewind', await findMissingRewindGrants(client, site))
-      const { ok, detail, next } = await checkSlotWalLimit(site)
-      findings.say(ok, groupName, 'slots', detail, next ?? '')
+    roles: async (client, recorder) => {
+      recordGrants(recorder, groupName, 'fence', await fenceGrants(client, { canary: database.canary }))
+      recordGrants(recorder, groupName, 'rewind', await findMissingRewindGrants(client, site))
+      recorder.record(groupName, 'slots', await checkSlotWalLimit(site))
     },
   }
 }
@@ -216,7 +200,7 @@ async function findMissingRewindGrants(client: Client, site: Site): Promise<stri
   return missingInPostgres.length === 0 ? [] : missing
 }
 
-async function checkServer(server: ServerTarget, findings: DoctorRecorder): Promise<void> {
+async function checkServer(server: ServerTarget, recorder: DoctorRecorder): Promise<void> {
   const { object, connection } = server
   await withClient(connection, {}, async (client) => {
     const sent = Date.now()
@@ -227,51 +211,37 @@ async function checkServer(server: ServerTarget, findings: DoctorRecorder): Prom
     const answered = Date.now()
     const { standby, now, encrypted, version } = rows[0] as (typeof rows)[number]
     const clock = checkClockOffset({ server: now * 1000, sent, answered })
-    findings.say(clock.ok, object, 'clock', clock.detail, 'synchronise both clocks with chronyd or systemd-timesyncd')
+    recorder.record(object, 'clock', { ...clock, next: 'synchronise both clocks with chronyd or systemd-timesyncd' })
     const { host = 'localhost', sslmode = process.env['PGSSLMODE'] ?? 'prefer' } = parseConnection(connection)
-    const { detail, next } = checkPostgresTls({ host, sslmode, encrypted })
-    findings.say(!next, object, 'TLS', detail, next ?? '')
-    await findings.guard(object, 'versions', () => checkServerVersion(server, version, findings))
-    for (const { name, ok, detail, next } of (await server.state?.()) ?? []) findings.say(ok, object, name, detail, next ?? '')
-    if (!standby) await server.roles(client, findings)
+    recorder.record(object, 'TLS', checkPostgresTls({ host, sslmode, encrypted }))
+    await recorder.guard(object, 'versions', () => checkServerVersion(server, version, recorder))
+    for (const check of (await server.state?.()) ?? []) recorder.record(object, check.name, check)
+    if (!standby) await server.roles(client, recorder)
   })
 }
 
 /**
  * Compares the server's clock with the local clock, allowing an uncertainty of half the round trip. All times are in epoch milliseconds.
  */
-export function checkClockOffset({ server, sent, answered }: { server: number; sent: number; answered: number }): {
-  ok: boolean
-  detail: string
-} {
+export function checkClockOffset({ server, sent, answered }: { server: number; sent: number; answered: number }) {
   const offset = server - (sent + answered) / 2
   const uncertainty = (answered - sent) / 2
   const detail = `${Math.abs(offset / 1000).toFixed(2)} s ${offset < 0 ? 'behind' : 'ahead of'} this machine, ± ${(uncertainty / 1000).toFixed(2)} s`
   return { ok: Math.abs(offset) - uncertainty <= MAX_CLOCK_OFFSET_MS, detail }
 }
 
-async function checkServerVersion({ object, binDir, sameVersion }: ServerTarget, version: string, findings: DoctorRecorder): Promise<void> {
+async function checkServerVersion({ object, binDir, sameVersion }: ServerTarget, version: string, recorder: DoctorRecorder): Promise<void> {
   const folder = binDir ?? (await findBinDir({ version, newer: !sameVersion, server: true }))
   const programVersion = await readProgramVersion(join(folder, sameVersion ? 'postgres' : 'pg_dump'))
-  const isCompatible = sameVersion
-    ? parseMajorVersion(programVersion) === parseMajorVersion(version)
-    : parseMajorVersion(programVersion) >= parseMajorVersion(version)
-  findings.say(
-    isCompatible,
-    object,
-    'versions',
-    `the server is PostgreSQL ${version}; the programs are ${programVersion} in ${folder}, ${binDir ? 'which binDir names' : "found by the server's version"}`,
-    `remove binDir: the programs of PostgreSQL ${parseMajorVersion(version)} are then found by the server's version`,
-  )
+  const [programMajor, serverMajor] = [parseMajorVersion(programVersion), parseMajorVersion(version)]
+  recorder.record(object, 'versions', {
+    ok: sameVersion ? programMajor === serverMajor : programMajor >= serverMajor,
+    detail: `the server is PostgreSQL ${version}; the programs are ${programVersion} in ${folder}, ${binDir ? 'which binDir names' : "found by the server's version"}`,
+    next: `remove binDir: the programs of PostgreSQL ${serverMajor} are then found by the server's version`,
+  })
 }
 
-function recordGrants(findings: DoctorRecorder, object: string, role: string, missing: string[]): void {
-  const isComplete = missing.length === 0
-  findings.say(
-    isComplete,
-    object,
-    `grants: ${role}`,
-    isComplete ? 'the role has all that it needs' : `the role lacks ${missing.length} of them`,
-    missing.join('\n'),
-  )
+function recordGrants(recorder: DoctorRecorder, object: string, role: string, missing: string[]): void {
+  if (missing.length === 0) recorder.pass(object, `grants: ${role}`, 'the role has all that it needs')
+  else recorder.fail(object, `grants: ${role}`, `the role lacks ${missing.length} of them`, missing.join('\n'))
 }

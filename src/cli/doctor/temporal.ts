@@ -8,48 +8,41 @@ import { listMissingSearchAttributes } from '../../temporal/runs/control.ts'
 import type { DoctorRecorder } from './checks.ts'
 import { checkTemporalTls } from './tls.ts'
 
-export async function checkTemporal(config: Config, findings: DoctorRecorder): Promise<void> {
+export async function checkTemporal(config: Config, recorder: DoctorRecorder): Promise<void> {
   const { address, namespace } = config.temporal
-  const { detail, next } = checkTemporalTls(address, Boolean(connectionSettings(address)?.tls))
-  findings.say(!next, address, 'TLS', detail, next ?? '')
-  await findings.guard(address, 'reachable', async () => {
+  recorder.record(address, 'TLS', checkTemporalTls(address, Boolean(connectionSettings(address)?.tls)))
+  await recorder.guard(address, 'reachable', async () => {
     const client = await connectClient(config.temporal)
     try {
       await client.connection.workflowService.describeNamespace({ namespace })
-      findings.well(address, 'reachable', `the namespace ${namespace} answers`)
-      await findings.guard(namespace, 'search attributes', () => checkSearchAttributes(client, namespace, findings))
-      await findings.guard(namespace, 'schedules', () => checkSchedules(client, config, findings))
-      for (const { queue, roles } of listRequiredQueues(config)) {
-        await findings.guard(queue, 'worker', () => checkTaskQueue(client, namespace, { queue, roles }, findings))
-      }
+      recorder.pass(address, 'reachable', `the namespace ${namespace} answers`)
+      await recorder.guard(namespace, 'search attributes', () => checkSearchAttributes(client, namespace, recorder))
+      await recorder.guard(namespace, 'schedules', () => checkSchedules(client, config, recorder))
+      for (const required of listRequiredQueues(config))
+        await recorder.guard(required.queue, 'worker', () => checkTaskQueue(client, namespace, required, recorder))
     } finally {
       await client.connection.close()
     }
   })
 }
 
-async function checkSearchAttributes(client: Client, namespace: string, findings: DoctorRecorder): Promise<void> {
+async function checkSearchAttributes(client: Client, namespace: string, recorder: DoctorRecorder): Promise<void> {
   const missing = await listMissingSearchAttributes(client)
-  const detail = missing.length === 0 ? 'Temporal has all of them' : `Temporal lacks ${missing.join(', ')}: runs that set them fail`
-  findings.say(missing.length === 0, namespace, 'search attributes', detail, 'holdfast apply')
+  if (missing.length === 0) recorder.pass(namespace, 'search attributes', 'Temporal has all of them')
+  else recorder.fail(namespace, 'search attributes', `Temporal lacks ${missing.join(', ')}: runs that set them fail`, 'holdfast apply')
 }
 
-async function checkSchedules(client: Client, config: Config, findings: DoctorRecorder): Promise<void> {
+async function checkSchedules(client: Client, config: Config, recorder: DoctorRecorder): Promise<void> {
   const { create, update, delete: obsolete, unchanged } = await reconcileSchedules(client, config, { dryRun: true })
   const differing = [...create, ...update, ...obsolete]
-  const detail =
-    differing.length === 0 ? `all ${unchanged.length} match the configuration` : `${differing.join(', ')} do not match the configuration`
-  findings.say(differing.length === 0, config.temporal.namespace, 'schedules', detail, 'holdfast apply --dry-run, then holdfast apply')
+  const { namespace } = config.temporal
+  const next = 'holdfast apply --dry-run, then holdfast apply'
+  if (differing.length === 0) recorder.pass(namespace, 'schedules', `all ${unchanged.length} match the configuration`)
+  else recorder.fail(namespace, 'schedules', `${differing.join(', ')} do not match the configuration`, next)
 }
 
-async function checkTaskQueue(client: Client, namespace: string, { queue, roles }: RequiredQueue, findings: DoctorRecorder): Promise<void> {
+async function checkTaskQueue(client: Client, namespace: string, { queue, roles }: RequiredQueue, recorder: DoctorRecorder): Promise<void> {
   const workers = await countWorkers(client, namespace, queue)
-  const served = workers > 0
-  findings.say(
-    served,
-    queue,
-    'worker',
-    served ? `${workers} running` : 'no worker is running for it',
-    `start one: holdfast worker --roles ${roles}`,
-  )
+  if (workers > 0) recorder.pass(queue, 'worker', `${workers} running`)
+  else recorder.fail(queue, 'worker', 'no worker is running for it', `start one: holdfast worker --roles ${roles}`)
 }

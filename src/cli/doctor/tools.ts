@@ -1,31 +1,26 @@
 /** Checks that the external programs that the configuration requires are installed, and reports their versions. */
 import { join } from 'node:path'
 import { type Config, isCluster, isPostgres, usesPgbackrest } from '../../config/schema.ts'
+import type { RequiredProgram } from '../../drivers/driver.ts'
 import { checkProgramVersion } from '../../drivers/redis/client.ts'
 import { run } from '../../process/run.ts'
 import type { DoctorRecorder } from './checks.ts'
 
-interface Tool {
-  program: string
-  args: string[]
-  why: string
-}
-
-export async function checkTools(config: Config, findings: DoctorRecorder): Promise<void> {
+export async function checkTools(config: Config, recorder: DoctorRecorder): Promise<void> {
   const rdbCheckers = Object.values(config.sources).flatMap((source) => (source.driver === 'redis' ? [source.programs.checkRdb] : []))
   await Promise.all(
-    listRequiredTools(config).map(({ program, args, why }) =>
-      findings.guard(program, 'version', async () => {
+    listRequiredTools(config).map(({ program, args = ['--version'], purpose }) =>
+      recorder.guard(program, 'version', async () => {
         if (rdbCheckers.includes(program)) {
           const [version = 'installed'] = Object.values(await checkProgramVersion(program, AbortSignal.timeout(30_000)))
-          return findings.well(program, 'version', `${version}, ${why}`)
+          return recorder.pass(program, 'version', `${version}, ${purpose}`)
         }
         const { stdout, stderr } = await run({ program, args }, { timeoutMs: 30_000 })
-        findings.well(program, 'version', `${`${stdout}${stderr}`.trim().split('\n')[0]}, ${why}`)
+        recorder.pass(program, 'version', `${`${stdout}${stderr}`.trim().split('\n')[0]}, ${purpose}`)
       }),
     ),
   )
-  findings.all.sort((a, b) => (a.object < b.object ? -1 : 1))
+  recorder.all.sort((a, b) => (a.object < b.object ? -1 : 1))
 }
 
 const PHYSICAL = ['pg_controldata', 'pg_checksums']
@@ -38,12 +33,12 @@ const LOGICAL = ['pg_dump', 'pg_dumpall', 'pg_restore', 'psql', 'initdb', 'vacuu
  * @param postgres - The directory of the PostgreSQL programs for sources and sites without `binDir`. If omitted, those programs are
  *   skipped, because their version depends on the server.
  */
-export function listRequiredTools({ repositories, sources, failoverGroups, applications }: Config, postgres?: string): Tool[] {
-  const version = (program: string, why: string, args = ['--version']): Tool => ({ program, args, why })
+export function listRequiredTools({ repositories, sources, failoverGroups, applications }: Config, postgres?: string): RequiredProgram[] {
+  const version = (program: string, purpose: string, args = ['--version']): RequiredProgram => ({ program, args, purpose })
   const all = Object.values(sources)
   const groups = Object.values(failoverGroups)
-  const inFolder = (folder: string | undefined, names: string[], why: string) =>
-    folder === undefined ? [] : names.map((name) => version(join(folder, name), why))
+  const inFolder = (folder: string | undefined, names: string[], purpose: string) =>
+    folder === undefined ? [] : names.map((name) => version(join(folder, name), purpose))
   const tools = [
     version('age', 'encrypts backups'),
     version('zstd', 'compresses backups'),

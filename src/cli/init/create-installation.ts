@@ -1,8 +1,8 @@
 /** Writes the files of a new installation: the configuration, the encryption identity and the signing key. */
-import { mkdir, rm, stat, writeFile } from 'node:fs/promises'
+import { mkdir, rm, writeFile } from 'node:fs/promises'
 import { basename, dirname, join, resolve } from 'node:path'
 import { generateSigningKey } from '../../repository/catalog/signing.ts'
-import { DEFAULT_CONFIG_FILE } from '../../config/load.ts'
+import { DEFAULT_CONFIG_FILE, isAccessiblePath } from '../../config/load.ts'
 import { repositorySchema } from '../../config/schema/storage.ts'
 import { formatBytes } from '../../core/format.ts'
 import { errors, type HoldfastError } from '../../core/errors.ts'
@@ -13,53 +13,33 @@ import { run } from '../../process/run.ts'
 import { initRepository } from '../../repository/stores/open.ts'
 import type { DiscoveredDatabase, DiscoveredServer } from './find-server.ts'
 
-export interface InitResult {
-  config: string
-  /** The folder of the repository. If it already had an ID, that ID is kept. */
-  repository: string
-  repositoryId: string
-  identityFile: string
-  signingKeyFile: string
-  /** Set if the connection has a password. */
-  passwordFile?: string
-  recipient: string
-  publicKey: string
-  /** The databases that are backed up, with the names of their sources. */
-  sources: { source: string; database: string }[]
-  keepSafe: string[]
-  next: string[]
-}
-
-export interface InitPathOptions {
-  config: string
-  /** The directory for the keys. Defaults to `keys` next to the configuration file. */
-  keys?: string | undefined
-}
-
-interface InitPaths {
-  config: string
-  keys: string
-  identityFile: string
-  signingKeyFile: string
-  passwordFile: string
-}
+type InitPaths = Awaited<ReturnType<typeof planInitPaths>>
 
 /**
- * Resolves the paths of the files that `init` writes.
+ * Resolves the paths of the files that `init` writes. `keys` is a directory, by default `keys` next to the configuration file.
  *
  * @throws INPUT_INVALID if any of the files exists.
  */
-export async function planInitPaths(options: InitPathOptions): Promise<InitPaths> {
+export async function planInitPaths(options: { config: string; keys?: string }) {
   const config = resolve(options.config)
   const keys = resolve(options.keys ?? join(dirname(config), 'keys'))
-  const [identityFile, signingKeyFile, passwordFile] = ['identity.txt', 'signing.pem', 'postgres-password'].map((name) => join(keys, name))
-  const files = { config, keys, identityFile, signingKeyFile, passwordFile } as InitPaths
-  for (const file of [config, files.identityFile, files.signingKeyFile, files.passwordFile]) await requireAbsent(file)
-  return files
+  const files = {
+    config,
+    identityFile: join(keys, 'identity.txt'),
+    signingKeyFile: join(keys, 'signing.pem'),
+    passwordFile: join(keys, 'postgres-password'),
+  }
+  for (const file of Object.values(files)) if (await isAccessiblePath(file)) throw fileExistsError(file)
+  return { ...files, keys }
 }
 
-/** Creates the keys, a folder repository and the configuration. If `server` is given, adds a source for each of its selected databases. */
-export async function createInstallation(files: InitPaths, server?: DiscoveredServer): Promise<InitResult> {
+/**
+ * Creates the keys, a folder repository and the configuration. If `server` is given, adds a source for each of its selected databases. A
+ * repository that already has an ID keeps it.
+ *
+ * @returns The paths and public keys, the sources, and the advice to print. `passwordFile` is set only if the connection has a password.
+ */
+export async function createInstallation(files: InitPaths, server?: DiscoveredServer) {
   const { config, keys, identityFile, signingKeyFile, passwordFile } = files
   const identity = (await run({ program: 'age-keygen', args: [] })).stdout
   const recipient = /public key: (age1\w+)/.exec(identity)?.[1]
@@ -78,18 +58,15 @@ export async function createInstallation(files: InitPaths, server?: DiscoveredSe
     throw error
   })
   await writeNewFile(signingKeyFile, privateKeyPem, 0o600)
-  const password = server?.words['password']
+  const password = server?.params['password']
   if (password !== undefined) await writeNewFile(passwordFile, escapePassword(password), 0o600)
   const repositoryId = await initRepository(repositorySchema.parse({ type: 'folder', path: repository }))
-  const template = renderConfigTemplate({
-    ...{ folder: dirname(config), file: basename(config), recipient, identityFile, signingKeyFile, publicKey, keyId },
-    repositoryId,
-    sources: server ? renderSourcesYaml(server, databases, passwordFile) : EXAMPLE_SOURCE,
-  })
-  await writeNewFile(config, template, 0o644)
+  const sources = server ? renderSourcesYaml(server, databases, passwordFile) : EXAMPLE_SOURCE
+  const installation = { config, repository, repositoryId, identityFile, signingKeyFile, recipient, publicKey }
+  await writeNewFile(config, renderConfigTemplate({ ...installation, keyId, sources }), 0o644)
   return {
-    ...{ config, repository, repositoryId, identityFile, signingKeyFile, recipient, publicKey },
-    ...(password !== undefined && { passwordFile }),
+    ...installation,
+    passwordFile: password === undefined ? undefined : passwordFile,
     sources: databases.map(({ source, name }) => ({ source, database: name })),
     keepSafe: [
       'Keep copies of these somewhere else, but not with the backups:',
@@ -111,14 +88,6 @@ function nextSteps(config: string, source: string | undefined): string[] {
     `  ${holdfast} dev${configFlag}   # leave it running, and open a second terminal`,
     `  ${holdfast} backup ${source} --verify full${configFlag}`,
   ]
-}
-
-async function requireAbsent(file: string): Promise<void> {
-  const exists = await stat(file).then(
-    () => true,
-    () => false,
-  )
-  if (exists) throw fileExistsError(file)
 }
 
 /**
@@ -176,16 +145,14 @@ function toSourceName(name: string): string {
 const escapePassword = (password: string): string => password.replace(/[\\']/g, '\\$&')
 
 /** Renders the entries under `sources:`. The password is a reference to `passwordFile`. */
-function renderSourcesYaml({ words, superuser }: DiscoveredServer, databases: readonly NamedDatabase[], passwordFile: string): string {
-  const { password, ...publicParameters } = words
+function renderSourcesYaml({ params, superuser }: DiscoveredServer, databases: readonly NamedDatabase[], passwordFile: string): string {
+  const { password, ...publicParameters } = params
   return databases
     .map(({ name, source, bytes: size }) => {
       const connection =
         formatConnection(publicParameters, { dbname: name }) + (password === undefined ? '' : ` password='\${file:${passwordFile}}'`)
-      return renderSourceEntry(source, JSON.stringify(connection), {
-        about: size === undefined ? '' : `, ${formatBytes(size)} when this was written`,
-        superuser,
-      })
+      const sizeNote = size === undefined ? '' : `, ${formatBytes(size)} when this was written`
+      return renderSourceEntry(source, JSON.stringify(connection), { sizeNote, superuser })
     })
     .join('\n')
 }
@@ -196,9 +163,9 @@ const EXAMPLE_SOURCE = renderSourceEntry(
   '$' + '{env:ORDERS_DSN}   # host=db.example.com dbname=orders user=backup password=… sslmode=verify-full',
 )
 
-function renderSourceEntry(source: string, connection: string, { about = '', superuser = true } = {}): string {
+function renderSourceEntry(source: string, connection: string, { sizeNote = '', superuser = true } = {}): string {
   return `  ${/^(?!null$)[a-z]/.test(source) ? source : `"${source}"`}:
-    driver: postgres-logical     # pg_dump of one database${about}
+    driver: postgres-logical     # pg_dump of one database${sizeNote}
     connection: ${connection}
 ${superuser ? '' : '    rolePasswords: false         # only a superuser may read them\n'}    repository: hot
     schedules:
@@ -213,22 +180,13 @@ ${superuser ? '' : '    rolePasswords: false         # only a superuser may read
 `
 }
 
-export interface TemplateParts {
-  /** The directory of the configuration file. `file` is its base name. */
-  folder: string
-  file: string
-  repositoryId: string
-  recipient: string
-  identityFile: string
-  signingKeyFile: string
-  publicKey: string
-  keyId: string
-  /** The YAML entries under `sources:`. */
-  sources: string
-}
+type TemplateValues = Record<
+  'config' | 'repository' | 'repositoryId' | 'recipient' | 'identityFile' | 'signingKeyFile' | 'publicKey' | 'keyId' | 'sources',
+  string
+>
 
 /** Renders the holdfast.yaml that `init` writes: a valid configuration with commented examples of further options. */
-function renderConfigTemplate(parts: TemplateParts): string {
+function renderConfigTemplate(values: TemplateValues): string {
   const quoted = (text: string) => JSON.stringify(text)
   return `# Holdfast. docs/config.md explains every key, and holdfast doctor checks this file.
 # Write secrets as references: \${env:NAME} or \${file:/path}.
@@ -240,8 +198,8 @@ temporal:
 repositories:
   hot:                           # where recovery points live
     type: folder
-    path: ${quoted(join(parts.folder, 'repository'))}
-    id: ${parts.repositoryId}   # writes are refused if the folder has another ID, or none
+    path: ${quoted(values.repository)}
+    id: ${values.repositoryId}   # writes are refused if the folder has another ID, or none
 #  hot:                          # the same on S3 or a compatible server; then run: holdfast repository init hot
 #    type: s3
 #    bucket: backups
@@ -251,22 +209,22 @@ repositories:
 #    secretAccessKey: \${env:AWS_SECRET_ACCESS_KEY}
 
 encryption:
-  recipients: [${parts.recipient}]
-  identityFile: ${quoted(parts.identityFile)}   # verification and restores need it
+  recipients: [${values.recipient}]
+  identityFile: ${quoted(values.identityFile)}   # verification and restores need it
 #  breakGlass: age1…             # a second identity for a safe; it can read everything too
 
 signing:
-  keyId: ${parts.keyId}
-  privateKeyFile: ${quoted(parts.signingKeyFile)}
+  keyId: ${values.keyId}
+  privateKeyFile: ${quoted(values.signingKeyFile)}
   publicKeys:
-    ${parts.keyId}: ${quoted(parts.publicKey)}
+    ${values.keyId}: ${quoted(values.publicKey)}
 
 sources:
-${parts.sources}
+${values.sources}
   holdfast-config:               # this file itself
     driver: files                # any folder; files that look like secrets are left out
-    root: ${quoted(parts.folder)}
-    include: [${quoted(`/${parts.file}`)}]
+    root: ${quoted(dirname(values.config))}
+    include: [${quoted(`/${basename(values.config)}`)}]
     repository: hot
     schedules:
       scheduled: { calendar: "daily 04:00" }

@@ -1,8 +1,7 @@
 /** Finds the PostgreSQL server for `init` and lists the databases to back up. Uses short, read-only sessions. */
 import { readdir } from 'node:fs/promises'
-import { connect } from 'node:net'
 import { userInfo } from 'node:os'
-import { errors, HoldfastError } from '../../core/errors.ts'
+import { errors, type HoldfastError, hasErrorCode } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import {
   type Client,
@@ -12,6 +11,7 @@ import {
   parseConnection,
   withClient,
 } from '../../postgres/client.ts'
+import { isPortOpen } from '../../process/wait.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
 
 export interface FindServerOptions {
@@ -34,27 +34,21 @@ const LIBPQ_VARIABLES = {
  * @returns Undefined if no server was named and none runs locally.
  * @throws SOURCE_UNREACHABLE if the named server is unreachable, or if a server rejects the login and no other login succeeds.
  */
-export async function findServer({
-  connection,
-  env = process.env,
-  socketFolders = SOCKET_FOLDERS,
-}: FindServerOptions): Promise<DiscoveredServer | undefined> {
-  const fromEnvironment = Object.entries(LIBPQ_VARIABLES).flatMap(([word, name]) => (env[name] ? [[word, env[name]]] : []))
-  const words: ConnectionParams = {
-    ...Object.fromEntries(fromEnvironment),
-    ...(connection === undefined ? {} : parseConnection(connection)),
-  }
-  const host = words['host'] ?? words['hostaddr']
-  const endpoints = host === undefined ? await findLocalEndpoints(socketFolders, words['port']) : [{}]
-  const users = words['user'] === undefined ? [...new Set([systemUser(), 'postgres'])] : [words['user']]
+export async function findServer(options: FindServerOptions): Promise<DiscoveredServer | undefined> {
+  const { connection, env = process.env, socketFolders = SOCKET_FOLDERS } = options
+  const fromEnvironment = Object.entries(LIBPQ_VARIABLES).flatMap(([param, name]) => (env[name] ? [[param, env[name]]] : []))
+  const params: ConnectionParams = { ...Object.fromEntries(fromEnvironment), ...(connection !== undefined && parseConnection(connection)) }
+  const host = params['host'] ?? params['hostaddr']
+  const endpoints = host === undefined ? await findLocalEndpoints(socketFolders, params['port']) : [{}]
+  const users = params['user'] === undefined ? [...new Set([systemUser(), 'postgres'])] : [params['user']]
   let refused: unknown
   for (const endpoint of endpoints) {
     for (const user of users) {
-      const tried = { ...endpoint, ...words, user }
+      const tried = { ...endpoint, ...params, user }
       try {
         return await inspectServer(tried)
       } catch (error) {
-        if (!(error instanceof HoldfastError) || error.code !== 'SOURCE_UNREACHABLE') throw error
+        if (!hasErrorCode(error, 'SOURCE_UNREACHABLE')) throw error
         const isRefusal = String(error.details?.['sqlstate'] ?? '').startsWith('28')
         // The socket file may be left over from a stopped server, so continue with the next candidate.
         if (!isRefusal && host === undefined) continue
@@ -94,36 +88,22 @@ async function findLocalEndpoints(folders: readonly string[], port: string | und
       if (found !== undefined && (port === undefined || port === found)) sockets.push({ host, port: found })
     }
   const loopback = { host: '127.0.0.1', port: port ?? '5432' }
-  const isOpen = await isPortOpen(loopback)
+  const isOpen = await isPortOpen(loopback.host, Number(loopback.port))
   return [...sockets.toSorted((a, b) => Number(a.port) - Number(b.port)), ...(isOpen ? [loopback] : [])]
 }
 
-function isPortOpen({ host, port }: { host: string; port: string }): Promise<boolean> {
-  return new Promise((resolve) => {
-    const socket = connect({ host, port: Number(port), timeout: 2_000 })
-    const end = (open: boolean) => {
-      socket.destroy()
-      resolve(open)
-    }
-    socket
-      .once('connect', () => end(true))
-      .once('error', () => end(false))
-      .once('timeout', () => end(false))
-  })
-}
-
 /** For a socket, suggests a role named after the system user, because peer authentication needs no password. */
-function loginRefusedError(error: HoldfastError, words: ConnectionParams): HoldfastError {
-  const place = describeConnection(formatConnection(words))
-  const onSocket = words['host']?.startsWith('/')
-  const port = words['port'] ?? '5432'
+function loginRefusedError(error: HoldfastError, params: ConnectionParams): HoldfastError {
+  const address = describeConnection(formatConnection(params))
+  const onSocket = params['host']?.startsWith('/')
+  const port = params['port'] ?? '5432'
   const role = `create role "${systemUser()}" login in role pg_read_all_data`
   const next = onSocket
     ? `create a role that may read everything, and run holdfast init again:\n  sudo -u postgres psql -p ${port} -c ${quoteShellArg(role)}\nor name another role: ${INIT_EXAMPLE}`
     : `correct user and password: ${INIT_EXAMPLE}`
   const why = error.message.replace(/^.*?: /, '')
-  return errors.sourceUnreachable(`The PostgreSQL server refuses the login of ${place}: ${why}`, {
-    object: place,
+  return errors.sourceUnreachable(`The PostgreSQL server refuses the login of ${address}: ${why}`, {
+    object: address,
     cause: error,
     retryable: false,
     next: `${next}\nto write a configuration without a server: holdfast init --no-connection`,
@@ -141,7 +121,7 @@ export interface DiscoveredDatabase {
 /** A PostgreSQL server and its databases, as `init` inspected them. */
 export interface DiscoveredServer {
   /** `user@host:port`, without a password. */
-  place: string
+  address: string
   version: string
   databases: DiscoveredDatabase[]
   /** Only a superuser can back up role passwords. */
@@ -149,7 +129,7 @@ export interface DiscoveredServer {
   /** Data that backups will miss, with the remedy. */
   warnings: string[]
   /** The connection parameters, including the password and excluding the database name. */
-  words: ConnectionParams
+  params: ConnectionParams
 }
 
 interface ServerFacts {
@@ -174,9 +154,9 @@ interface DatabaseRow {
  * @throws SOURCE_UNREACHABLE if the connection fails.
  * @throws NOT_FOUND if the role can back up no database.
  */
-async function inspectServer(words: ConnectionParams): Promise<DiscoveredServer> {
-  const { dbname: named, ...server } = words
-  const place = describeConnection(formatConnection(server)).replace(/\/$/, '')
+async function inspectServer(params: ConnectionParams): Promise<DiscoveredServer> {
+  const { dbname: named, ...server } = params
+  const address = describeConnection(formatConnection(server)).replace(/\/$/, '')
   const { facts, rows, contents } = await withReadOnlySession(server, named ?? 'postgres', async (client) => ({
     facts: await readServerFacts(client),
     rows: await listDatabases(client),
@@ -184,19 +164,14 @@ async function inspectServer(words: ConnectionParams): Promise<DiscoveredServer>
   }))
   // The `postgres` database exists on every server and is usually empty.
   const postgresIsEmpty = (named ?? 'postgres') === 'postgres' ? contents.empty : await isPostgresDatabaseEmpty(server)
-  const databases = rows.map((row): DiscoveredDatabase => {
-    const leftOut = reasonToLeaveOut(row, facts, postgresIsEmpty)
-    return { name: row.name, ...(row.bytes !== null && { bytes: Number(row.bytes) }), ...(leftOut && { leftOut }) }
-  })
-  if (databases.every(({ leftOut }) => leftOut !== undefined)) throw noDatabaseError(place, databases, facts)
-  return {
-    place,
-    version: facts.version,
-    databases,
-    words: server,
-    superuser: facts.superuser,
-    warnings: listServerWarnings(facts, contents.unreadable),
-  }
+  const databases = rows.map((row) => ({
+    name: row.name,
+    bytes: row.bytes === null ? undefined : Number(row.bytes),
+    leftOut: reasonToLeaveOut(row, facts, postgresIsEmpty),
+  }))
+  if (databases.every(({ leftOut }) => leftOut !== undefined)) throw noDatabaseError(address, databases, facts)
+  const warnings = listServerWarnings(facts, contents.unreadable)
+  return { address, version: facts.version, databases, params: server, superuser: facts.superuser, warnings }
 }
 
 async function withReadOnlySession<T>(server: ConnectionParams, dbname: string, use: (client: Client) => Promise<T>): Promise<T> {
@@ -242,11 +217,8 @@ export async function isPostgresDatabaseEmpty(server: ConnectionParams): Promise
   )
 }
 
-function reasonToLeaveOut(
-  { name, current, own, mayConnect }: DatabaseRow,
-  { role, readsAll }: ServerFacts,
-  postgresIsEmpty: boolean,
-): string | undefined {
+function reasonToLeaveOut(database: DatabaseRow, { role, readsAll }: ServerFacts, postgresIsEmpty: boolean): string | undefined {
+  const { name, current, own, mayConnect } = database
   if (!mayConnect) return `${role} may not connect to it`
   if (name === 'postgres' && postgresIsEmpty) return 'it is empty'
   // The configuration syntax cannot escape this sequence.
@@ -257,20 +229,16 @@ function reasonToLeaveOut(
 const grantReadStatement = (role: string) => `grant pg_read_all_data to ${quoteIdentifier(role)}`
 
 function listServerWarnings({ replica, role }: ServerFacts, unreadable: string[]): string[] {
-  return [
-    ...(replica ? ['The server is a replica. Its backups have no rows of unlogged tables'] : []),
-    ...(unreadable.length > 0
-      ? [
-          `${role} may not read ${unreadable.slice(0, 5).join(', ')}${unreadable.length > 5 ? ', …' : ''}. As a superuser: ${grantReadStatement(role)}`,
-        ]
-      : []),
-  ]
+  const warnings = replica ? ['The server is a replica. Its backups have no rows of unlogged tables'] : []
+  const tables = `${unreadable.slice(0, 5).join(', ')}${unreadable.length > 5 ? ', …' : ''}`
+  if (unreadable.length > 0) warnings.push(`${role} may not read ${tables}. As a superuser: ${grantReadStatement(role)}`)
+  return warnings
 }
 
-function noDatabaseError(place: string, databases: DiscoveredDatabase[], { role, readsAll }: ServerFacts): HoldfastError {
+function noDatabaseError(address: string, databases: DiscoveredDatabase[], { role, readsAll }: ServerFacts): HoldfastError {
   const found = databases.map(({ name, leftOut }) => `${name}: ${leftOut}`).join('; ')
-  return errors.notFound(`${place} has no database to back up (${found || 'it has none at all'})`, {
-    object: place,
+  return errors.notFound(`${address} has no database to back up (${found || 'it has none at all'})`, {
+    object: address,
     next: readsAll
       ? 'create a database, or name another server with --connection'
       : `as a superuser: ${grantReadStatement(role)}; then run holdfast init again`,

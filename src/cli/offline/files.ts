@@ -66,21 +66,15 @@ export function listDumpLoadCommands(manifest: Pick<Manifest, 'artifacts' | 'con
   const [globals, whole, schema, data, plain] = ['globals', 'database', 'schema', 'data', 'plain'].map(file)
   const directory = artifacts.some(({ role }) => role === 'directory-entry') ? quoteShellArg(join(into, 'directory')) : undefined
   const archive = whole ?? (findSplitArchive(manifest) ? quoteShellArg(join(into, 'database')) : directory)
-  return [
-    ...(globals ? [`psql -X -d postgres -f ${globals}`] : []),
-    ...(archive && !selection?.tables?.length ? [`pg_restore --create --dbname=postgres ${archive}`] : []),
-    ...(archive && selection?.tables?.length ? [`createdb ${name}`, `pg_restore --dbname=${name} ${archive}`] : []),
-    ...(!archive && schema
-      ? [
-          `createdb ${name}`,
-          ...['pre-data', 'data', 'post-data'].flatMap((part) => {
-            const from = part === 'data' ? data : schema
-            return from ? [`pg_restore --section=${part} --dbname=${name} ${from}`] : []
-          }),
-        ]
-      : []),
-    ...(!archive && !schema && plain ? [`createdb ${name}`, `psql -X -q -o /dev/null -d ${name} -f ${plain}`] : []),
-  ]
+  const loadRoles = globals ? [`psql -X -d postgres -f ${globals}`] : []
+  if (archive && !selection?.tables?.length) return [...loadRoles, `pg_restore --create --dbname=postgres ${archive}`]
+  const prepare = [...loadRoles, `createdb ${name}`]
+  if (archive) return [...prepare, `pg_restore --dbname=${name} ${archive}`]
+  if (schema) {
+    const sections = Object.entries({ 'pre-data': schema, data, 'post-data': schema }).filter(([, path]) => path)
+    return [...prepare, ...sections.map(([section, path]) => `pg_restore --section=${section} --dbname=${name} ${path}`)]
+  }
+  return plain ? [...prepare, `psql -X -q -o /dev/null -d ${name} -f ${plain}`] : loadRoles
 }
 
 /** The heading of the manual restore section in every driver's README. */

@@ -7,7 +7,7 @@ import { createVerifier } from '../../repository/catalog/signing.ts'
 import { readKeyFile } from '../../config/keys.ts'
 import type { RepositoryConfig } from '../../config/schema.ts'
 import { chooseForRestore } from '../../core/shrink.ts'
-import { errors, HoldfastError } from '../../core/errors.ts'
+import { errors, hasErrorCode } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { Progress } from '../../core/progress.ts'
 import { createArtifactSource } from '../../repository/stream/artifact-source.ts'
@@ -59,8 +59,8 @@ export async function restoreOffline(request: OfflineRequest): Promise<OfflineRe
     const { manifest, warnings } = await selectManifest(catalog, request)
     const artifacts = createArtifactSource({ store, identityFile, headersOf: catalog.headers(), signal })
     await mkdir(into, { mode: 0o700 }).catch((cause: NodeJS.ErrnoException) => {
-      const why = cause.code === 'EEXIST' ? 'it already exists' : cause.message
-      throw errors.inputInvalid(`Cannot create ${into}: ${why}`, { object: into, next: 'name a new folder with --into', cause })
+      const reason = cause.code === 'EEXIST' ? 'it already exists' : cause.message
+      throw errors.inputInvalid(`Cannot create ${into}: ${reason}`, { object: into, next: 'name a new folder with --into', cause })
     })
     try {
       const restored = manifest.reference
@@ -70,9 +70,8 @@ export async function restoreOffline(request: OfflineRequest): Promise<OfflineRe
       return { id: manifest.id, warnings: [...warnings, ...recorded.map((warning) => `from the backup: ${warning}`)], ...restored }
     } catch (error) {
       await rm(into, { recursive: true, force: true, maxRetries: 5 })
-      throw error instanceof HoldfastError && error.code === 'NOT_FOUND'
-        ? errors.integrity(`Cannot restore ${source} ${manifest.id}: ${error.message}`, { object: error.object, cause: error })
-        : error
+      if (!hasErrorCode(error, 'NOT_FOUND')) throw error
+      throw errors.integrity(`Cannot restore ${source} ${manifest.id}: ${error.message}`, { object: error.object, cause: error })
     }
   } finally {
     store.close()
@@ -94,40 +93,29 @@ export function parseRepository(url: string): RepositoryConfig {
       next: 'use folder:/path, s3://bucket/prefix or ssh://user@host/path',
     })
   const { AWS_ENDPOINT_URL: endpoint, AWS_REGION: region, AWS_CA_BUNDLE: caFile } = process.env
-  return {
-    type: 's3',
-    bucket: found[1],
-    prefix: found[2] ?? '',
-    region: region ?? 'us-east-1',
-    uploads: 4,
-    checksums: true,
-    conditionalWrites: 'auto',
-    ...(endpoint && { endpoint }),
-    ...(caFile && { caFile }),
-  }
+  const location = { bucket: found[1], prefix: found[2] ?? '', region: region ?? 'us-east-1', endpoint: endpoint || undefined }
+  return { type: 's3', ...location, caFile: caFile || undefined, uploads: 4, checksums: true, conditionalWrites: 'auto' }
 }
 
 /**
  * Parses `id=base64` arguments. Without an ID, base64 padding would be mistaken for the separator. The error omits the value, which could
  * be a private key.
  */
-function parsePublicKeys(words: string[]): Record<string, string> {
-  for (const word of words) {
-    if (/^[^=]+=[^=]/.test(word)) continue
+function parsePublicKeys(pairs: string[]): Record<string, string> {
+  if (!pairs.every((pair) => /^[^=]+=[^=]/.test(pair)))
     throw errors.inputInvalid('a --public-key has no id: write id=base64', {
       object: '--public-key',
       next: 'copy the id and the key from signing.publicKeys of the worker that signs, like --public-key key-2026=mQ9x…=',
     })
-  }
-  return parseNameValuePairs(words, '--public-key', 'key-2026=mQ9x…=')
+  return parseNameValuePairs(pairs, '--public-key', 'key-2026=mQ9x…=')
 }
 
-function parseNameValuePairs(words: string[], option: string, example: string): Record<string, string> {
+function parseNameValuePairs(pairs: string[], option: string, example: string): Record<string, string> {
   return Object.fromEntries(
-    words.map((word) => {
-      const at = word.indexOf('=')
-      if (at < 1) throw errors.inputInvalid(`"${word}" is not name=value`, { object: word, next: `write it like ${option} ${example}` })
-      return [word.slice(0, at), word.slice(at + 1)]
+    pairs.map((pair) => {
+      const at = pair.indexOf('=')
+      if (at < 1) throw errors.inputInvalid(`"${pair}" is not name=value`, { object: pair, next: `write it like ${option} ${example}` })
+      return [pair.slice(0, at), pair.slice(at + 1)]
     }),
   )
 }
@@ -160,7 +148,7 @@ async function readManifestById(catalog: Catalog, { source, point, repository }:
   try {
     return (await catalog.readManifest(source, point)).manifest
   } catch (error) {
-    if (!(error instanceof HoldfastError) || error.code !== 'NOT_FOUND') throw error
+    if (!hasErrorCode(error, 'NOT_FOUND')) throw error
     const ids = (await catalog.listPoints(source)).slice(-MAX_SUGGESTED_IDS).map(({ id }) => id)
     throw errors.notFound(`${repository} has no recovery point ${point} of ${source}`, {
       object: point,

@@ -24,8 +24,8 @@ export type TokenRecord = z.infer<typeof recordSchema>
 export interface Principal {
   name: string
   role: Role
-  /** The authentication method. `place` means that the caller is only known to be on this machine. */
-  by: 'token' | 'proxy' | 'place'
+  /** The authentication method. `local` means that the caller is only known to be on this machine. */
+  by: 'token' | 'proxy' | 'local'
   /** Marks an AI agent. An agent can only request destructive operations, and a person must confirm them. */
   agent?: true
 }
@@ -48,29 +48,20 @@ export async function readTokens(file: string): Promise<TokenRecord[]> {
   }
 }
 
-export interface NewToken extends Pick<Principal, 'name' | 'role' | 'agent'> {
-  expiresAt?: string
-}
-
 /**
  * Creates a token and stores its hash. The returned token cannot be retrieved again.
  *
  * @throws BUSY if a token with this name exists.
  */
-export async function createToken(file: string, { name, role, expiresAt, agent }: NewToken): Promise<string> {
+export async function createToken(
+  file: string,
+  { name, role, expiresAt, agent }: Omit<TokenRecord, 'sha256' | 'createdAt'>,
+): Promise<string> {
   const tokens = await readTokens(file)
-  if (tokens.some((one) => one.name === name))
-    throw errors.busy(`${name} has a token already`, { object: name, next: `revoke it first: holdfast token revoke ${name}` })
+  if (tokens.some((record) => record.name === name))
+    throw errors.busy(`${name} already has a token`, { object: name, next: `revoke it first: holdfast token revoke ${name}` })
   const token = `hft_${randomBytes(32).toString('base64url')}`
-  const record = {
-    name,
-    role,
-    sha256: hashToken(token),
-    createdAt: new Date().toISOString(),
-    ...(expiresAt !== undefined && { expiresAt }),
-    ...(agent && { agent }),
-  }
-  await writeTokens(file, [...tokens, record])
+  await writeTokens(file, [...tokens, { name, role, sha256: hashToken(token), createdAt: new Date().toISOString(), expiresAt, agent }])
   return token
 }
 
@@ -81,7 +72,7 @@ export async function createToken(file: string, { name, role, expiresAt, agent }
  */
 export async function revokeToken(file: string, name: string): Promise<void> {
   const tokens = await readTokens(file)
-  const remaining = tokens.filter((one) => one.name !== name)
+  const remaining = tokens.filter((record) => record.name !== name)
   if (remaining.length === tokens.length) throw errors.notFound(`${name} has no token`, { object: name, next: 'holdfast token list' })
   await writeTokens(file, remaining)
 }
@@ -92,9 +83,9 @@ const writeTokens = (file: string, tokens: TokenRecord[]) => writeDurably(file, 
 export function authenticateToken(tokens: readonly TokenRecord[], token: string, now = Date.now()): Principal | undefined {
   // The comparison uses hashes, so its timing reveals nothing about a token.
   const sha256 = hashToken(token)
-  const found = tokens.find((one) => one.sha256 === sha256)
+  const found = tokens.find((record) => record.sha256 === sha256)
   if (!found || (found.expiresAt !== undefined && Date.parse(found.expiresAt) <= now)) return undefined
-  return { name: found.name, role: found.role, by: 'token', ...(found.agent && { agent: true }) }
+  return { name: found.name, role: found.role, by: 'token', agent: found.agent }
 }
 
 /** A token has 256 random bits, so a slow password hash would add no security. */

@@ -1,17 +1,24 @@
 /** The MCP tools that create, verify and list backups. Tool and field names follow an external specification (Meridian's plan). */
-import type { McpServer } from '@modelcontextprotocol/server'
 import { z } from 'zod'
-import { requireRole } from '../auth/roles.ts'
-import type { BackupResult } from '../../contract/results.ts'
 import { POINT_KINDS } from '../../contract/constants.ts'
-import { newestFirst } from '../../core/select-point.ts'
+import type { WorkflowInput } from '../../contract/inputs.ts'
 import { omissionSchema } from '../../core/records.ts'
+import { newestFirst } from '../../core/select-point.ts'
 import { listRecoveryPoints, readOmissions } from '../../status/points.ts'
 import { computeSourceStats } from '../../status/source-stats.ts'
-import { resolveSourceName, startAndWait, toToolResult, unwrapRunResult, type McpContext } from './tool-helpers.ts'
+import {
+  type AddTool,
+  type McpContext,
+  READ_ONLY,
+  resolveSourceName,
+  sourceParameter,
+  startAndWait,
+  unwrapRunResult,
+} from './tool-helpers.ts'
 
-const sourceParameter = z.string().optional().describe('which source; needed where there are several')
-const runFields = { run: z.string(), running: z.boolean().optional().describe('still under way: ask recovery.status for the run') }
+const descriptionParameter = z.string().max(1000).optional()
+const schemaVersionParameter = z.union([z.number(), z.string()])
+const runFields = { run: z.string(), running: z.boolean().optional().describe('still in progress: ask recovery.status for the run') }
 const backupResultSchema = z.object({
   ...runFields,
   backup_id: z.string().optional(),
@@ -23,87 +30,72 @@ const backupResultSchema = z.object({
   omissions: z.array(omissionSchema).optional().describe('data of the source that the backup does not contain; tell the user'),
 })
 
-export function addBackupTools(server: McpServer, parts: McpContext): void {
-  const { config, services, person } = parts
+/** Registers the tools that create and verify backups. */
+export function addBackupTools(addTool: AddTool, context: McpContext): void {
+  const backupTool = { output: backupResultSchema, operatorAction: 'take a backup' }
+  addTool('backup.create', {
+    ...backupTool,
+    description: 'Take a backup now, and verify it by restoring it to a private instance',
+    input: { source: sourceParameter, description: descriptionParameter, tags: z.array(z.string().max(100)).max(20).optional() },
+    handle: (input) => takeBackup(context, { kind: 'manual', ...input }),
+  })
+  addTool('backup.create_scheduled', {
+    ...backupTool,
+    description: 'Take a backup as a schedule does',
+    input: { source: sourceParameter },
+    handle: (input) => takeBackup(context, { kind: 'scheduled', ...input }),
+  })
+  addTool('backup.create_pre_migration', {
+    ...backupTool,
+    description: 'Take a backup before a schema migration, so that it can be rolled back',
+    input: { source: sourceParameter, schema_version: schemaVersionParameter, description: descriptionParameter },
+    output: backupResultSchema.extend({ schema_version: schemaVersionParameter }),
+    handle: async ({ schema_version, ...input }) => ({
+      ...(await takeBackup(context, { kind: 'pre_migration', schemaVersion: schema_version, ...input })),
+      schema_version,
+    }),
+  })
+  addTool('backup.verify', {
+    description: 'Verify a backup by restoring it to a private instance and comparing it with the source',
+    input: { source: sourceParameter, backup_id: z.string() },
+    output: z.object({
+      ...runFields,
+      verified: z.boolean().optional(),
+      verified_at: z.string().optional(),
+      checksum_valid: z.boolean().optional(),
+      failures: z.array(z.string()).optional(),
+    }),
+    operatorAction: 'verify a backup',
+    handle: ({ source, backup_id }) => verifyBackup(context, resolveSourceName(context.config, source), backup_id),
+  })
+}
 
-  const take = (name: string | undefined, more: { kind: 'manual' | 'scheduled' | 'pre_migration'; [key: string]: unknown }) =>
-    toToolResult(async () => {
-      requireRole(person, 'operator', 'take a backup')
-      const run = await startAndWait(parts, 'backup', { ...more, source: resolveSourceName(config, name), verify: 'full' })
-      const result = unwrapRunResult(run)
-      return { run: run.run, ...(result ? await describe(result) : { running: true }) }
-    })
-
-  const describe = async ({ source: name, id, sizeBytes, verification, warnings, omissions = [] }: BackupResult) => {
-    const point = (await listRecoveryPoints(services, config, name)).points.find((one) => one.id === id)
-    const known = point && { created_at: point.createdAt, file_count: point.fileCount }
-    const problems = { ...(warnings.length > 0 && { warnings }), ...(omissions.length > 0 && { omissions }) }
-    return { backup_id: id, size_bytes: sizeBytes, verified: verification?.ok === true, ...known, ...problems }
+async function takeBackup(context: McpContext, input: Partial<WorkflowInput<'backup'>>) {
+  const { config, services } = context
+  const source = resolveSourceName(config, input.source)
+  const run = await startAndWait(context, 'backup', { ...input, source, verify: 'full' })
+  const result = unwrapRunResult(run)
+  if (!result) return { run: run.run, running: true }
+  const { id, sizeBytes, verification, warnings, omissions } = result
+  const point = (await listRecoveryPoints(services, config, source)).points.find((candidate) => candidate.id === id)
+  return {
+    run: run.run,
+    backup_id: id,
+    size_bytes: sizeBytes,
+    verified: verification?.ok === true,
+    created_at: point?.createdAt,
+    file_count: point?.fileCount,
+    warnings: warnings.length > 0 ? warnings : undefined,
+    omissions: omissions?.length ? omissions : undefined,
   }
+}
 
-  server.registerTool(
-    'backup.create',
-    {
-      description: 'Take a backup now, and verify it by restoring it to a private instance',
-      inputSchema: z.object({
-        source: sourceParameter,
-        description: z.string().max(1000).optional(),
-        tags: z.array(z.string().max(100)).max(20).optional(),
-      }),
-      outputSchema: backupResultSchema,
-    },
-    ({ source: name, ...details }) => take(name, { kind: 'manual', ...details }),
-  )
-  server.registerTool(
-    'backup.create_scheduled',
-    {
-      description: 'Take a backup as a schedule does',
-      inputSchema: z.object({ source: sourceParameter }),
-      outputSchema: backupResultSchema,
-    },
-    ({ source: name }) => take(name, { kind: 'scheduled' }),
-  )
-  server.registerTool(
-    'backup.create_pre_migration',
-    {
-      description: 'Take a backup before the schema is migrated: the way back',
-      inputSchema: z.object({
-        source: sourceParameter,
-        schema_version: z.union([z.number(), z.string()]),
-        description: z.string().max(1000).optional(),
-      }),
-      outputSchema: backupResultSchema.extend({ schema_version: z.union([z.number(), z.string()]) }),
-    },
-    async ({ source: name, schema_version, ...details }) => {
-      const done = await take(name, { kind: 'pre_migration', schemaVersion: schema_version, ...details })
-      return 'isError' in done ? done : { structuredContent: { ...done.structuredContent, schema_version } }
-    },
-  )
-
-  server.registerTool(
-    'backup.verify',
-    {
-      description: 'Verify a backup by restoring it to a private instance and comparing it with the source',
-      inputSchema: z.object({ source: sourceParameter, backup_id: z.string() }),
-      outputSchema: z.object({
-        ...runFields,
-        verified: z.boolean().optional(),
-        verified_at: z.string().optional(),
-        checksum_valid: z.boolean().optional(),
-        failures: z.array(z.string()).optional(),
-      }),
-    },
-    ({ source: name, backup_id: recoveryPoint }) =>
-      toToolResult(async () => {
-        requireRole(person, 'operator', 'verify a backup')
-        const run = await startAndWait(parts, 'verifyRestore', { source: resolveSourceName(config, name), recoveryPoint })
-        const result = unwrapRunResult(run)
-        if (!result) return { run: run.run, running: true }
-        const { ok, failures } = result
-        // A verification restores every artifact and compares its checksum.
-        return { run: run.run, verified: ok, verified_at: new Date().toISOString(), checksum_valid: ok, failures }
-      }),
-  )
+async function verifyBackup(context: McpContext, source: string, recoveryPoint: string) {
+  const run = await startAndWait(context, 'verifyRestore', { source, recoveryPoint })
+  const result = unwrapRunResult(run)
+  if (!result) return { run: run.run, running: true }
+  const { ok, failures } = result
+  return { run: run.run, verified: ok, verified_at: new Date().toISOString(), checksum_valid: ok, failures }
 }
 
 const listedBackupSchema = z.object({
@@ -118,57 +110,44 @@ const listedBackupSchema = z.object({
   omissions: z.array(omissionSchema).optional().describe('data of the source that the backup does not contain'),
 })
 
-export function addListTools(server: McpServer, { config, services }: McpContext): void {
-  server.registerTool(
-    'backup.list',
-    {
-      description: 'List backups, newest first',
-      inputSchema: z.object({
-        source: z.string().optional().describe('only those of this source'),
-        backup_type: z.enum(POINT_KINDS).optional(),
-        verified_only: z.boolean().default(false),
-        limit: z.number().int().min(1).max(500).default(50),
-      }),
-      outputSchema: z.object({ backups: z.array(listedBackupSchema), total_count: z.number() }),
-      annotations: { readOnlyHint: true },
+/** Registers the tools that list and count backups. */
+export function addListTools(addTool: AddTool, { config, services }: McpContext): void {
+  addTool('backup.list', {
+    description: 'List backups, newest first',
+    input: {
+      source: z.string().optional().describe('only the backups of this source'),
+      backup_type: z.enum(POINT_KINDS).optional(),
+      verified_only: z.boolean().default(false),
+      limit: z.number().int().min(1).max(500).default(50),
     },
-    ({ source: name, backup_type, verified_only, limit }) =>
-      toToolResult(async () => {
-        const { points } = await listRecoveryPoints(services, config, name === undefined ? undefined : resolveSourceName(config, name))
-        const wanted = points.filter(
-          ({ kind, verified }) => (backup_type === undefined || kind === backup_type) && (verified || !verified_only),
-        )
-        const backups = wanted.toSorted(newestFirst).slice(0, limit)
-        const omissions = await Promise.all(backups.map((point) => (point.omitted ? readOmissions(services, config, point) : undefined)))
-        return {
-          backups: backups.map(({ id, source: of, kind, createdAt, sizeBytes, fileCount, verified, description }, index) => ({
-            ...{ id, source: of, backup_type: kind, created_at: createdAt, size_bytes: sizeBytes, file_count: fileCount, verified },
-            ...(description !== undefined && { description }),
-            ...(omissions[index] && { omissions: omissions[index] }),
-          })),
-          total_count: wanted.length,
-        }
-      }),
-  )
-
-  server.registerTool(
-    'backup.get_stats',
-    {
-      description: 'Count the backups of a source by type, with their size and how many are verified',
-      inputSchema: z.object({ source: z.string().optional().describe('needed where there are several') }),
-      outputSchema: z.looseObject({
-        total_backups: z.number(),
-        total_size_bytes: z.number(),
-        verified_count: z.number(),
-        unverified_count: z.number(),
-      }),
-      annotations: { readOnlyHint: true },
+    output: z.object({ backups: z.array(listedBackupSchema), total_count: z.number() }),
+    annotations: READ_ONLY,
+    async handle({ source, backup_type, verified_only, limit }) {
+      const { points } = await listRecoveryPoints(services, config, source === undefined ? undefined : resolveSourceName(config, source))
+      const matching = points.filter(({ kind, verified }) => (!backup_type || kind === backup_type) && (verified || !verified_only))
+      const newest = matching.toSorted(newestFirst).slice(0, limit)
+      const backups = newest.map(async (point) => {
+        const { id, source, kind: backup_type, createdAt: created_at, sizeBytes: size_bytes, fileCount: file_count, verified } = point
+        const omissions = point.omitted ? await readOmissions(services, config, point) : undefined
+        return { id, source, backup_type, created_at, size_bytes, file_count, verified, description: point.description, omissions }
+      })
+      return { backups: await Promise.all(backups), total_count: matching.length }
     },
-    ({ source: name }) =>
-      toToolResult(async () => {
-        const found = resolveSourceName(config, name)
-        const { points } = await listRecoveryPoints(services, config, found)
-        return { ...computeSourceStats(points, config.sources[found]) }
-      }),
-  )
+  })
+  addTool('backup.get_stats', {
+    description: 'Count the backups of a source by type, with their size and how many are verified',
+    input: { source: sourceParameter },
+    output: z.looseObject({
+      total_backups: z.number(),
+      total_size_bytes: z.number(),
+      verified_count: z.number(),
+      unverified_count: z.number(),
+    }),
+    annotations: READ_ONLY,
+    async handle(input) {
+      const source = resolveSourceName(config, input.source)
+      const { points } = await listRecoveryPoints(services, config, source)
+      return computeSourceStats(points, config.sources[source])
+    },
+  })
 }

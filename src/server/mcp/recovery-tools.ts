@@ -1,92 +1,72 @@
 /** The read-only MCP tools that report status, plan a recovery, compare backups and check failover readiness. */
-import type { McpServer } from '@modelcontextprotocol/server'
 import { z } from 'zod'
-import { requireRole } from '../auth/roles.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { errors } from '../../core/errors.ts'
 import { describeRun } from '../../temporal/runs/describe.ts'
 import { diffRecoveryPoints, listRecoveryPoints } from '../../status/points.ts'
 import { planRecoveryToTime } from '../../status/recovery-plan.ts'
-import { toToolResult, unwrapRunResult, startAndWait, resolveSourceName, type McpContext } from './tool-helpers.ts'
+import {
+  type AddTool,
+  type McpContext,
+  READ_ONLY,
+  resolveSourceName,
+  sourceParameter,
+  startAndWait,
+  unwrapRunResult,
+} from './tool-helpers.ts'
 
-const anyObjectSchema = z.looseObject({})
-const sourceParameter = z.string().optional().describe('which source; needed where there are several')
+/** Registers `recovery.status`, `recovery.plan`, `backup.diff` and `failover.readiness`. */
+export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
+  const { config, services } = context
 
-export function addRecoveryTools(server: McpServer, parts: McpContext): void {
-  const { config, services, person } = parts
-
-  server.registerTool(
-    'recovery.status',
-    {
-      description: 'Say whether each source can be recovered, to which moment, and what is wrong; or how one run stands',
-      inputSchema: z.object({
-        source: z.string().optional(),
-        run: z.string().optional().describe('the id of a run that another tool gave'),
-      }),
-      outputSchema: anyObjectSchema,
-      annotations: { readOnlyHint: true },
+  addTool('recovery.status', {
+    description: 'Report whether each source can be recovered, up to which time, and what is wrong; or report the state of one run',
+    input: { source: z.string().optional(), run: z.string().optional().describe('the ID of a run that another tool returned') },
+    annotations: READ_ONLY,
+    async handle({ source: name, run }) {
+      if (run !== undefined) return describeRun(await context.client(), run)
+      const { at, health, reasons, sources, groups, waiting, problems } = await context.overview()
+      const selected = name === undefined ? undefined : resolveSourceName(config, name)
+      // Omit `days` and `sizes`, which only feed the charts of the web UI.
+      const shown = sources.filter(({ source }) => !selected || source === selected).map(({ days: _, sizes: __, ...rest }) => rest)
+      return { at, health, reasons, sources: shown, groups, waiting, problems }
     },
-    ({ source: name, run }) =>
-      toToolResult(async () => {
-        if (run !== undefined) return { ...(await describeRun(await parts.client(), run)) }
-        const { at, health, reasons, sources, groups, waiting, problems } = await parts.overview()
-        const wanted = name === undefined ? undefined : resolveSourceName(config, name)
-        // Omit `days` and `sizes`, which only feed the charts of the web UI.
-        const shown = sources.filter((one) => wanted === undefined || one.source === wanted).map(({ days: _, sizes: __, ...rest }) => rest)
-        return { at, health, reasons, sources: shown, groups, waiting, problems }
-      }),
-  )
+  })
 
-  server.registerTool(
-    'recovery.plan',
-    {
-      description: 'Say what a restore to a moment would take and lose. Nothing is restored',
-      inputSchema: z.object({ source: sourceParameter, moment: z.iso.datetime({ offset: true }).describe('like 2026-01-15T12:00:00Z') }),
-      outputSchema: anyObjectSchema,
-      annotations: { readOnlyHint: true },
+  addTool('recovery.plan', {
+    description: 'Estimate the duration and data loss of a restore to a point in time. Nothing is restored',
+    input: { source: sourceParameter, moment: z.iso.datetime({ offset: true }).describe('such as 2026-01-15T12:00:00Z') },
+    annotations: READ_ONLY,
+    async handle({ source: name, moment }) {
+      const source = resolveSourceName(config, name)
+      const [{ points }, { sources }] = await Promise.all([listRecoveryPoints(services, config, source), context.overview()])
+      const windows = await (await services.repositoryDriver(source)).pointInTime?.window?.()
+      const restoreSeconds = sources.find((candidate) => candidate.source === source)?.restoreSeconds
+      const plan = planRecoveryToTime({ source, points, windows, restoreSeconds }, moment)
+      if (plan) return plan
+      throw errors.targetOutOfRange(`${source} has no recovery point from before ${moment}`, {
+        next: 'choose a later time; backup.list shows the recovery points',
+      })
     },
-    ({ source: wanted, moment }) =>
-      toToolResult(async () => {
-        const name = resolveSourceName(config, wanted)
-        const [{ points }, { sources }] = await Promise.all([listRecoveryPoints(services, config, name), parts.overview()])
-        const windows = await (await services.repositoryDriver(name)).pointInTime?.window?.()
-        const restoreSeconds = sources.find((one) => one.source === name)?.restoreSeconds
-        const plan = planRecoveryToTime({ source: name, points, windows, restoreSeconds }, moment)
-        if (plan) return { ...plan }
-        throw errors.targetOutOfRange(`${name} has no recovery point from before ${moment}`, {
-          next: 'ask for a later moment: backup.list shows what there is',
-        })
-      }),
-  )
+  })
 
-  server.registerTool(
-    'backup.diff',
-    {
-      description: 'Compare two backups of a source: files, sizes and row counts that changed',
-      inputSchema: z.object({ source: sourceParameter, backup_id_a: z.string(), backup_id_b: z.string() }),
-      outputSchema: anyObjectSchema,
-      annotations: { readOnlyHint: true },
-    },
-    ({ source: name, backup_id_a, backup_id_b }) =>
-      toToolResult(async () => ({
-        ...(await diffRecoveryPoints(services, config, { source: resolveSourceName(config, name) }, [backup_id_a, backup_id_b])),
-      })),
-  )
+  addTool('backup.diff', {
+    description: 'Compare two backups of a source: files, sizes and row counts that changed',
+    input: { source: sourceParameter, backup_id_a: z.string(), backup_id_b: z.string() },
+    annotations: READ_ONLY,
+    handle: ({ source, backup_id_a, backup_id_b }) =>
+      diffRecoveryPoints(services, config, { source: resolveSourceName(config, source) }, [backup_id_a, backup_id_b]),
+  })
 
-  server.registerTool(
-    'failover.readiness',
-    {
-      description: 'Run every check of a failover, without acting',
-      inputSchema: z.object({ group: z.string() }),
-      outputSchema: anyObjectSchema,
-      annotations: { readOnlyHint: true },
+  addTool('failover.readiness', {
+    description: 'Run the readiness checks of a failover, without changing anything',
+    input: { group: z.string() },
+    annotations: READ_ONLY,
+    operatorAction: 'run the checks',
+    async handle({ group }) {
+      getConfigEntry('failover group', config.failoverGroups, group)
+      const run = await startAndWait(context, 'evaluateReadiness', { group })
+      return { run: run.run, ...(unwrapRunResult(run) ?? { running: true }) }
     },
-    ({ group }) =>
-      toToolResult(async () => {
-        requireRole(person, 'operator', 'run the checks')
-        getConfigEntry('failover group', config.failoverGroups, group)
-        const run = await startAndWait(parts, 'evaluateReadiness', { group })
-        return { run: run.run, ...(unwrapRunResult(run) ?? { running: true }) }
-      }),
-  )
+  })
 }

@@ -1,16 +1,12 @@
 /** Serves MCP on stdin and stdout until the client closes stdin. */
 import { once } from 'node:events'
 import { serveStdio } from '@modelcontextprotocol/server/stdio'
-import type { Config } from '../../config/schema.ts'
 import { createOverviewCollector } from '../../status/collect.ts'
 import { createConnection } from '../../temporal/connection.ts'
 import type { McpContext } from './tool-helpers.ts'
 import { createMcpServer } from './server.ts'
 
-export interface StdioServerOptions extends Pick<McpContext, 'services' | 'pageUrl'> {
-  config: Config
-  name: string
-}
+type StdioServerOptions = Pick<McpContext, 'config' | 'services' | 'pageUrl'> & { name: string }
 
 /**
  * Serves the agent with the operator role and without a token, because the local user already has full access. Destructive operations still
@@ -20,7 +16,7 @@ export async function serveStdin({ services, config, name, pageUrl }: StdioServe
   const connection = createConnection(config.temporal)
   const client = connection.connected
   const overview = createOverviewCollector({ config, services, client })
-  const person = { name: `agent of ${name}`, role: 'operator', by: 'place', agent: true } as const
+  const person = { name: `agent of ${name}`, role: 'operator', by: 'local', agent: true } as const
   const served = serveStdio(() => createMcpServer({ config, services, client, overview, person, pageUrl }))
   await once(process.stdin, 'close')
   await served.close()

@@ -1,12 +1,14 @@
 /** Helpers that the MCP tools share: structured results, actionable errors, and runs that outlast a request. */
-import type { CallToolResult } from '@modelcontextprotocol/server'
-import type { WorkflowHandle, Client } from '@temporalio/client'
+import type { McpServer, ToolAnnotations } from '@modelcontextprotocol/server'
+import type { Client } from '@temporalio/client'
+import { z } from 'zod'
 import type { Config } from '../../config/schema.ts'
 import type { WorkflowInput, WorkflowType } from '../../contract/inputs.ts'
 import type { WorkflowResult } from '../../contract/results.ts'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { type Failure, failureOf } from '../../temporal/runs/failure.ts'
 import { startRun } from '../../temporal/runs/control.ts'
+import { requireRole } from '../auth/roles.ts'
 import type { Principal } from '../auth/tokens.ts'
 import type { CollectorOptions } from '../../status/collect.ts'
 import type { Overview } from '../../status/health.ts'
@@ -22,17 +24,41 @@ export interface McpContext {
   pageUrl?: string | undefined
 }
 
-type ToolResult<T> = { structuredContent: T } | (CallToolResult & { isError: true })
+interface Tool<Input extends z.ZodRawShape> {
+  description: string
+  input: Input
+  /** Defaults to any object. */
+  output?: z.ZodObject
+  annotations?: ToolAnnotations
+  /** Set if the tool needs the role operator: a verb phrase for the error message, such as `take a backup`. */
+  operatorAction?: string
+  handle(input: z.output<z.ZodObject<Input>>): Promise<object>
+}
 
-/** Runs a tool handler. Converts an exception to an error result with a code and a hint for the agent. */
-export async function toToolResult<T extends object>(handler: () => Promise<T>): Promise<ToolResult<T>> {
-  try {
-    return { structuredContent: await handler() }
-  } catch (error) {
-    const { code, message, next } = failureOf(error)
-    return { isError: true, content: [{ type: 'text', text: `${code}: ${message}\nNext: ${next}` }] }
+/** Registers a tool. */
+export type AddTool = <Input extends z.ZodRawShape>(name: string, tool: Tool<Input>) => void
+
+/** Returns a function that registers tools. It checks the role, and turns an exception into an error result with a hint for the agent. */
+export function createToolRegistrar(server: McpServer, person: Principal): AddTool {
+  return (name, { description, input, output = z.looseObject({}), annotations, operatorAction, handle }) => {
+    const inputSchema: z.ZodObject = z.object(input)
+    server.registerTool(name, { description, inputSchema, outputSchema: output, annotations }, async (values) => {
+      try {
+        if (operatorAction) requireRole(person, 'operator', operatorAction)
+        return { structuredContent: { ...(await handle(values as never)) } }
+      } catch (error) {
+        const { code, message, next } = failureOf(error)
+        return { isError: true, content: [{ type: 'text', text: `${code}: ${message}\nNext: ${next}` }] }
+      }
+    })
   }
 }
+
+/** The annotations of a tool that changes nothing. */
+export const READ_ONLY = { readOnlyHint: true }
+
+/** The `source` parameter, which {@link resolveSourceName} resolves. */
+export const sourceParameter = z.string().optional().describe('the source; required if there are several')
 
 /**
  * Returns the name of the given source, or of the only configured source if none is given.
@@ -63,17 +89,13 @@ export async function startAndWait<T extends WorkflowType>(
   type: T,
   input: WorkflowInput<T>,
 ): Promise<ToolRun<WorkflowResult<T>>> {
-  const handle: WorkflowHandle = await startRun(await client(), type, input)
+  const handle = await startRun(await client(), type, input)
   const run = handle.workflowId
-  const stop = new AbortController()
-  const timer = setTimeout(() => stop.abort(), MAX_WAIT_MS)
+  const timeout = AbortSignal.timeout(MAX_WAIT_MS)
   try {
-    const result = await handle.client.connection.withAbortSignal(stop.signal, () => handle.result())
-    return { run, result: result as WorkflowResult<T> }
+    return { run, result: await handle.client.connection.withAbortSignal(timeout, () => handle.result()) }
   } catch (error) {
-    return stop.signal.aborted ? { run } : { run, failure: failureOf(error) }
-  } finally {
-    clearTimeout(timer)
+    return timeout.aborted ? { run } : { run, failure: failureOf(error) }
   }
 }
 

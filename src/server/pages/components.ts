@@ -1,4 +1,5 @@
 /** Renders the page layout and shared HTML components. The `html` tag escapes `${…}` and inserts `!${…}` as raw HTML. */
+import type { FastifyReply } from 'fastify'
 import { html } from 'ghtml'
 import type { Principal } from '../auth/tokens.ts'
 import { formatBytes, formatDuration, formatLocalTime, getLocalTimeZone, plural } from '../../core/format.ts'
@@ -26,6 +27,16 @@ export const figureList = (figures: readonly (readonly [term: string, value: str
   html`<dl>!${figures.map(([term, value]) => html`<div><dt>${term}</dt><dd>!${value}</dd></div>`)}</dl>`
 
 export const commandSnippet = (text: string): string => html`<code class="command" tabindex="0">${text}</code>`
+
+/** Renders the hint of an error. A hint that is a command can be selected with one click. */
+export const renderNextStep = (next: string): string =>
+  html`<p>Next: !${next.startsWith('holdfast ') ? commandSnippet(next) : html`${next}`}</p>`
+
+/** Renders a scrollable table. The cells must already be HTML. */
+export function renderTable(label: string, headings: readonly string[], rows: readonly (readonly string[])[]): string {
+  const body = rows.map((cells) => html`<tr>!${cells.map((cell) => html`<td>!${cell}</td>`)}</tr>`)
+  return html`<div class="scroll" tabindex="0" role="region" aria-label="${label}"><table><thead><tr>!${headings.map((heading) => html`<th>${heading}</th>`)}</tr></thead><tbody>!${body}</tbody></table></div>`
+}
 
 /**
  * Renders the daily backup history as a strip. Consecutive days with the same state share one dashed stroke, which keeps a page with 100
@@ -88,20 +99,23 @@ const OUTCOME_LABELS: Record<RunListing['outcome'], string> = {
   skipped: 'skipped',
 }
 
-export function runTable(runs: readonly RunListing[], now: number, { label = 'Runs', none = 'Nothing ran lately.' } = {}): string {
+export function runTable(runs: readonly RunListing[], now: number, { label = 'Runs', none = 'No recent runs.' } = {}): string {
   if (runs.length === 0) return html`<p class="quiet">${none}</p>`
   const rows = runs.map(({ workflowId, type, about, startedAt, endedAt, outcome }) => {
     const took = formatDuration((Date.parse(endedAt ?? new Date(now).toISOString()) - Date.parse(startedAt)) / 1000)
-    return html`<tr><td><b class="outcome ${outcome}">${OUTCOME_LABELS[outcome]}</b></td><td><a href="${runPagePath(workflowId)}">${runName({ type, about })}</a></td>
-<td><time datetime="${startedAt}">${formatLocalTime(startedAt)}</time></td><td>${took}</td></tr>`
+    const link = html`<a href="${runPagePath(workflowId)}">${runName({ type, about })}</a>`
+    return [html`<b class="outcome ${outcome}">${OUTCOME_LABELS[outcome]}</b>`, link, renderTime(startedAt), took]
   })
-  return html`<div class="scroll" tabindex="0" role="region" aria-label="${label}"><table><thead><tr><th>Outcome</th><th>Run</th><th>Started</th><th>Took</th></tr></thead><tbody>!${rows}</tbody></table></div>`
+  return renderTable(label, ['Outcome', 'Run', 'Started', 'Took'], rows)
 }
+
+/** Renders an ISO 8601 time in the server's time zone. */
+export const renderTime = (time: string): string => html`<time datetime="${time}">${formatLocalTime(time)}</time>`
 
 export interface PageOptions {
   title: string
-  /** The time when the displayed data was read (ISO 8601). */
-  at: string
+  /** The time when the displayed data was read (ISO 8601). Defaults to now. */
+  at?: string
   /** The current user. Absent before sign-in. */
   person?: Principal | undefined
   /** The URL of the event stream that triggers reloads. Without JavaScript, such a page reloads every 10 seconds. */
@@ -109,18 +123,19 @@ export interface PageOptions {
 }
 
 /** Wraps the HTML in `main` in the shared page layout. */
-export function renderPage({ title, at, person, events }: PageOptions, main: string): string {
+export function renderPage({ title, at = new Date().toISOString(), person, events }: PageOptions, main: string): string {
   return html`<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width,initial-scale=1"><title>${title} · Holdfast</title>
 <link rel="icon" href="/icon.svg"><link rel="stylesheet" href="/style.css">!${events === undefined ? '' : html`<script src="/live.js" data-events="${events}" defer></script><noscript><meta http-equiv="refresh" content="10"></noscript>`}</head>
 <body><header><a href="/">Holdfast</a>!${person ? renderCurrentUser(person) : ''}</header><main id="main">!${main}</main>
-<footer>As of <time datetime="${at}">${formatLocalTime(at)}</time>, ${getLocalTimeZone()}</footer></body></html>`
+<footer>As of !${renderTime(at)}, ${getLocalTimeZone()}</footer></body></html>`
 }
 
 const renderCurrentUser = ({ name, role, by }: Principal): string => {
-  if (by === 'place') return html`<span class="quiet">Read only</span>`
+  if (by === 'local') return html`<span class="quiet">Read only</span>`
   const who = html`<span class="quiet">${name}, ${role}</span>`
   return by === 'proxy' ? who : html`<form method="post" action="/sign-out">!${who} <button class="plain">Sign out</button></form>`
 }
 
-export const currentTimestamp = (): string => new Date().toISOString()
+/** Sends a rendered page. */
+export const sendHtml = (reply: FastifyReply, page: string) => reply.type('text/html; charset=utf-8').send(page)

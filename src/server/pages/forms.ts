@@ -33,23 +33,20 @@ export interface UpdateButton {
   update: UpdateName
   button: string
   /** A form value that only this button submits. */
-  said?: readonly [name: string, value: string]
+  field?: readonly [name: string, value: string]
 }
 
 /** Renders a form with a reason field and a button for each update that the user may send. `fields` is the HTML of additional inputs. */
 export function updateForm({ person }: Pick<FormContext, 'person'>, run: string, decisions: readonly UpdateButton[], fields = ''): string {
   const buttons = decisions
     .filter(({ update }) => hasRole(person, roleToUpdate(update)))
-    .map(({ update, button, said }, at) => {
-      const [name, value] = said ?? []
-      const own = name === undefined || value === undefined ? '' : html` name="${name}" value="${value}"`
-      return html`<button formaction="${runPagePath(run)}/${toKebabCase(update)}"!${own}!${at === 0 ? '' : ' class="second"'}>${button}</button>`
+    .map(({ update, button, field }, at) => {
+      const attributes = field ? html` name="${field[0]}" value="${field[1]}"` : ''
+      return html`<button formaction="${runPagePath(run)}/${toKebabCase(update)}"!${attributes}!${at === 0 ? '' : ' class="second"'}>${button}</button>`
     })
   if (buttons.length === 0) return ''
   return html`<form method="post">!${inputField('reason', 'Reason', { required: true })}!${fields}<div class="actions">!${buttons}</div></form>`
 }
-
-export const secondTokenField = (): string => inputField('secondToken', "The second person's token", { type: 'password', required: true })
 
 export interface FieldOptions {
   type?: 'text' | 'password' | 'datetime-local'
@@ -58,9 +55,9 @@ export interface FieldOptions {
 }
 
 export function inputField(name: string, label: string, { type = 'text', required = false, hint }: FieldOptions = {}): string {
-  return html`<label>${label}<input name="${name}" type="${type}"!${type === 'datetime-local' ? ' step="1"' : ''}!${required ? ' required' : ''} autocomplete="off"></label>!${
-    hint === undefined ? '' : html`<p class="quiet hint">${hint}</p>`
-  }`
+  const attributes = `${type === 'datetime-local' ? ' step="1"' : ''}${required ? ' required' : ''}`
+  const input = html`<label>${label}<input name="${name}" type="${type}"!${attributes} autocomplete="off"></label>`
+  return hint === undefined ? input : html`!${input}<p class="quiet hint">${hint}</p>`
 }
 
 /** Renders radio buttons, with the first one selected. */

@@ -10,75 +10,64 @@ import { type FormContext, radioGroup, inputField, startForm, checkbox } from '.
 import { figureList, renderPage, runTable } from './components.ts'
 
 const MODES = [
-  ['planned', 'Planned: both sites are well, and nothing is lost'],
+  ['planned', 'Planned: both sites are up, and nothing is lost'],
   ['unplanned', 'Unplanned: the primary has failed. The run says first how much would be lost'],
 ] as const
 
 export function groupFigures(group: GroupOverview): string {
   const { checked, lastSwitch } = group
   const { primary = 'unknown', standby = 'unknown', isChecked } = getCurrentSites(group)
-  const approvals = lastSwitch?.approvals?.join(', ')
+  const approvals = lastSwitch?.approvals ? lastSwitch.approvals.join(', ') || 'nobody: none was needed' : 'unknown'
+  const switchLink =
+    lastSwitch &&
+    html`<a href="${runPagePath(lastSwitch.workflowId)}">${runName({ type: lastSwitch.type })}, ${formatLocalTime(lastSwitch.startedAt)}</a>`
   return figureList([
     ['Primary', html`${primary}`],
     ['Standby', html`${standby}${isChecked ? `, ${checked?.lag}` : ''}`],
     ['Checked', html`${checked ? formatLocalTime(checked.at) : 'never'}`],
-    [
-      'Last switch',
-      lastSwitch
-        ? html`<a href="${runPagePath(lastSwitch.workflowId)}">${runName({ type: lastSwitch.type })}, ${formatLocalTime(lastSwitch.startedAt)}</a>`
-        : 'none known',
-    ],
-    ['Approved by', lastSwitch ? html`${lastSwitch.approvals ? approvals || 'nobody: none was needed' : 'unknown'}` : '–'],
+    ['Last switch', switchLink ?? 'none known'],
+    ['Approved by', lastSwitch ? html`${approvals}` : '–'],
   ])
 }
 
 /** Returns the readiness label of a group. A check from before the last switch does not count. */
-export function getReadinessLabel(group: GroupOverview): { health: Health; word: string } {
+export function getReadinessLabel(group: GroupOverview): { health: Health; label: string } {
   const ready = isGroupReady(group)
-  if (ready === undefined) return { health: 'unknown', word: group.checked ? 'Not checked since the last switch' : 'Not checked' }
-  return ready
-    ? { health: 'recoverable', word: 'Ready' }
-    : { health: 'failing', word: group.failedCheck ? 'The check failed' : 'Not ready' }
+  if (ready === undefined) return { health: 'unknown', label: group.checked ? 'Not checked since the last switch' : 'Not checked' }
+  if (ready) return { health: 'recoverable', label: 'Ready' }
+  return { health: 'failing', label: group.failedCheck ? 'The check failed' : 'Not ready' }
 }
 
 export const groupBadge = (group: GroupOverview): string => {
-  const { health, word } = getReadinessLabel(group)
-  return html`<b class="badge ${health}">${word}</b>`
+  const { health, label } = getReadinessLabel(group)
+  return html`<b class="badge ${health}">${label}</b>`
 }
 
-export const failingChecks = (group: GroupOverview): string[] =>
-  group.failedCheck
-    ? [
-        html`<p class="problem">Nobody knows whether a failover would work: <a href="${runPagePath(group.failedCheck.workflowId)}">why the check failed</a></p>`,
-      ]
-    : getCurrentSites(group).isChecked
-      ? (group.checked?.failing ?? []).map(({ name, detail }) => html`<p class="problem">${name}: ${detail}</p>`)
-      : []
+/** Renders the readiness checks that failed, or a link to the run if the checks could not run. */
+export function failingChecks(group: GroupOverview): string[] {
+  const { failedCheck, checked } = group
+  if (failedCheck)
+    return [
+      html`<p class="problem">Nobody knows whether a failover would work: <a href="${runPagePath(failedCheck.workflowId)}">why the check failed</a></p>`,
+    ]
+  if (!checked || !getCurrentSites(group).isChecked) return []
+  return checked.failing.map(({ name, detail }) => html`<p class="problem">${name}: ${detail}</p>`)
+}
 
 /** Renders the complete page of a failover group. */
 export function groupPage(overview: Overview, group: GroupOverview, act: FormContext): string {
   const { group: name } = group
-  const reason = inputField('reason', 'Reason', { required: true, hint: 'It stands in the record.' })
-  const failover = startForm(
-    act,
-    'failover',
-    'Fail over',
-    { group: name },
-    radioGroup('mode', 'Kind', MODES) +
-      reason +
-      checkbox('acceptLoss', 'Go on even if the standby is too far behind, or nobody knows how far'),
-  )
+  const reason = inputField('reason', 'Reason', { required: true, hint: 'For the audit log.' })
+  const acceptLoss = checkbox('acceptLoss', 'Continue even if the standby is too far behind, or its lag is unknown')
+  const failover = startForm(act, 'failover', 'Fail over', { group: name }, radioGroup('mode', 'Kind', MODES) + reason + acceptLoss)
   const failback = startForm(act, 'failback', 'Fail back', { group: name }, inputField('reason', 'Reason', { required: true }))
+  const switchForms = html`<h2>Make the other site the primary</h2><section class="card"><p>The run shows its plan first. Somebody else approves it, if the configuration requires that.</p>!${failover}</section>
+<h2>Move back after a failover</h2><section class="card">!${failback}</section>`
   const runs = overview.runs.filter(({ about }) => about === name).slice(0, 20)
   const main = html`<h1>${name}</h1><p>!${groupBadge(group)}</p><section class="card">!${groupFigures(group)}
 !${failingChecks(group)}
 !${startForm(act, 'evaluateReadiness', 'Run the checks now', { group: name })}</section>
-!${
-    failover === ''
-      ? ''
-      : html`<h2>Make the other site the primary</h2><section class="card"><p>The run shows its plan first. Somebody else approves it, where the configuration asks for that.</p>!${failover}</section>
-<h2>Move back after a failover</h2><section class="card">!${failback}</section>`
-  }
+!${failover && switchForms}
 <h2>Runs</h2>!${runTable(runs, Date.parse(overview.at))}`
   return renderPage({ title: name, at: overview.at, person: act.person, events: getEventsUrl(overview) }, main)
 }

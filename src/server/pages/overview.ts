@@ -25,7 +25,7 @@ export function overviewPage(overview: Overview, act: FormContext): string {
 <ul class="sources">!${sortByHealth(sources).map((source) => renderSourceRow(source, now, act))}</ul>
 <p class="legend quiet">The figures count verified recovery points, and the log archived since. The bars show the last 90 days: <i class="verified"></i> verified <i class="backup"></i> not verified <i class="failed"></i> failed</p>
 !${groups.length === 0 ? '' : html`<h2>Failover groups</h2><ul class="sources">!${groups.map(renderGroupRow)}</ul>`}
-<h2>Failed or incomplete in the last 7 days</h2>!${runTable(failures, now, { label: 'Failures', none: unknown ?? 'Nothing that Temporal still knows of.' })}
+<h2>Failed or incomplete in the last 7 days</h2>!${runTable(failures, now, { label: 'Failures', none: unknown ?? 'No failures.' })}
 <h2>Latest runs</h2>!${runTable(runs.slice(0, MAX_RUNS_SHOWN), now, { none: unknown })}`
   const title = health === 'recoverable' ? 'All recoverable' : HEALTH_LABELS[health]
   return renderPage({ title, at, person: act.person, events: getEventsUrl(overview) }, main)

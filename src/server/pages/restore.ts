@@ -3,6 +3,7 @@ import { html } from 'ghtml'
 import { formatBytes, formatLocalTime, plural } from '../../core/format.ts'
 import type { RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { PointSummary } from '../../core/records.ts'
+import { hasRole, roleToStart } from '../auth/roles.ts'
 import { type FormContext, radioGroup, inputField, startForm } from './forms.ts'
 import { renderPage } from './components.ts'
 
@@ -47,19 +48,16 @@ export function restorePage(restorable: RestorePageData, act: FormContext): stri
   return renderPage({ title: `Restore ${source}`, at: act.once, person: act.person }, main)
 }
 
-const canRestore = (act: FormContext): boolean => startForm(act, 'restore', '', {}) !== ''
+const canRestore = (act: FormContext): boolean => hasRole(act.person, roleToStart('restore'))
 
 function renderRestoreForm({ source, driver, points, hasParts }: RestorePageData, act: FormContext): string {
   if (points.length === 0 || !canRestore(act)) return ''
   const verified = points.find(({ verified }) => verified)
   const offered = [...(verified ? [verified] : []), ...points.filter((point) => point !== verified)].slice(0, MAX_POINTS_OFFERED)
+  const choices = offered.map((point) => [point.id, pointLabel(point)] as const)
   const hint = `${PART_HINTS[driver] ?? 'names of its parts'}, separated by commas. Empty: everything.`
   const fields = [
-    radioGroup(
-      'recoveryPoint',
-      'From when',
-      offered.map((point) => [point.id, pointLabel(point)] as const),
-    ),
+    radioGroup('recoveryPoint', 'From when', choices),
     hasParts ? inputField('parts[]', 'What', { hint }) : driver.startsWith('postgres-') ? tablesField() : '',
     radioGroup('target', 'Where to', RESTORE_TARGETS),
   ]
@@ -71,10 +69,15 @@ const tablesField = (): string =>
     hint: 'Tables like public.orders, separated by commas. You see what would change before you copy them back. Empty: everything.',
   })
 
-const pointLabel = ({ createdAt, verified, verification, sizeBytes }: PointSummary): string => {
-  const state = verified ? 'verified' : verification?.ok === false ? 'VERIFICATION FAILED' : 'not verified'
-  return `${formatLocalTime(createdAt)}, ${state}, ${formatBytes(sizeBytes)}`
+const POINT_STATE_LABELS = { verified: 'verified', failed: 'VERIFICATION FAILED', backup: 'not verified' }
+
+function getPointState({ verified, verification }: PointSummary): keyof typeof POINT_STATE_LABELS {
+  if (verified) return 'verified'
+  return verification?.ok === false ? 'failed' : 'backup'
 }
+
+const pointLabel = (point: PointSummary): string =>
+  `${formatLocalTime(point.createdAt)}, ${POINT_STATE_LABELS[getPointState(point)]}, ${formatBytes(point.sizeBytes)}`
 
 /** Renders the form for point-in-time recovery, with the available windows. */
 function renderPitrForm(source: string, { windows, gaps }: RecoveryWindows, act: FormContext): string {
@@ -109,10 +112,10 @@ function renderTimeline(points: readonly PointSummary[], windows: RecoveryWindow
     const title = `Every moment from ${formatLocalTime(from)} to ${formatLocalTime(to)}`
     return html`<path class="verified" d="M${x(from)} ${TIMELINE_Y}H${Math.max(x(to), x(from) + 2)}"><title>${title}</title></path>`
   })
-  const marks = points.map(({ createdAt, verified, verification }) => {
-    const state = verified ? 'verified' : verification?.ok === false ? 'failed' : 'backup'
-    return html`<path class="${state} point" d="M${x(Date.parse(createdAt))} 4V32"><title>${formatLocalTime(createdAt)}</title></path>`
-  })
+  const marks = points.map(
+    (point) =>
+      html`<path class="${getPointState(point)} point" d="M${x(Date.parse(point.createdAt))} 4V32"><title>${formatLocalTime(point.createdAt)}</title></path>`,
+  )
   const every = spans.length > 0 ? `, and every moment of ${plural(spans.length, 'period')}` : ''
   const words = `${plural(points.length, 'recovery point')} since ${formatLocalTime(first)}${every}`
   return html`<svg class="timeline" viewBox="0 0 ${TIMELINE_WIDTH} ${TIMELINE_HEIGHT}" preserveAspectRatio="none" role="img" aria-label="${words}">!${covered}!${marks}</svg>

@@ -1,5 +1,5 @@
 /** Registers the routes of the web UI: its pages and its form handlers. */
-import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
+import type { FastifyInstance } from 'fastify'
 import { roleToStart, roleToUpdate, type UpdateName } from '../auth/roles.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
@@ -8,10 +8,10 @@ import { errors, messageOf } from '../../core/errors.ts'
 import { newestFirst } from '../../core/select-point.ts'
 import { describeRun } from '../../temporal/runs/describe.ts'
 import { startRun, updateRun } from '../../temporal/runs/control.ts'
-import type { Overview } from '../../status/health.ts'
 import { readOmissions, listRecoveryPoints } from '../../status/points.ts'
 import { buildUpdateInput, withActor, type WebContext } from '../api.ts'
 import { addEventsRoute } from '../events.ts'
+import { sendHtml } from './components.ts'
 import { groupPage } from './group.ts'
 import { overviewPage } from './overview.ts'
 import { type RestorePageData, restorePage } from './restore.ts'
@@ -21,45 +21,43 @@ import { toKebabCase, runPagePath } from '../urls.ts'
 
 /** Registers the routes that render pages. */
 export function addPageRoutes(server: FastifyInstance, { state, config, services, client }: WebContext): void {
-  const formContext = ({ person }: FastifyRequest, { at }: Pick<Overview, 'at'>) => ({ person, once: at })
-
-  server.get('/', async (request, reply) => {
+  server.get('/', async ({ person }, reply) => {
     const overview = await state.read()
-    return sendHtml(reply, overviewPage(overview, formContext(request, overview)))
+    return sendHtml(reply, overviewPage(overview, { person, once: overview.at }))
   })
 
-  server.get<{ Params: { name: string } }>('/sources/:name', async (request, reply) => {
+  server.get<{ Params: { name: string } }>('/sources/:name', async ({ params, person }, reply) => {
     const overview = await state.read()
-    const source = overview.sources.find(({ source }) => source === request.params.name)
-    if (!source) throw notFoundError('source', request.params.name)
+    const source = overview.sources.find(({ source }) => source === params.name)
+    if (!source) throw notFoundError('source', params.name)
     // The page must still open if the repository is unreachable. The health of the source reports that problem.
     const omissions =
       source.newest === undefined ? [] : await readOmissions(services, config, { source: source.source, id: source.newest }).catch(() => [])
-    return sendHtml(reply, sourcePage(overview, source, formContext(request, overview), omissions))
+    return sendHtml(reply, sourcePage(overview, source, { person, once: overview.at }, omissions))
   })
 
-  server.get<{ Params: { name: string } }>('/sources/:name/restore', async (request, reply) => {
-    const { name: source } = request.params
+  server.get<{ Params: { name: string } }>('/sources/:name/restore', async ({ params, person }, reply) => {
+    const { name: source } = params
     const { driver } = getConfigEntry('source', config.sources, source)
-    const [{ points }, known] = await Promise.all([listRecoveryPoints(services, config, source), getRestoreChoices(source)])
-    const restorable = { source, driver, points: points.toSorted(newestFirst), ...known }
-    return sendHtml(reply, restorePage(restorable, formContext(request, { at: new Date().toISOString() })))
+    const [{ points }, choices] = await Promise.all([listRecoveryPoints(services, config, source), getRestoreChoices(source)])
+    const restorable = { source, driver, points: points.toSorted(newestFirst), ...choices }
+    return sendHtml(reply, restorePage(restorable, { person, once: new Date().toISOString() }))
   })
 
-  server.get<{ Params: { name: string } }>('/groups/:name', async (request, reply) => {
+  server.get<{ Params: { name: string } }>('/groups/:name', async ({ params, person }, reply) => {
     const overview = await state.read()
-    const group = overview.groups.find(({ group }) => group === request.params.name)
-    if (!group) throw notFoundError('failover group', request.params.name)
-    return sendHtml(reply, groupPage(overview, group, formContext(request, overview)))
+    const group = overview.groups.find(({ group }) => group === params.name)
+    if (!group) throw notFoundError('failover group', params.name)
+    return sendHtml(reply, groupPage(overview, group, { person, once: overview.at }))
   })
 
-  server.get<{ Params: { run: string } }>('/runs/:run', async (request, reply) => {
-    const run = await describeRun(await client(), request.params.run)
+  server.get<{ Params: { run: string } }>('/runs/:run', async ({ params, person }, reply) => {
+    const run = await describeRun(await client(), params.run)
     // Invalidate the cached overview, so that the next page reflects the result of this run.
     if (run.endedAt !== undefined) state.expire(Date.parse(run.endedAt))
     const { ui, namespace } = config.temporal
     const temporalUi = ui && `${ui}/namespaces/${namespace}/workflows/${encodeURIComponent(run.workflowId)}`
-    return sendHtml(reply, runPage(run, formContext(request, { at: new Date().toISOString() }), temporalUi))
+    return sendHtml(reply, runPage(run, { person, once: new Date().toISOString() }, temporalUi))
   })
 
   server.setNotFoundHandler(async ({ url }) => {
@@ -78,37 +76,29 @@ export function addPageRoutes(server: FastifyInstance, { state, config, services
   }
 }
 
-const notFoundError = (what: string, name: string) =>
-  errors.notFound(`There is no ${what} ${name}`, { object: name, next: 'choose one on the first page' })
-
-const sendHtml = (reply: FastifyReply, text: string) => reply.type('text/html; charset=utf-8').send(text)
+const notFoundError = (kind: string, name: string) =>
+  errors.notFound(`There is no ${kind} ${name}`, { object: name, next: 'choose one on the start page' })
 
 type FormFields = Record<string, string>
+type FormRequest = { Body: FormFields; Params: { run: string } }
 
 /** Registers the form handlers. They start or update a run like the API does, and then redirect to the page of the run. */
 export function addFormRoutes(server: FastifyInstance, { client, config }: Pick<WebContext, 'client' | 'config'>): void {
   for (const type of Object.keys(WORKFLOWS) as WorkflowType[])
-    server.post<{ Body: FormFields }>(
-      `/start/${toKebabCase(type)}`,
-      { config: { role: roleToStart(type) } },
-      async ({ body, person }, reply) => {
-        const { once, ...fields } = body ?? {}
-        const idempotencyKey = once && JSON.stringify([person.name, once, fields])
-        const run = await startRun(await client(), type, withActor(type, parseFormInput(fields), person), { idempotencyKey })
-        return reply.redirect(runPagePath(run.workflowId), 303)
-      },
-    )
+    server.post<FormRequest>(`/start/${toKebabCase(type)}`, { config: { role: roleToStart(type) } }, async ({ body, person }, reply) => {
+      const { once, ...fields } = body ?? {}
+      const idempotencyKey = once && JSON.stringify([person.name, once, fields])
+      const input = withActor(type, parseFormInput(fields), person)
+      const run = await startRun(await client(), type, input, { idempotencyKey })
+      return reply.redirect(runPagePath(run.workflowId), 303)
+    })
 
   for (const update of Object.keys(UPDATES) as UpdateName[])
-    server.post<{ Body: FormFields; Params: { run: string } }>(
-      `/runs/:run/${toKebabCase(update)}`,
-      { config: { role: roleToUpdate(update) } },
-      async ({ body, params: { run }, person }, reply) => {
-        const updateInput = await buildUpdateInput(body ?? {}, person, config.access.tokensFile)
-        await updateRun(await client(), run, update, updateInput)
-        return reply.redirect(runPagePath(run), 303)
-      },
-    )
+    server.post<FormRequest>(`/runs/:run/${toKebabCase(update)}`, { config: { role: roleToUpdate(update) } }, async (request, reply) => {
+      const input = await buildUpdateInput(request.body ?? {}, request.person, config.access.tokensFile)
+      await updateRun(await client(), request.params.run, update, input)
+      return reply.redirect(runPagePath(request.params.run), 303)
+    })
 }
 
 /**
@@ -119,19 +109,14 @@ export function parseFormInput(fields: FormFields): Record<string, unknown> {
   const input: Record<string, unknown> = {}
   for (const [name, text] of Object.entries(fields)) {
     if (text === '') continue
-    if (name.endsWith('[]')) {
-      input[name.slice(0, -2)] = text
-        .split(',')
-        .map((one) => one.trim())
-        .filter(Boolean)
-      continue
-    }
-    if (FREE_TEXT_FIELDS.includes(name)) {
-      input[name] = text
-      continue
-    }
     const [outer = name, inner] = name.split('.')
-    if (inner === undefined) input[outer] = parseFieldValue(text)
+    if (name.endsWith('[]'))
+      input[name.slice(0, -2)] = text
+        .trim()
+        .split(/\s*,\s*/)
+        .filter(Boolean)
+    else if (FREE_TEXT_FIELDS.includes(name)) input[name] = text
+    else if (inner === undefined) input[outer] = parseFieldValue(text)
     else input[outer] = { ...(input[outer] as object | undefined), [inner]: parseFieldValue(text) }
   }
   return input

@@ -9,8 +9,8 @@ import type { RestoreReport } from '../../contract/results.ts'
 import { formatProgress, type RunDescription } from '../../temporal/runs/describe.ts'
 import { formatWorkflowResult, listTablesToCopyBack, runName } from '../../temporal/runs/format.ts'
 import { runApiPath } from '../urls.ts'
-import { type FormContext, type UpdateButton, inputField, secondTokenField, startForm, updateForm } from './forms.ts'
-import { commandSnippet, renderPage } from './components.ts'
+import { type FormContext, type UpdateButton, inputField, startForm, updateForm } from './forms.ts'
+import { commandSnippet, renderNextStep, renderPage, renderTable } from './components.ts'
 
 const STATUS_PHRASES: Record<string, string> = {
   RUNNING: 'is running',
@@ -34,18 +34,16 @@ export function runPage(run: RunDescription, act: FormContext, temporalUi?: stri
 !${endedAt === undefined && !view ? html`<p class="note">Its steps are unknown, because no worker answers: ${viewProblem ?? ''}</p>` : ''}
 !${view && view.log.length > 0 ? renderActionLog(view.log) : ''}
 <h2>Elsewhere</h2><p>!${commandSnippet(`holdfast run ${endedAt === undefined ? 'follow' : 'show'} ${quoteShellArg(workflowId)}`)}!${temporalUi === undefined ? '' : html` <a href="${temporalUi}">This run in the Temporal UI</a>`}</p>`
-  const events = endedAt === undefined ? { events: `${runApiPath(workflowId)}/events` } : {}
-  return renderPage({ title: formatRunHeadline(run), at, person: act.person, ...events }, main)
+  const events = endedAt === undefined ? `${runApiPath(workflowId)}/events` : undefined
+  return renderPage({ title: formatRunHeadline(run), at, person: act.person, events }, main)
 }
 
 function formatRunHeadline({ type, status, input, result, view, failure }: RunDescription): string {
-  const what = input?.['source'] ?? input?.['group'] ?? input?.['set']
-  const about = what === undefined ? undefined : String(what)
-  const isWaiting = status === 'RUNNING' && (view?.awaiting !== undefined || isAskingForApproval(view))
-  const isDegraded = (result as { outcome?: string } | undefined)?.outcome === 'degraded'
-  if (failure?.fingerprint !== undefined) return `${runName({ type, about })}: nothing has changed yet`
-  const state = isWaiting ? 'waits for a person' : isDegraded ? 'is done, with something missing' : (STATUS_PHRASES[status] ?? status)
-  return `${runName({ type, about })} ${state}`
+  const name = runName({ type, about: (input?.['source'] ?? input?.['group'] ?? input?.['set'])?.toString() })
+  if (failure?.fingerprint !== undefined) return `${name}: nothing has changed yet`
+  if (status === 'RUNNING' && (view?.awaiting !== undefined || isAskingForApproval(view))) return `${name} waits for a person`
+  if ((result as { outcome?: string } | undefined)?.outcome === 'degraded') return `${name} is done, with something missing`
+  return `${name} ${STATUS_PHRASES[status] ?? status}`
 }
 
 const describeWorkflowType = (type: string): string => (Object.hasOwn(WORKFLOWS, type) ? WORKFLOWS[type as WorkflowType].description : type)
@@ -64,30 +62,20 @@ const BUTTONS: Partial<Record<UpdateName, string>> = {
 
 function renderPendingDecision(run: string, view: View, act: FormContext): string {
   const { plan, awaiting } = view
-  const lines = [...(awaiting ? [`${awaiting.what}: ${awaiting.why}`] : [])]
-  const decisions: UpdateButton[] = []
+  const lines = awaiting ? [`${awaiting.what}: ${awaiting.why}`] : []
+  const buttons: UpdateButton[] = []
   if (plan && isAskingForApproval(view)) {
     lines.push(...plan.text, `Approved by ${plan.approvals.join(', ') || 'nobody yet'}; ${plan.needed} needed`)
-    if (!awaiting)
-      decisions.push(
-        { update: 'approve', button: 'Approve this plan', said: ['planHash', plan.hash] },
-        { update: 'reject', button: 'Reject' },
-      )
+    const approve = { update: 'approve', button: 'Approve this plan', field: ['planHash', plan.hash] } as const
+    if (!awaiting) buttons.push(approve, { update: 'reject', button: 'Reject' })
   }
   if (lines.length === 0) return ''
-  const can = (awaiting?.can ?? []).filter((name): name is UpdateName => Object.hasOwn(UPDATES, name))
-  for (const update of can)
-    decisions.push({
-      update,
-      button: BUTTONS[update] ?? update,
-      ...(/Step$/.test(update) && { said: ['step', awaiting?.what ?? ''] as const }),
-    })
+  for (const update of (awaiting?.can ?? []).filter((name): name is UpdateName => Object.hasOwn(UPDATES, name)))
+    buttons.push({ update, button: BUTTONS[update] ?? update, field: update.endsWith('Step') ? ['step', awaiting?.what ?? ''] : undefined })
   // `attestFenced` gets a separate form, because only that update needs a second person's token.
-  const [attestations, otherDecisions] = [
-    decisions.filter(({ update }) => update === 'attestFenced'),
-    decisions.filter(({ update }) => update !== 'attestFenced'),
-  ]
-  const forms = [updateForm(act, run, otherDecisions), updateForm(act, run, attestations, secondTokenField())]
+  const { attest = [], other = [] } = Object.groupBy(buttons, ({ update }) => (update === 'attestFenced' ? 'attest' : 'other'))
+  const secondToken = inputField('secondToken', "The second person's token", { type: 'password', required: true })
+  const forms = [updateForm(act, run, other), updateForm(act, run, attest, secondToken)]
   return html`<section class="waiting"><h2>Somebody has to decide</h2><ul>!${lines.map((line) => html`<li>${line}</li>`)}</ul>!${forms}</section>`
 }
 
@@ -98,7 +86,7 @@ function renderPendingDecision(run: string, view: View, act: FormContext): strin
 function renderFailure({ type, input, failure }: RunDescription, act: FormContext): string {
   if (!failure) return ''
   const { code, message, next, fingerprint: confirm } = failure
-  const hint = html`<p>Next: !${next.startsWith('holdfast ') ? commandSnippet(next) : html`${next}`}</p>`
+  const hint = renderNextStep(next)
   if (confirm === undefined || !input)
     return html`<section class="waiting"><p class="problem">${message}</p>!${hint}<p class="quiet">${code}</p></section>`
   const button = type === 'deleteRecoveryPoint' ? 'Yes, delete it' : 'Yes, replace it'
@@ -134,11 +122,13 @@ function renderResultLine(line: string): string {
   return code === undefined ? html`<p>${line}</p>` : html`<p>${before ?? ''}!${commandSnippet(code)}</p>`
 }
 
-const stepTable = (steps: View['steps']): string =>
-  html`<div class="scroll" tabindex="0" role="region" aria-label="Steps"><table><thead><tr><th>Step</th><th>State</th><th>Took</th><th>Details</th></tr></thead><tbody>!${steps.map(
-    ({ name, status, seconds, detail = '' }) =>
-      html`<tr><td>${name}</td><td><b class="outcome ${status}">${status}</b></td><td>${seconds === undefined ? '' : formatDuration(seconds)}</td><td>${detail}</td></tr>`,
-  )}</tbody></table></div>`
+function stepTable(steps: View['steps']): string {
+  const rows = steps.map(({ name, status, seconds, detail = '' }) => {
+    const duration = seconds === undefined ? '' : formatDuration(seconds)
+    return [html`${name}`, html`<b class="outcome ${status}">${status}</b>`, duration, html`${detail}`]
+  })
+  return renderTable('Steps', ['Step', 'State', 'Took', 'Details'], rows)
+}
 
 const renderActionLog = (log: View['log']): string =>
   html`<h2>Who decided what</h2><ul>!${log.map(

@@ -1,13 +1,23 @@
 /** Renders the page of a source: its health, backup history and available actions. */
 import { html } from 'ghtml'
-import { formatBytes, formatDuration, formatLocalTime, plural } from '../../core/format.ts'
+import { formatBytes, formatDuration, plural } from '../../core/format.ts'
 import { isDegrading, omittedNames } from '../../core/omissions.ts'
 import type { Omission } from '../../core/records.ts'
 import type { HealthReason, SourceOverview, Overview } from '../../status/health.ts'
 import { missesRpo, missesRto } from '../../status/source-status.ts'
 import { getEventsUrl } from '../events.ts'
 import { type FormContext, startForm } from './forms.ts'
-import { commandSnippet, DAY_LABELS, dayCalendar, figureList, healthBadge, renderPage, runTable, sizeChart } from './components.ts'
+import {
+  commandSnippet,
+  DAY_LABELS,
+  dayCalendar,
+  figureList,
+  healthBadge,
+  renderPage,
+  renderTime,
+  runTable,
+  sizeChart,
+} from './components.ts'
 
 const MAX_RUNS_SHOWN = 20
 
@@ -52,14 +62,13 @@ export function sourceFigures(source: SourceOverview, now: number): string {
   const loss = lossSeconds === undefined ? (points === 0 ? 'everything' : 'unknown') : formatDuration(lossSeconds)
   const restore = restoreSeconds === undefined ? 'unknown' : formatDuration(restoreSeconds)
   const unscheduled = source.reasons.some(({ code }) => code === 'temporalUnreachable') ? 'unknown' : 'not scheduled'
-  const all = [
-    ['Verified up to', verified ? html`<time datetime="${verified.at}">${formatLocalTime(verified.at)}</time>` : 'nothing verified'],
+  return figureList([
+    ['Verified up to', verified ? renderTime(verified.at) : 'nothing verified'],
     ['Would lose at most', renderWithObjective(loss, rpoSeconds, missesRpo(source))],
     ['Restore takes', renderWithObjective(restore, rtoSeconds, missesRto(source))],
     ['Size', sizeBytes === undefined ? '–' : formatBytes(sizeBytes)],
     ['Next backup', next === undefined ? unscheduled : `in ${formatDuration((Date.parse(next) - now) / 1000)}`],
-  ] as const
-  return figureList(all)
+  ])
 }
 
 /** Renders a value followed by its objective, and highlights the value if it misses the objective. */

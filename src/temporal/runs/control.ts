@@ -1,5 +1,5 @@
 /** Starts, updates and cancels runs for the CLI, the API, the web UI and MCP. */
-import { createHash } from 'node:crypto'
+import { hash } from 'node:crypto'
 import { type Client, WorkflowExecutionAlreadyStartedError, type WorkflowHandle, WorkflowNotFoundError } from '@temporalio/client'
 import { z } from 'zod'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
@@ -16,13 +16,9 @@ const SINGLETON_ID_PREFIXES: Partial<Record<WorkflowType, string>> = {
   rebuildStandby: 'rebuild-standby',
 }
 
-export interface StartRunOptions {
-  /** A repeated request with the same key returns the run that the first request started. */
-  idempotencyKey?: string | undefined
-}
-
 /**
- * Validates the input and starts a workflow on the control task queue.
+ * Validates the input and starts a workflow on the control task queue. A repeated request with the same `idempotencyKey` returns the
+ * run that the first request started.
  *
  * @throws INPUT_INVALID if the input is invalid, or the idempotency key belongs to a different request.
  * @throws NOT_READY if the namespace lacks the search attributes.
@@ -32,25 +28,23 @@ export async function startRun(
   client: Client,
   type: WorkflowType,
   input: Record<string, unknown>,
-  { idempotencyKey }: StartRunOptions = {},
+  { idempotencyKey }: { idempotencyKey?: string } = {},
 ): Promise<WorkflowHandle> {
-  const definedInput = omitUndefined(input)
-  validateWorkflowInput(type, definedInput)
+  validateWorkflowInput(type, input)
   await requireSearchAttributes(client)
   const idempotency =
-    idempotencyKey === undefined ? undefined : { key: shortHash(idempotencyKey), request: shortHash(JSON.stringify([type, definedInput])) }
-  const workflowId = buildWorkflowId(type, definedInput, idempotency?.key)
+    idempotencyKey === undefined ? undefined : { key: shortHash(idempotencyKey), request: shortHash(JSON.stringify([type, input])) }
+  const workflowId = buildWorkflowId(type, input, idempotency?.key)
   const existing = idempotency && (await findIdempotentRun(client, workflowId, idempotency))
   if (existing) return existing
   try {
+    const workflowIdReusePolicy = idempotency && !SINGLETON_ID_PREFIXES[type] ? 'REJECT_DUPLICATE' : undefined
     return await client.workflow.start(type, {
       taskQueue: CONTROL_QUEUE,
       workflowId,
-      args: [definedInput],
-      ...(idempotency && {
-        memo: { ...idempotency },
-        ...(!SINGLETON_ID_PREFIXES[type] && { workflowIdReusePolicy: 'REJECT_DUPLICATE' as const }),
-      }),
+      args: [input],
+      memo: idempotency,
+      workflowIdReusePolicy,
     })
   } catch (error) {
     if (!(error instanceof WorkflowExecutionAlreadyStartedError)) throw error
@@ -80,16 +74,13 @@ export function validateWorkflowInput(type: WorkflowType, input: unknown): void 
   })
 }
 
-const omitUndefined = (input: Record<string, unknown>) =>
-  Object.fromEntries(Object.entries(input).filter(([, value]) => value !== undefined))
-
 function buildWorkflowId(type: WorkflowType, { source, group, set, projection }: Record<string, unknown>, key?: string): string {
-  const about = String(source ?? group ?? set ?? projection ?? 'all')
+  const subject = String(source ?? group ?? set ?? projection ?? 'all')
   const singletonPrefix = SINGLETON_ID_PREFIXES[type]
-  return singletonPrefix ? `${singletonPrefix}/${about}` : `${type}/${about}/${key ?? new Date().toISOString()}`
+  return singletonPrefix ? `${singletonPrefix}/${subject}` : `${type}/${subject}/${key ?? new Date().toISOString()}`
 }
 
-const shortHash = (text: string): string => createHash('sha256').update(text).digest('hex').slice(0, 32)
+const shortHash = (text: string): string => hash('sha256', text).slice(0, 32)
 
 /**
  * Returns the run that an earlier request with this idempotency key started, if any.
@@ -149,7 +140,18 @@ export async function updateRun(client: Client, run: string, update: keyof typeo
  */
 export async function cancelRun(client: Client, run: string): Promise<void> {
   const handle = client.workflow.getHandle(run)
-  await requireCancellable(handle)
+  const { status, type } = await handle.describe()
+  requireHoldfastRun(type, run)
+  if (status.name !== 'RUNNING')
+    throw errors.notFound(`Cannot change ${run}: it has already ended (${status.name})`, {
+      object: run,
+      next: `holdfast run show ${quoteShellArg(run)}`,
+    })
+  if (type === 'failover' || type === 'failback' || type === 'rebuildStandby')
+    throw errors.inputInvalid(`Cannot cancel a ${type}: it must be aborted, with a reason`, {
+      object: run,
+      next: `holdfast run abort ${quoteShellArg(run)} --reason <text>`,
+    })
   await handle.cancel()
 }
 
@@ -161,20 +163,4 @@ export async function cancelRun(client: Client, run: string): Promise<void> {
 export function requireHoldfastRun(type: string, workflowId: string): void {
   if (Object.hasOwn(WORKFLOWS, type)) return
   throw errors.notFound(`${workflowId} is not a run of Holdfast`, { object: workflowId, next: 'holdfast status' })
-}
-
-async function requireCancellable(handle: WorkflowHandle): Promise<void> {
-  const { workflowId } = handle
-  const { status, type } = await handle.describe()
-  requireHoldfastRun(type, workflowId)
-  if (status.name !== 'RUNNING')
-    throw errors.notFound(`Cannot change ${workflowId}: it has already ended (${status.name})`, {
-      object: workflowId,
-      next: `holdfast run show ${quoteShellArg(workflowId)}`,
-    })
-  if (type === 'failover' || type === 'failback' || type === 'rebuildStandby')
-    throw errors.inputInvalid(`Cannot cancel a ${type}: it must be aborted, with a reason`, {
-      object: workflowId,
-      next: `holdfast run abort ${quoteShellArg(workflowId)} --reason <text>`,
-    })
 }

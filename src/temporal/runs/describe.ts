@@ -61,15 +61,15 @@ export async function describeRun(client: Client, run: string): Promise<RunDescr
     queryView(client, handle),
     readInput(client, run),
   ])
+  const times = { startedAt: startTime.toISOString(), endedAt: closeTime?.toISOString() }
   return {
     workflowId: run,
     type,
     status: status.name,
-    ...(input && { input }),
-    startedAt: startTime.toISOString(),
-    ...(closeTime && { endedAt: closeTime.toISOString() }),
+    input,
+    ...times,
     ...end,
-    ...(progress.length > 0 && { progress }),
+    progress: progress.length > 0 ? progress : undefined,
     ...view,
   }
 }
@@ -109,7 +109,8 @@ export function readActivityProgress({ raw }: Pick<WorkflowExecutionDescription,
 }
 
 /** Formats the phase, the processed bytes and the runs that an activity waits behind. */
-export function formatProgress({ phase, bytes: done, totalBytes, behind }: ActivityProgress): string {
-  const amount = done === undefined ? '' : totalBytes ? `${formatBytes(done)} of about ${formatBytes(totalBytes)}` : formatBytes(done)
+export function formatProgress({ phase, bytes, totalBytes, behind }: ActivityProgress): string {
+  const total = totalBytes ? ` of about ${formatBytes(totalBytes)}` : ''
+  const amount = bytes === undefined ? '' : `${formatBytes(bytes)}${total}`
   return [phase, amount, behind && `behind ${behind.join(', ')}`].filter(Boolean).join(' ')
 }

@@ -14,7 +14,7 @@ const GRPC_UNAVAILABLE = 14
 /** Returns the code, message, hint and exit code for an error. Unrecognized errors get the code UNEXPECTED. */
 export function failureOf(error: unknown): Failure {
   if (error instanceof WorkflowNotFoundError) {
-    const next = 'see the runs under way: holdfast status'
+    const next = 'list the runs in progress: holdfast status'
     return failure('NOT_FOUND', `There is no run ${error.workflowId}, or it has ended`, { object: error.workflowId, next })
   }
   const rootCause = missingNamespace(error) ?? findRootCause(error)

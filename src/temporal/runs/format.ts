@@ -148,7 +148,8 @@ const DISPLAY_NAMES: Record<string, string> = {
 export function runName({ type, about }: { type: string; about?: string | undefined }): string {
   const words = type.replace(/[A-Z]/g, (letter) => ` ${letter.toLowerCase()}`)
   const name = DISPLAY_NAMES[type] ?? `${words.charAt(0).toUpperCase()}${words.slice(1)}`
-  return about === undefined ? name : name.endsWith(' set') ? `${name} ${about}` : `${name} of ${about}`
+  if (about === undefined) return name
+  return name.endsWith(' set') ? `${name} ${about}` : `${name} of ${about}`
 }
 
 function formatRtoObjective({ rtoObjective: objective }: FailoverReport): string {
@@ -205,4 +206,4 @@ function formatFailbackReport(report: FailbackReport): Lines {
 }
 
 const formatFailoverNotes = ({ notes = [] }: Pick<FailoverReport, 'notes'>) => notes.map((note) => `check: ${note}`)
-const formatLostGuarantees = ({ guaranteesLost }: { guaranteesLost: string[] }) => guaranteesLost.map((one) => `guarantee lost: ${one}`)
+const formatLostGuarantees = ({ guaranteesLost }: { guaranteesLost: string[] }) => guaranteesLost.map((name) => `guarantee lost: ${name}`)

@@ -95,15 +95,15 @@ describe('the sources generated for the databases of a server', () => {
     const databases = NAMES.map(([name]) => ({ name }))
     expect(nameSources(databases).map(({ name, source }) => [name, source])).toEqual(NAMES)
     const password = `it's \\a "secret" \${x}`
-    const words = { host: '127.0.0.1', user: 'backup', password }
-    const server = { place: '', version: '15.18', databases, superuser: false, warnings: [], words }
+    const params = { host: '127.0.0.1', user: 'backup', password }
+    const server = { address: '', version: '15.18', databases, superuser: false, warnings: [], params }
     const { passwordFile = '' } = await createInstallation(await planInitPaths({ config }), server)
 
     const { sources } = await loadConfig(config)
     for (const [dbname, source] of NAMES) {
       const configured = sources[source]
       if (configured?.driver !== 'postgres-logical') throw new Error(`no source ${source}`)
-      expect(parseConnection(await resolveSecret(configured.connection))).toEqual({ ...words, dbname })
+      expect(parseConnection(await resolveSecret(configured.connection))).toEqual({ ...params, dbname })
     }
     expect(await readFile(config, 'utf8')).not.toContain('secret"')
     expect((await stat(passwordFile)).mode & 0o777).toBe(0o600)
