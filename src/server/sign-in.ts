@@ -54,16 +54,21 @@ export function addAuthentication(server: FastifyInstance, { access }: Pick<Conf
   server.get<{ Querystring: { next?: string } }>('/sign-in', { config: { open: true } }, async ({ query }, reply) =>
     sendHtml(reply, signInPage({ next: toLocalPath(query.next) })),
   )
-  server.post<{ Body: { token?: string; next?: string } }>('/sign-in', open, async ({ body, protocol }, reply) => {
+  server.post<{ Body: { token?: string; next?: string } }>('/sign-in', open, async (request, reply) => {
+    const { body } = request
     const token = String(body?.token ?? '').trim()
     const next = toLocalPath(body?.next)
     if (!authenticateToken(await readTokens(access.tokensFile), token))
       return sendHtml(reply.code(401), signInPage({ next, refused: true }))
-    const cookie = { httpOnly: true, sameSite: 'lax', path: '/', secure: protocol === 'https', maxAge: MONTH_SECONDS } as const
+    const cookie = { httpOnly: true, sameSite: 'lax', path: '/', secure: isHttpsRequest(request), maxAge: MONTH_SECONDS } as const
     return reply.setCookie(COOKIE, token, cookie).redirect(next, 303)
   })
   server.post('/sign-out', { config: { open: true } }, async (_, reply) => reply.clearCookie(COOKIE, { path: '/' }).redirect('/', 303))
 }
+
+/** True if the browser uses HTTPS, possibly through a proxy that terminates TLS. A forged header only makes the cookie stricter. */
+const isHttpsRequest = ({ protocol, headers }: FastifyRequest): boolean =>
+  [protocol, headers['x-forwarded-proto'], headers.origin].some((value) => String(value).startsWith('https'))
 
 /** Accepts only URL-encoded paths on this server, to prevent open redirects. */
 const toLocalPath = (path: string | undefined): string => (path && /^\/(?![/\\])[!-~]*$/.test(path) ? path : '/')

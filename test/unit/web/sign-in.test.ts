@@ -74,6 +74,14 @@ describe('when a token exists', () => {
     )
   })
 
+  it('sign-in sets a Secure cookie if a proxy terminates TLS', async () => {
+    const payload = { token: await page.token('ana', 'viewer') }
+    const signIn = async (headers = {}) => (await sendRequest('/sign-in', { method: 'POST', headers, payload })).headers['set-cookie']
+    expect(await signIn({ 'x-forwarded-proto': 'https' })).toContain('; Secure')
+    expect(await signIn({ origin: 'https://localhost:8600' })).toContain('; Secure')
+    expect(await signIn({ origin: 'http://localhost:8600' })).not.toContain('; Secure')
+  })
+
   it('rejects a revoked token on the next request', async () => {
     const token = await page.token('ana', 'viewer')
     await page.token('bo', 'viewer')
