@@ -104,6 +104,8 @@ export function addFormRoutes(server: FastifyInstance, { client, config }: Pick<
 /**
  * Converts form fields to workflow input. Empty fields are omitted, `target.time` becomes a nested property, and `parts[]` becomes a list
  * split at commas.
+ *
+ * @throws INPUT_INVALID if a field contains malformed JSON or an impossible time.
  */
 export function parseFormInput(fields: FormFields): Record<string, unknown> {
   const input: Record<string, unknown> = {}
@@ -116,8 +118,8 @@ export function parseFormInput(fields: FormFields): Record<string, unknown> {
         .split(/\s*,\s*/)
         .filter(Boolean)
     else if (FREE_TEXT_FIELDS.includes(name)) input[name] = text
-    else if (inner === undefined) input[outer] = parseFieldValue(text)
-    else input[outer] = { ...(input[outer] as object | undefined), [inner]: parseFieldValue(text) }
+    else if (inner === undefined) input[outer] = parseFieldValue(name, text)
+    else input[outer] = { ...(input[outer] as object | undefined), [inner]: parseFieldValue(name, text) }
   }
   return input
 }
@@ -130,8 +132,12 @@ const LOCAL_TIME = /^\d{4}-\d\d-\d\dT\d\d:\d\d(:\d\d)?$/
  * A time without an offset is in the server's time zone, which the page displays. JSON values come from hidden fields that repeat an
  * earlier input.
  */
-function parseFieldValue(text: string): unknown {
+function parseFieldValue(name: string, text: string): unknown {
   if (text === 'true' || text === 'false') return text === 'true'
-  if (LOCAL_TIME.test(text)) return new Date(text).toISOString()
-  return /^[[{]/.test(text) ? JSON.parse(text) : text
+  try {
+    if (LOCAL_TIME.test(text)) return new Date(text).toISOString()
+    return /^[[{]/.test(text) ? JSON.parse(text) : text
+  } catch (cause) {
+    throw errors.inputInvalid(`The form field ${name} is not valid: ${messageOf(cause)}`, { object: name, cause })
+  }
 }

@@ -42,6 +42,10 @@ describe('the restore page', () => {
       tables: ['public.orders', 'public.items'],
     })
   })
+
+  it.each(['[orders', '{"a":', '2026-13-45T10:00'])('refuses the malformed value %s as invalid input', (into) => {
+    expect(() => parseFormInput({ into })).toThrow(expect.objectContaining({ code: 'INPUT_INVALID', object: 'into' }))
+  })
 })
 
 it('escapes HTML on the run, failover group and restore pages', () => {
