@@ -8,6 +8,7 @@ import { listRecoveryPoints, readOmissions } from '../../status/points.ts'
 import { computeSourceStats } from '../../status/source-stats.ts'
 import {
   type AddTool,
+  MAX_WAIT_MS,
   type McpContext,
   READ_ONLY,
   resolveSourceName,
@@ -62,7 +63,7 @@ export function addBackupTools(addTool: AddTool, context: McpContext): void {
       ...runFields,
       verified: z.boolean().optional(),
       verified_at: z.string().optional(),
-      checksum_valid: z.boolean().optional(),
+      checksum_valid: z.boolean().optional().describe('absent if the comparison of the checksums has not finished'),
       failures: z.array(z.string()).optional(),
     }),
     operatorAction: 'verify a backup',
@@ -91,11 +92,13 @@ async function takeBackup(context: McpContext, input: Partial<WorkflowInput<'bac
 }
 
 async function verifyBackup(context: McpContext, source: string, recoveryPoint: string) {
-  const run = await startAndWait(context, 'verifyRestore', { source, recoveryPoint })
+  const timeout = AbortSignal.timeout(MAX_WAIT_MS)
+  const run = await startAndWait(context, 'verifyRestore', { source, recoveryPoint }, timeout)
   const result = unwrapRunResult(run)
   if (!result) return { run: run.run, running: true }
-  const { ok, failures } = result
-  return { run: run.run, verified: ok, verified_at: new Date().toISOString(), checksum_valid: ok, failures }
+  // A restore reads only the artifacts that it needs. The depth `read` compares the checksums of all artifacts.
+  const read = unwrapRunResult(await startAndWait(context, 'verifyRestore', { source, recoveryPoint: result.id, depth: 'read' }, timeout))
+  return { run: run.run, verified: result.ok, verified_at: new Date().toISOString(), checksum_valid: read?.ok, failures: result.failures }
 }
 
 const listedBackupSchema = z.object({

@@ -74,7 +74,7 @@ export function resolveSourceName({ sources }: Config, source: string | undefine
 }
 
 /** MCP clients time out after one minute, so tools respond earlier. */
-const MAX_WAIT_MS = 45_000
+export const MAX_WAIT_MS = 45_000
 
 export interface ToolRun<T> {
   run: string
@@ -83,15 +83,15 @@ export interface ToolRun<T> {
   failure?: Failure
 }
 
-/** Starts a workflow and waits up to `MAX_WAIT_MS` for its result. */
+/** Starts a workflow and waits for its result until `timeout` aborts. */
 export async function startAndWait<T extends WorkflowType>(
   { client }: McpContext,
   type: T,
   input: WorkflowInput<T>,
+  timeout = AbortSignal.timeout(MAX_WAIT_MS),
 ): Promise<ToolRun<WorkflowResult<T>>> {
   const handle = await startRun(await client(), type, input)
   const run = handle.workflowId
-  const timeout = AbortSignal.timeout(MAX_WAIT_MS)
   try {
     return { run, result: await handle.client.connection.withAbortSignal(timeout, () => handle.result()) }
   } catch (error) {
