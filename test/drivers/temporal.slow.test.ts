@@ -3,14 +3,15 @@ import { join } from 'node:path'
 import { Client, Connection } from '@temporalio/client'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { NAMESPACE, workflowsPath } from '../../scripts/sources/temporal.ts'
+import { findProgram } from '../../scripts/toolbox/find.ts'
 import { startTemporal, type TemporalServer } from '../../scripts/toolbox/temporal.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import type { DriverRestoreOptions, RestoredInstance } from '../../src/drivers/job.ts'
-import { processesIn } from '../../src/process/find-processes.ts'
+import { processesIn, stopProcessesIn } from '../../src/process/find-processes.ts'
 import { until } from '../../src/process/wait.ts'
 import { createNamespaceEndpoint } from '../../src/temporal/namespace-session.ts'
-import { contextFor, describeDriver, type DriverHarness, type Tampering } from '../conformance/driver.ts'
+import { contextFor, describeDriver, type DriverHarness, failures, type Tampering } from '../conformance/driver.ts'
 import { bindInPlace } from '../support/bound-in-place.ts'
 import { openTemporalBench, describeSampleSchedules, type TemporalBench } from '../support/temporal.ts'
 
@@ -345,6 +346,24 @@ describe('a restore into a live namespace', () => {
 })
 
 describe('a Temporal source', () => {
+  it('starts its scratch server again if another Temporal server took the port, and never restores into that server', async () => {
+    // On its first start, the program fails as if the address that the driver chose belonged to `other`.
+    const program = join(bench.scratch, 'loses-port')
+    const loseOnce = `[ -e lost ] || { touch lost; printf %s ${other.address} > address; exit 1; }`
+    await writeFile(program, `#!/bin/sh\n${loseOnce}\nexec ${findProgram('temporal')} "$@"\n`, { mode: 0o755 })
+    const driver = bench.driver({ programs: { temporal: program } })
+    const dir = join(bench.scratch, 'lost-port')
+    try {
+      const { target } = await driver.restore(contextFor(), point, bench.source, { dir, options: { parts: ['namespace'] } })
+      expect(target.connection).not.toBe(other.address)
+      // The verification starts the server again from its files.
+      await stopProcessesIn(dir)
+      expect(failures(await driver.verify(contextFor(), point, target, { depth: 'restore', checks: [] }))).toEqual([])
+    } finally {
+      await driver.destroy({ dir })
+    }
+  })
+
   it('fails preflight with a retryable error if unreachable, and a permanent one if the namespace is missing', async () => {
     await expect(bench.driver({ address: '127.0.0.1:1' }).preflight(contextFor())).rejects.toMatchObject({
       code: 'SOURCE_UNREACHABLE',

@@ -3,6 +3,7 @@
  */
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { blake3Hex } from '../../repository/catalog/signing.ts'
 import { type NamespaceSession, withNamespaceSession } from '../../temporal/namespace-session.ts'
 import type { ScratchJob } from '../job.ts'
 import { ensureServer, findFreePorts, startDetached } from '../kit/scratch-server.ts'
@@ -16,15 +17,27 @@ const addressPath = (dir: string): string => join(dir, 'address')
 /** Starts a headless dev server on the loopback interface unless one is running in `job.dir`, and waits until it responds. */
 export function ensureScratch(job: TemporalScratchJob): Promise<void> {
   const { config, dir } = job
+  // Another process can take a port before the server binds it. The start is then repeated with other ports. That process may be a
+  // Temporal server too, so the probe reads a namespace that only the server of this directory has.
+  const namespace = `holdfast-${blake3Hex(Buffer.from(dir)).slice(0, 16)}`
   const start = async () => {
     const [port, httpPort, metricsPort] = await findFreePorts(3)
     const options = { ip: '127.0.0.1', port, 'http-port': httpPort, 'metrics-port': metricsPort, 'db-filename': join(dir, 'temporal.db') }
     const flags = Object.entries(options).flatMap(([name, value]) => [`--${name}`, String(value)])
     await writeFile(addressPath(dir), `127.0.0.1:${port}`)
-    await startDetached(job, config.programs.temporal, ['server', 'start-dev', '--headless', '--log-level', 'error', ...flags])
+    await startDetached(job, config.programs.temporal, [
+      'server',
+      'start-dev',
+      '--headless',
+      '--log-level',
+      'error',
+      '--namespace',
+      namespace,
+      ...flags,
+    ])
   }
-  const isReady = (session: NamespaceSession) => readSearchAttributes({ ...session, namespace: 'default' }).then(() => true)
-  return ensureServer(job, { engine: 'Temporal', start, probe: () => withScratch(job, isReady).catch(() => undefined) })
+  const isReady = (session: NamespaceSession) => readSearchAttributes({ ...session, namespace }).then(() => true)
+  return ensureServer(job, { engine: 'Temporal', attempts: 3, start, probe: () => withScratch(job, isReady).catch(() => undefined) })
 }
 
 /** Runs `use` on the scratch namespace, `<namespace>-restored`. The server must be running. */
