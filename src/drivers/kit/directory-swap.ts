@@ -1,0 +1,262 @@
+/**
+ * Replaces a live directory with a staged one in two renames, and keeps the old directory.
+ *
+ * The path is missing between the renames. A journal next to it lets a retry resume after a crash, and lets a rollback move the old
+ * directory back and start its service. An empty directory counts as missing, because a rename replaces it without loss.
+ */
+import { lstat, mkdir, readdir } from 'node:fs/promises'
+import { basename, dirname, join } from 'node:path'
+import { errors, messageOf } from '../../core/errors.ts'
+import type { DriverContext } from '../../core/progress.ts'
+import { run } from '../../process/run.ts'
+import { until } from '../../process/wait.ts'
+import { renameDurably } from '../../repository/stores/durable-files.ts'
+import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
+import type { ConfirmedJob } from '../driver.ts'
+import { openJournal } from './journal.ts'
+import { syncFileSystem } from './scratch-dir.ts'
+
+/** The live directory that a restore in place replaces, and the rules of the engine that uses it. */
+export interface SwapTarget {
+  path: string
+  /** Idempotent commands that stop and start the program that uses the directory. Without them, it must already be stopped. */
+  service?: { stop: readonly string[]; start: readonly string[]; cwd?: string }
+  /** The staging directories of this restore have paths with this prefix, in the same parent directory as `path`. */
+  stagingPrefix: string
+  removeStagingDir(dir: string): Promise<void>
+  /** The old directory is renamed to `<keptPrefix><keptSuffix>`, followed by a number if that path exists. */
+  keptPrefix: string
+  keptSuffix: string
+  /** Lists the processes that use a directory of this engine. */
+  findUsers(dir: string): Promise<{ pid: number; name: string }[]>
+  /** Advice for the operator if a process uses the directory. */
+  stopHint: string
+  /** How long the processes may take to exit after the stop command has returned. */
+  stopTimeoutMs: number
+  /** Called before the stop command. Returns a file whose removal marks the exit of a server that `findUsers` cannot see. */
+  findHiddenPidFile?(): Promise<string | undefined>
+  /** True once the new directory may have accepted writes. If this method is absent, a rollback never removes the new directory. */
+  mayHaveWrites?(): Promise<boolean>
+  /** If true, a failed swap is undone at once. Otherwise the service stays stopped until a retry succeeds or the restore is rolled back. */
+  undoesFailedSwap?: boolean
+}
+
+/** Identifies staged data by its inode, which a rename does not change. A swap accepts no other directory. */
+export interface StagedDirectory {
+  path: string
+  inode: string
+  /** The inode of the live directory, by which a repeated commit finds the old directory after the journal is gone. */
+  replacedInode?: string
+}
+
+/** Opens the journal of the live directory `path`. It exists while a swap is in progress. All attempts use the same `kept` path. */
+export const openSwapJournal = (path: string) => openJournal<{ staged: StagedDirectory; kept: string }>(`${path}.restore-under-way`)
+
+/**
+ * Undoes the work of earlier attempts, lets `fill` create a new staging directory, and flushes it to disk. A failure leaves nothing behind.
+ *
+ * @param fill - Returns the `path` that will replace the live directory, which is `dir` or inside it, and any other facts for the commit.
+ */
+export async function stageDirectory<T extends { path: string }>(
+  target: SwapTarget,
+  context: DriverContext,
+  fill: (dir: string) => Promise<T>,
+): Promise<T & StagedDirectory> {
+  await mkdir(dirname(target.path), { recursive: true, mode: 0o755 })
+  await context.requireCurrent?.()
+  // A service that cannot start on the old data must not prevent the restore that replaces this data.
+  if ((await undoSwap(target, context.signal)) !== undefined) await openSwapJournal(target.path).remove()
+  await removeStagingDirs(target)
+  // Each attempt uses its own name, so that a stale attempt that resumes cannot write into the new staging directory.
+  const dir = `${target.stagingPrefix}${crypto.randomUUID().slice(0, 8)}`
+  try {
+    const staged = await fill(dir)
+    await syncFileSystem(staged.path)
+    return { ...staged, inode: String((await lstat(staged.path)).ino), replacedInode: await readInode(target.path) }
+  } catch (error) {
+    // The rollback repeats a removal that fails here.
+    await target.removeStagingDir(dir).catch(() => {})
+    throw error
+  }
+}
+
+/**
+ * Stops the service and swaps the directories, unless an earlier attempt has done so. The caller then starts the service, and finally
+ * removes the journal.
+ *
+ * @returns The path of the old directory, or undefined if there was none.
+ * @throws STORE_CONFLICT if another program has recreated the path between the renames.
+ * @throws NOT_FOUND if the staged directory is missing or belongs to another attempt.
+ * @throws SOURCE_LOCKED if a process uses the old directory.
+ */
+export async function swapDirectory(
+  target: SwapTarget,
+  staged: StagedDirectory,
+  job: DriverContext & Pick<ConfirmedJob<unknown>, 'requireConfirmed'>,
+): Promise<string | undefined> {
+  if (await isSwapped(target, staged)) return findOldDirectory(target, staged)
+  const kept = await beginSwap(target, staged, job)
+  job.onProgress({ phase: 'stop the server' })
+  await job.requireCurrent?.()
+  try {
+    await stopService(target, job.signal)
+    // Check again, because another attempt may have done the swap while this attempt was suspended.
+    if (!(await isSwapped(target, staged))) await renameIntoPlace(target, staged, kept)
+  } catch (error) {
+    const problem = target.undoesFailedSwap ? await undoSwap(target).catch(messageOf) : undefined
+    if (problem === undefined) throw error
+    throw errors.processFailed(`${messageOf(error)}; the rollback failed too: ${problem}`, {
+      object: target.path,
+      cause: error,
+      retryable: false,
+    })
+  }
+  return findOldDirectory(target, staged)
+}
+
+/** Checks the confirmation and the staged directory, and writes the journal. Returns the path for the old directory. */
+async function beginSwap(target: SwapTarget, staged: StagedDirectory, job: Pick<ConfirmedJob<unknown>, 'requireConfirmed'>) {
+  const { path } = target
+  const journal = openSwapJournal(path)
+  const earlier = await journal.read()
+  if (!earlier || !(await hasContents(earlier.kept))) await job.requireConfirmed()
+  else if (await hasContents(path))
+    throw errors.storeConflict(`Cannot replace ${path}: another program has created it again; the old data is at ${earlier.kept}`, {
+      object: path,
+      next: 'stop the program that created it, move the folder away, and start the restore again',
+    })
+  if ((await readInode(staged.path)) !== staged.inode)
+    throw errors.notFound(`Cannot replace ${path}: ${staged.path} is missing, or belongs to another attempt`, {
+      object: staged.path,
+      next: 'start the restore again',
+    })
+  const kept = earlier?.kept ?? (await findUnusedPath(`${target.keptPrefix}${target.keptSuffix}`))
+  await journal.write({ staged, kept })
+  return kept
+}
+
+/** A process that opened the old directory after the stop would keep serving the old data, so the directory is moved back in that case. */
+async function renameIntoPlace({ path, findUsers }: SwapTarget, staged: StagedDirectory, kept: string): Promise<void> {
+  if (await hasContents(path)) await renameDurably(path, kept)
+  const [user] = await findUsers(kept)
+  if (user) {
+    await renameDurably(kept, path)
+    throw errors.sourceLocked(`Cannot replace ${path}: ${user.name} (pid ${user.pid}) was started on it after the server was stopped`, {
+      object: path,
+      retryable: false,
+      next: 'switch off the automatic start, like a supervisor or Restart= of a systemd unit, then start the restore again',
+    })
+  }
+  await renameDurably(staged.path, path)
+}
+
+async function findOldDirectory(target: SwapTarget, { replacedInode }: StagedDirectory): Promise<string | undefined> {
+  const journal = await openSwapJournal(target.path).read()
+  if (journal) return (await pathExists(journal.kept)) ? journal.kept : undefined
+  for (const dir of await listPathsWithPrefix(target.keptPrefix)) if ((await readInode(dir)) === replacedInode) return dir
+  return undefined
+}
+
+/**
+ * Undoes an unfinished swap, starts the service again and removes the staging directories. It cannot be cancelled.
+ *
+ * @throws PROCESS_FAILED if the start command fails. A retry runs that command again.
+ */
+export async function rollBackSwap(target: SwapTarget): Promise<void> {
+  const problem = await undoSwap(target)
+  await removeStagingDirs(target)
+  if (problem !== undefined)
+    throw errors.processFailed(`Cannot start the program that uses ${target.path} again: ${problem}`, { object: target.path })
+}
+
+/** Moves the old directory back and starts the service. If that start fails, it keeps the journal and returns the error message. */
+async function undoSwap(target: SwapTarget, signal?: AbortSignal): Promise<string | undefined> {
+  const { path, mayHaveWrites } = target
+  const journal = openSwapJournal(path)
+  const swap = await journal.read()
+  if (!swap) return undefined
+  if (mayHaveWrites && (await isSwapped(target, swap.staged))) {
+    if (await mayHaveWrites()) {
+      await journal.remove()
+      return undefined
+    }
+    await stopService(target, signal)
+    // Another attempt may have rolled back while this attempt was suspended.
+    if (!(await isSwapped(target, swap.staged))) return undefined
+    // The server may have begun to accept writes just before the stop. In that case the new directory stays and is started again.
+    if (!(await mayHaveWrites())) await renameDurably(path, swap.staged.path)
+  }
+  if ((await hasContents(swap.kept)) && !(await hasContents(path))) await renameDurably(swap.kept, path)
+  const problem = (await hasContents(path)) ? await tryStartService(target, signal) : undefined
+  if (problem === undefined) await journal.remove()
+  return problem
+}
+
+async function removeStagingDirs(target: SwapTarget): Promise<void> {
+  for (const dir of await listPathsWithPrefix(target.stagingPrefix)) await target.removeStagingDir(dir)
+}
+
+/** Throws SOURCE_LOCKED, with the names of the processes, if the live directory is in use. */
+export async function requireUnused({ path, findUsers, stopHint }: SwapTarget): Promise<void> {
+  const users = (await findUsers(path)).map(({ name, pid }) => `${name} (pid ${pid})`)
+  if (users.length === 0) return
+  throw errors.sourceLocked(`Cannot replace ${path}: it is in use by ${users.join(', ')}`, {
+    object: path,
+    retryable: false,
+    next: stopHint,
+  })
+}
+
+/** Stops the service and waits until no process uses the directory. Without a service, it only checks that. */
+async function stopService(target: SwapTarget, signal: AbortSignal | undefined): Promise<void> {
+  const { path, service } = target
+  if (!service) return requireUnused(target)
+  const pidFile = await target.findHiddenPidFile?.()
+  await runServiceCommand(service.stop, service.cwd, signal)
+  const isStopped = async () => (await target.findUsers(path)).length === 0 && !(pidFile && (await pathExists(pidFile)))
+  try {
+    await until(isStopped, { timeoutMs: target.stopTimeoutMs, what: `the program that uses ${path} to exit`, signal })
+  } catch (error) {
+    await requireUnused(target)
+    throw error
+  }
+}
+
+/** Runs the start command, if there is one. Returns its error message if it fails, and throws only after an abort. */
+export async function tryStartService({ service }: Pick<SwapTarget, 'service'>, signal?: AbortSignal): Promise<string | undefined> {
+  try {
+    if (service) await runServiceCommand(service.start, service.cwd, signal)
+    return undefined
+  } catch (error) {
+    if (signal?.aborted) throw error
+    return messageOf(error)
+  }
+}
+
+const SERVICE_COMMAND_TIMEOUT_MS = 300_000
+
+async function runServiceCommand([program = '', ...args]: readonly string[], cwd?: string, signal?: AbortSignal): Promise<void> {
+  await run({ program, args, cwd }, { timeoutMs: SERVICE_COMMAND_TIMEOUT_MS, signal })
+}
+
+const readInode = (path: string): Promise<string | undefined> => lstat(path).then(({ ino }) => String(ino), ifMissing(undefined))
+
+const isSwapped = async ({ path }: SwapTarget, { inode }: StagedDirectory): Promise<boolean> => (await readInode(path)) === inode
+
+/** False if the path is missing or an empty directory. */
+async function hasContents(path: string): Promise<boolean> {
+  const found = await lstat(path).catch(ifMissing(undefined))
+  return found !== undefined && (!found.isDirectory() || (await readdir(path)).length > 0)
+}
+
+async function findUnusedPath(preferred: string): Promise<string> {
+  for (let number = 1; ; number += 1) {
+    const path = number === 1 ? preferred : `${preferred}-${number}`
+    if (!(await pathExists(path))) return path
+  }
+}
+
+async function listPathsWithPrefix(prefix: string): Promise<string[]> {
+  const names = await readdir(dirname(prefix)).catch(ifMissing<string[]>([]))
+  return names.filter((name) => name.startsWith(basename(prefix))).map((name) => join(dirname(prefix), name))
+}
