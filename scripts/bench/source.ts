@@ -7,10 +7,10 @@ import { formatPointId, type PointKind } from '../../src/core/ids.ts'
 import type { DriverContext } from '../../src/core/progress.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { VERSION } from '../../src/core/version.ts'
-import { fromLegacy } from '../../src/drivers/legacy.ts'
 import { driver as logicalDriver } from '../../src/drivers/postgres-logical/driver.ts'
 import { pgbackrestSource } from '../../src/drivers/postgres-physical/config.ts'
-import { createPostgresPhysical } from '../../src/drivers/postgres-physical/driver.ts'
+import { driver as physicalDriver } from '../../src/drivers/postgres-physical/driver.ts'
+import type { DriverDefinition } from '../../src/drivers/driver.ts'
 import { openSource, type Source } from '../../src/drivers/source.ts'
 import { run } from '../../src/process/run.ts'
 import { createRetryingStore } from '../../src/repository/stores/retrying.ts'
@@ -85,10 +85,8 @@ export async function startSource(bench: Bench, tables = 4): Promise<BenchSource
     backrestConfig,
     context,
     logical: openLogicalSource(cluster.connection(DATABASE), common),
-    physical: fromLegacy(createPostgresPhysical(pgbackrestSource.parse(physical), cluster.connection(DATABASE))),
-    physicalBarrier: fromLegacy(
-      createPostgresPhysical(pgbackrestSource.parse({ ...physical, barrier: true }), cluster.connection(DATABASE)),
-    ),
+    physical: openBenchSource(physicalDriver, pgbackrestSource.parse(physical), cluster.connection(DATABASE)),
+    physicalBarrier: openBenchSource(physicalDriver, pgbackrestSource.parse({ ...physical, barrier: true }), cluster.connection(DATABASE)),
     artifacts: createArtifactSource({ store, identityFile, signal }),
     take: (driver, kind = 'manual', base) => takeBackup(backupTarget, driver, kind, base),
     async forget({ artifacts }) {
@@ -182,6 +180,11 @@ export async function takeBackup(
 /** Binds the logical driver to a database. `settings` are keys of a source in holdfast.yaml. */
 export function openLogicalSource(connection: string, settings: object): Source {
   const config = logicalSource.parse({ ...settings, driver: 'postgres-logical' })
+  return openBenchSource(logicalDriver, config, connection)
+}
+
+/** Binds a driver to a source named `bench`. */
+export function openBenchSource<C extends { driver: string }>(driver: DriverDefinition<C>, config: C, connection = ''): Source {
   const orchestrator = { address: '127.0.0.1:1', namespace: 'holdfast' }
-  return openSource(logicalDriver, { source: 'bench', config, connection, secret: resolveSecret, orchestrator })
+  return openSource(driver, { source: 'bench', config, connection, secret: resolveSecret, orchestrator })
 }

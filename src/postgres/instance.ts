@@ -274,6 +274,11 @@ export async function makeScratchFolder(dir: string, osUser?: string): Promise<v
 /** Creates a folder with mode 0700, owned by the PostgreSQL OS user. Missing parents are created too. */
 export async function makePostgresFolder(path: string, osUser?: string): Promise<void> {
   await mkdir(path, { recursive: true, mode: 0o700 })
+  await giveToPostgres(path, osUser)
+}
+
+/** Makes the PostgreSQL OS user the owner of `path`. Does nothing unless the worker is root. */
+export async function giveToPostgres(path: string, osUser?: string): Promise<void> {
   const user = resolvePostgresUser(osUser)
   if (user) await changeOwner(user, path)
 }

@@ -9,7 +9,7 @@ import type { Manifest } from '../../src/core/records.ts'
 import type { WalRetentionRequest } from '../../src/drivers/capabilities.ts'
 import { expireArchive } from '../../src/drivers/postgres-physical/pgbackrest/prune-wal.ts'
 import { hasBundledWal } from '../../src/drivers/postgres-physical/bundled-wal.ts'
-import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
+import { openStanza } from '../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
 import { segmentNumberBefore, parseLsn, segmentName } from '../../src/core/wal.ts'
 import { until } from '../../src/process/wait.ts'
 import { createPhysicalSource, withRestoredInstance, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
@@ -29,7 +29,7 @@ const moments: Record<'between' | 'inside', Moment> = {} as never
 /** Start of the recovery window, in milliseconds since the epoch. */
 let begins: number
 
-const engine = () => createPgbackrest({ configFile: source.configFile, stanza: STANZA })
+const engine = () => openStanza({ pgbackrestConfig: source.configFile, stanza: STANZA })
 const archived = async () => (await engine().archive()).segments.map(({ wal }) => wal).sort()
 const all = () => Object.values(points)
 const expire = (options: Partial<WalRetentionRequest> = {}) =>
@@ -42,7 +42,7 @@ const expire = (options: Partial<WalRetentionRequest> = {}) =>
 async function write(segments: number): Promise<void> {
   for (let written = 0; written < segments; written++) {
     await source.cluster.query(`insert into orders (note) select md5(n::text) from generate_series(1, 500) n`)
-    await source.driver.switchWal()
+    await source.driver.pointInTime.switchWal()
   }
 }
 
@@ -148,12 +148,12 @@ test.each(['old', 'oldIncremental'] as const)(
 )
 
 test('passes pgBackRest verification for every recovery point after pruning', async () => {
-  for (const point of all()) expect(await source.driver.verifyRepository(quiet(), point)).toEqual({ ok: true, problems: [] })
+  for (const point of all()) expect(await source.driver.externalRepository.verify(quiet(), point)).toEqual({ ok: true, problems: [] })
 })
 
 test('recovers to a time inside the window', async () => {
   const { time, rows } = moments.inside
-  const { pointId } = await source.driver.plan({ time }, all())
+  const { pointId } = await source.driver.pointInTime.plan({ time }, all())
   expect(pointId).toBe(points.base.id)
   await withRestoredInstance(source, points.base, { to: { time }, promote: true }, async (_, query) => {
     expect(Number((await query('select count(*) as n from orders'))[0]?.n)).toBe(rows)
@@ -162,7 +162,7 @@ test('recovers to a time inside the window', async () => {
 
 test('refuses a target before the window and reports the recoverable range', async () => {
   const { time, lsn } = moments.between
-  const { windows, gaps } = await source.driver.window()
+  const { windows, gaps } = await source.driver.pointInTime.window()
   const window = windows.filter(({ alone }) => !alone)
   expect(window).toMatchObject([{ from: { label: points.base.reference?.label } }])
   expect(windows.filter(({ alone }) => alone).map(({ from }) => from.label)).toEqual(
@@ -170,7 +170,7 @@ test('refuses a target before the window and reports the recoverable range', asy
   )
   expect(gaps.map(({ expired }) => expired)).toEqual([true, true])
   for (const target of [{ time }, { lsn }])
-    await expect(source.driver.plan(target, all())).rejects.toMatchObject({
+    await expect(source.driver.pointInTime.plan(target, all())).rejects.toMatchObject({
       code: 'TARGET_OUT_OF_RANGE',
       message: expect.stringMatching(new RegExp(`first recoverable moment is ${window[0]?.from.time}.* last ${window[0]?.to.time}`)),
     })

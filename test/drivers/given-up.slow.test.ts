@@ -4,7 +4,7 @@
  */
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { PointKind } from '../../src/core/ids.ts'
-import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
+import { openStanza } from '../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createPhysicalSource, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
 
@@ -14,7 +14,7 @@ beforeAll(async () => {
 })
 afterAll(async () => source?.destroy())
 
-const engine = () => createPgbackrest({ configFile: source.configFile, stanza: STANZA })
+const engine = () => openStanza({ pgbackrestConfig: source.configFile, stanza: STANZA })
 const labels = async () => (await engine().info()).backups.map(({ label }) => label)
 const labelOf = async (id: string) => (await engine().info()).backups.find(({ pointId }) => pointId === id)?.label as string
 
@@ -34,7 +34,7 @@ async function createAbandonedBackup(id: string, kind: PointKind, known: string[
 test('the next backup deletes an abandoned sole full backup and does not build on it', async () => {
   const left = await createAbandonedBackup('first', 'full', [])
   expect(left).toBeTruthy()
-  await source.driver.discardBackup(quiet(), 'first', [])
+  await source.driver.externalRepository.discard(quiet(), 'first', [])
   expect(await labels(), 'pgBackRest keeps its last full backup').toEqual([left])
 
   const next = await capture('second', 'incremental', [])
@@ -47,17 +47,17 @@ test('discards an abandoned incremental backup immediately and idempotently', as
   const base = await labelOf('second')
   const left = await createAbandonedBackup('third', 'incremental', [base])
   expect(await labels()).toEqual([base, left])
-  expect(await source.driver.dependentsOf(base)).toEqual([left])
-  await source.driver.discardBackup(quiet(), 'third', [])
-  await source.driver.discardBackup(quiet(), 'third', [])
+  expect(await source.driver.externalRepository.dependents(quiet(), base)).toEqual([left])
+  await source.driver.externalRepository.discard(quiet(), 'third', [])
+  await source.driver.externalRepository.discard(quiet(), 'third', [])
   expect(await labels()).toEqual([base])
 })
 
 test('does not discard a backup that belongs to a recovery point with the same ID', async () => {
   const base = await labelOf('second')
-  await source.driver.discardBackup(quiet(), 'second', [base])
+  await source.driver.externalRepository.discard(quiet(), 'second', [base])
   expect((await engine().info()).backups).toMatchObject([{ label: base }])
-  expect((await engine().info()).backups[0]?.givenUp).toBeUndefined()
+  expect((await engine().info()).backups[0]?.isOrphan).toBe(false)
 })
 
 test('builds incremental and differential backups on known backups, and takes a full backup otherwise', async () => {
@@ -72,7 +72,7 @@ test('builds incremental and differential backups on known backups, and takes a 
 test('takes a full backup instead of an incremental if the newest full backup was discarded', async () => {
   const known = [await labelOf('sixth')]
   await createAbandonedBackup('seventh', 'full', known)
-  await source.driver.discardBackup(quiet(), 'seventh', known)
+  await source.driver.externalRepository.discard(quiet(), 'seventh', known)
   expect(await capture('eighth', 'incremental', known)).toMatchObject({
     reference: { type: 'full' },
     warnings: [expect.stringContaining('a full backup was taken instead of incremental')],

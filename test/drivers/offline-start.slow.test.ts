@@ -3,7 +3,7 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { type Cluster, createCluster, postgresCommand } from '../../scripts/toolbox/postgres.ts'
 import { completeConfiguration, PORT, listStartCommands } from '../../src/cli/offline/physical.ts'
-import { makePostgresFolder, resolvePostgresUser } from '../../src/postgres/instance.ts'
+import { makePostgresFolder } from '../../src/postgres/instance.ts'
 import { writeAutoConf } from '../../src/drivers/postgres-physical/recovery-settings.ts'
 import { run } from '../../src/process/run.ts'
 
@@ -24,12 +24,11 @@ afterAll(async () => {
 it('the printed commands start and connect to a cluster whose data directory has no configuration', async () => {
   const { dataDir } = cluster
   const into = join(cluster.dir, 'restored')
-  const user = resolvePostgresUser(undefined)
-  const follow = await completeConfiguration({ dataDir, user })
+  const follow = await completeConfiguration(dataDir)
   expect(follow).toMatchObject({ max_connections: '123' })
   for (const folder of [into, join(into, 'socket')]) await makePostgresFolder(folder)
   await writeAutoConf(dataDir, { ...follow, unix_socket_directories: join(into, 'socket'), listen_addresses: '', port: PORT }, undefined)
-  const [start = '', connect = ''] = (await listStartCommands({ dataDir, into, user })).filter((line) => !line.startsWith('#'))
+  const [start = '', connect = ''] = (await listStartCommands(dataDir, into)).filter((line) => !line.startsWith('#'))
   expect(start).toContain('/usr/lib/postgresql/15/bin/pg_ctl -D')
   try {
     await run({ program: 'bash', args: ['-c', start], cwd: '/' })
@@ -44,6 +43,6 @@ it('keeps the configuration files that are in the data directory', async () => {
   const { dataDir } = cluster
   const file = join(dataDir, 'pg_hba.conf')
   await writeFile(file, 'local all ana peer\n')
-  expect(await completeConfiguration({ dataDir, user: resolvePostgresUser(undefined) })).toEqual({})
+  expect(await completeConfiguration(dataDir)).toEqual({})
   expect(await readFile(file, 'utf8')).toBe('local all ana peer\n')
 })

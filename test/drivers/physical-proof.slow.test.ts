@@ -12,7 +12,7 @@ import { selectDefaultPoint } from '../../src/core/select-point.ts'
 import type { Manifest, VerificationRecord, EngineBackupReference } from '../../src/core/records.ts'
 import { run } from '../../src/process/run.ts'
 import { catalogOn } from '../support/catalog.ts'
-import { createPhysicalSource, type PhysicalSource, STANZA } from '../support/physical.ts'
+import { createPhysicalSource, type PhysicalSource, STANZA, quiet } from '../support/physical.ts'
 import { withFailureConversion } from '../support/workflows/failing.ts'
 import { awaitFailureDetails, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
@@ -144,14 +144,14 @@ describe('verification of a physical recovery point', () => {
   })
 
   test('fails if the driver cannot query the backup engine', async () => {
-    const { listReference: _, verifyRepository: __, ...mute } = source.driver
+    const { externalRepository: _, ...mute } = source.driver
     expect(await runVerification(FULL, 'list', mute)).toMatchObject({ code: 'VERIFY_FAILED' })
     expect(await failed(FULL)).toEqual(['engine'])
   })
 
   // Must run last, because it deletes the backup.
   test('fails at depths list and read if the backup is missing from the repository', async () => {
-    await source.driver.expirePoint(referenceOf(OTHER).label)
+    await source.driver.externalRepository.delete(quiet(), referenceOf(OTHER).label)
     for (const depth of ['list', 'read'] as const) {
       expect(await runVerification(OTHER, depth)).toMatchObject({ code: 'VERIFY_FAILED' })
       expect(await failed(OTHER)).toContain(`backup ${referenceOf(OTHER).label}`)

@@ -4,10 +4,9 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { postgresCommand, createPostgresDir, formatPostgresSettings } from '../../scripts/toolbox/postgres.ts'
 import { restoreCluster } from '../../src/cli/offline/physical.ts'
-import { createPostgresPhysical } from '../../src/drivers/postgres-physical/driver.ts'
 import { run } from '../../src/process/run.ts'
 import { lockOut, setTraps, readTriggeredTraps } from '../support/traps.ts'
-import { createPhysicalSource, withRestoredInstance, type PhysicalSource, quiet } from '../support/physical.ts'
+import { openPhysicalSource, createPhysicalSource, withRestoredInstance, type PhysicalSource, quiet } from '../support/physical.ts'
 
 let source: PhysicalSource
 beforeAll(async () => {
@@ -21,7 +20,7 @@ test('backup and verification read table contents without running functions of t
   await source.cluster.query('create database trapped template postgres strategy file_copy')
   await setTraps(source.cluster, 'trapped')
   await lockOut(source.cluster, 'trapped')
-  const driver = createPostgresPhysical(source.config, source.cluster.connection('trapped'))
+  const driver = openPhysicalSource(source.config, source.cluster.connection('trapped'))
   const manifest = await source.take('trapped', 'incremental', { driver })
   expect(manifest.content?.tables).toMatchObject({ 'public.trapped': { rows: 2 } })
   await withRestoredInstance(source, manifest, { driver }, async ({ target }) => {

@@ -15,8 +15,8 @@ it('the barrier yields and retries if a TRUNCATE queues between its reader and i
     ${psql} 'truncate stage' >/dev/null 2>&1 &
     until ${psql} 'select 1 from pg_locks where not granted' | grep -q 1; do sleep 0.1; done
   fi`)
-  const options = { name: 'mark', binDir, signal: new AbortController().signal, onProgress: () => {} }
-  expect(await createRestorePointWithBarrier(cluster.connection(), options)).toMatchObject({
+  const options = { connection: cluster.connection(), binDir, signal: new AbortController().signal, onProgress: () => {} }
+  expect(await createRestorePointWithBarrier(options, 'mark')).toMatchObject({
     content: { tables: { 'public.stage': { rows: 0 } } },
   })
 })

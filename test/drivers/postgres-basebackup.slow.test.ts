@@ -15,6 +15,7 @@ import { contextFor, failures, nextRequest, takePoint } from '../conformance/dri
 import { type BasebackupSource, createBasebackupSource } from '../support/basebackup.ts'
 import { commandOf } from '../support/format.ts'
 import { withClient } from '../support/session.ts'
+import { bindInPlaceSteps } from '../support/in-place-steps.ts'
 
 type InstanceCallback<T> = (copy: RestoreOutput, rows: (sql: string) => Promise<Record<string, unknown>[]>) => Promise<T>
 
@@ -109,17 +110,17 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17 with summarize_wal
       `select to_char(clock_timestamp() at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as at`,
     )) as [{ at: string }]
     await source.cluster.query("insert into visits values ('2026-01-02')")
-    await source.driver.switchWal?.()
+    await source.driver.pointInTime.switchWal()
     for (const [target, visits] of [
       [{ time: at }, 1],
       [{ latest: true }, 2],
     ] as const) {
-      const choice = await source.driver.plan?.(target, [full])
+      const choice = await source.driver.pointInTime.plan(target, [full])
       expect(choice?.pointId).toBe(full.id)
       const rows = await inCopy(source, full, target, (_, query) => query('select count(*)::int as visits from visits'))
       expect(rows).toEqual([{ visits }])
     }
-    expect(await source.driver.window?.()).toMatchObject({ windows: [{ timeline: 1 }], gaps: [] })
+    expect(await source.driver.pointInTime.window()).toMatchObject({ windows: [{ timeline: 1 }], gaps: [] })
   })
 
   it('restore --offline prints commands that build a complete data directory', async () => {
@@ -161,15 +162,14 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17 with summarize_wal
   // Must run last, because it moves the cluster to a new timeline.
   it('replays to the end of the WAL in a restore in place, and accepts writes afterwards', async () => {
     await source.cluster.query('create table late as select generate_series(1, 150) as id')
-    const { inPlace: live } = source.driver
-    if (!live) throw new Error('the source has a place')
+    const live = bindInPlaceSteps(source.driver, source.artifacts, source.scratch())
     const confirm = await live.fingerprint()
-    const [context, choice, dir] = [contextFor(), { to: 'latest' }, source.scratch()]
+    const choice = { to: 'latest' }
     await live.check(full, confirm, choice)
-    const made = await live.stage(context, full, source.artifacts, { dir, choice })
+    const made = await live.stage(full, choice)
     // These rows are written after staging, so they exist only in the WAL.
     await source.cluster.query('insert into late select generate_series(151, 200)')
-    const swapped = await live.commit(full, confirm, made.stagedId, { context, source: source.artifacts, dir, choice })
+    const swapped = await live.commit(full, confirm, made.staged)
     expect(swapped.warnings).toBeUndefined()
     expect(await source.cluster.query('select count(*)::int as rows from late')).toEqual([{ rows: 200 }])
     await source.cluster.query('insert into late values (201)')
@@ -216,11 +216,10 @@ describe('a promoted server whose timeline history is missing from the archive',
   it('is restored in place although the archive has lost the first segment of the backup', async () => {
     await loseFromArchive(getPhysicalBackup(full).walStart)
     await source.cluster.query('delete from orders')
-    const { inPlace: live } = source.driver
-    if (!live) throw new Error('the source has a place')
-    const [context, dir, confirm] = [contextFor(), source.scratch(), await live.fingerprint()]
-    const made = await live.stage(context, full, source.artifacts, { dir, choice: {} })
-    await live.commit(full, confirm, made.stagedId, { context, source: source.artifacts, dir, choice: {} })
+    const live = bindInPlaceSteps(source.driver, source.artifacts, source.scratch())
+    const confirm = await live.fingerprint()
+    const made = await live.stage(full)
+    await live.commit(full, confirm, made.staged)
     expect(await source.cluster.query('select id from orders')).toEqual([{ id: 1 }])
   })
 

@@ -6,7 +6,7 @@ import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { appendEvents, fillEventStore, runProjectors, WORLDS } from '../../scripts/sources/event-store.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import { planRecovery } from '../../src/drivers/postgres-physical/pitr-plan.ts'
+import { pgbackrestEngine } from '../../src/drivers/postgres-physical/pgbackrest/engine.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
@@ -139,7 +139,7 @@ describe('restoring to an event in a new instance', () => {
       code: 'INPUT_INVALID',
       message: expect.stringContaining('Cannot recover an event store by time'),
     })
-    await expect(planRecovery({} as never, { sequence: 5 })).rejects.toMatchObject({
+    await expect(pgbackrestEngine.pointInTime.plan({} as never, { sequence: 5 }, [])).rejects.toMatchObject({
       code: 'INPUT_INVALID',
       next: expect.stringContaining('section events'),
     })

@@ -7,7 +7,7 @@ import type { Services } from '../../activities/runtime/services.ts'
 import { OS_USER } from '../../scripts/toolbox/postgres.ts'
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import type { ImportResult, VerificationResult } from '../../src/contract/results.ts'
-import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
+import { openStanza } from '../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
 import { run } from '../../src/process/run.ts'
 import type { RunCompletion } from '../../src/contract/messages.ts'
 import { catalogOn } from '../support/catalog.ts'
@@ -41,7 +41,7 @@ async function bareBackup(type: 'full' | 'incr'): Promise<void> {
   const args = [`--config=${source.configFile}`, `--stanza=${STANZA}`, `--type=${type}`, '--repo1-retention-full=9', 'backup']
   await run({ program: 'pgbackrest', args, cwd: '/', user: OS_USER })
 }
-const engine = () => createPgbackrest({ configFile: source.configFile, stanza: STANZA })
+const engine = () => openStanza({ pgbackrestConfig: source.configFile, stanza: STANZA })
 const labels = async () => (await engine().info()).backups.map(({ label }) => label)
 
 async function runWorkflow<T>(type: string, input: object): Promise<T> {
@@ -133,9 +133,9 @@ test('the next incremental backup builds on the imported backups and protects th
 test('skips a Holdfast backup that has no recovery point, and reports backups that depend on it as broken', async () => {
   const stray = await source.take('20990101_000000_full', 'full')
   await bareBackup('incr')
-  const { imported, left, outcome } = await runImport()
+  const { imported, skipped, outcome } = await runImport()
   expect(imported).toEqual([])
-  expect(left.map(({ why, broken }) => [broken, why])).toEqual([
+  expect(skipped.map(({ why, broken }) => [broken, why])).toEqual([
     [true, `it needs ${stray.reference?.label}, which cannot be imported`],
     [false, expect.stringMatching(/belongs to 20990101_000000_full/)],
   ])

@@ -8,29 +8,28 @@ import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it, vi } 
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { createCluster, createPostgresDir } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { InPlaceCommitContext, InPlaceRestore } from '../../src/drivers/legacy.ts'
+import { bindInPlaceSteps, type InPlaceSteps } from '../support/in-place-steps.ts'
+import type { StagedDirectory } from '../../src/drivers/kit/directory-swap.ts'
+import type { DriverContext } from '../../src/core/progress.ts'
 import { withClient } from '../support/session.ts'
-import { createPostgresPhysical } from '../../src/drivers/postgres-physical/driver.ts'
-import { describeLiveCluster } from '../../src/drivers/postgres-physical/data-directory.ts'
-import { startServer } from '../../src/drivers/postgres-physical/service.ts'
+import { getLiveCluster, startServer } from '../../src/drivers/postgres-physical/live-cluster.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
-import { createPhysicalSource, type PhysicalSource, quiet } from '../support/physical.ts'
+import { openPhysicalSource, createPhysicalSource, type PhysicalSource, quiet } from '../support/physical.ts'
 import { callService, pgService } from '../support/pg-service.ts'
 
 let source: PhysicalSource
 let manifest: Manifest
-let live: InPlaceRestore
+let live: InPlaceSteps
 let dataDir: string
 let systemId: string
 const ID = '20260101_000000_full'
-const createCommitContext = (choice = {}) => ({ context: quiet(), source: source.artifacts, dir: source.root, choice })
 const notes = async () => (await source.cluster.query('select note from orders order by 1')).map(({ note }) => String(note))
 const timeline = async () => (await source.cluster.query(`select substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) as tli`))[0]?.['tli']
 const listSiblingDirs = async () =>
   (await readdir(dirname(dataDir))).filter((name) => name.startsWith('data') && !/^data(\.log)?$/.test(name)).sort()
-const liveOf = (config: object): InPlaceRestore =>
-  createPostgresPhysical({ ...source.config, ...config }, source.cluster.connection()).inPlace as InPlaceRestore
+const liveOf = (config: object, connection = source.cluster.connection()) =>
+  bindInPlaceSteps(openPhysicalSource({ ...source.config, ...config }, connection), source.artifacts, join(source.root, 'in-place'))
 const service = () => source.config.service as { stop: string[]; start: string[] }
 const mismatchWith = (fingerprint: string) => ({
   code: 'CONFIRM_MISMATCH',
@@ -39,16 +38,16 @@ const mismatchWith = (fingerprint: string) => ({
 })
 
 /** Runs a commit whose server does not start. The driver waits 30 seconds for a server, so each poll advances the clock by 10 seconds. */
-async function withFastClock<T>(choice: object, swap: (filling: InPlaceCommitContext) => Promise<T>): Promise<T> {
+async function withFastClock<T>(swap: (context: DriverContext) => Promise<T>): Promise<T> {
   const onProgress = ({ phase }: { phase: string }) => void (phase === 'recovery' && vi.advanceTimersByTime(10_000))
   vi.useFakeTimers({ toFake: ['Date'] })
-  return swap({ ...createCommitContext(choice), context: { ...quiet(), onProgress } }).finally(() => vi.useRealTimers())
+  return swap({ ...quiet(), onProgress }).finally(() => vi.useRealTimers())
 }
 
 beforeAll(async () => {
   source = await createPhysicalSource({ live: true })
   dataDir = source.cluster.dataDir
-  live = source.driver.inPlace as InPlaceRestore
+  live = liveOf({})
   await source.cluster.query(`create table orders (note text primary key); insert into orders values ('before')`)
   await source.cluster.query(`create subscription follows connection 'host=/nowhere' publication p with (connect = false)`)
   manifest = await source.take(ID, 'full')
@@ -73,10 +72,10 @@ describe('restoring a cluster in place', () => {
     const named = /slots reporting .*subscriptions follows in postgres/
     await expect(live.check(manifest, '')).rejects.toMatchObject({ next: expect.stringMatching(named) })
     await live.check(manifest, confirm)
-    const { stagedId } = await live.stage(quiet(), manifest, source.artifacts)
+    const { staged } = await live.stage(manifest)
     expect(await notes()).toEqual(['after', 'before'])
     const before = await timeline()
-    const done = await live.commit(manifest, confirm, stagedId, createCommitContext())
+    const done = await live.commit(manifest, confirm, staged)
     expect(await notes()).toEqual(['before'])
     expect(done.warnings).toBeUndefined()
     expect(done.keptAs).toBe(`${dataDir}.before-${ID}`)
@@ -84,30 +83,30 @@ describe('restoring a cluster in place', () => {
     expect(done.notes?.join()).toMatch(named)
     const now = await timeline()
     expect(Number.parseInt(String(now), 16)).toBeGreaterThan(Number.parseInt(String(before), 16))
-    const window = await source.driver.window()
+    const window = await source.driver.pointInTime.window()
     expect(window.windows.map((one) => one.timeline)).toContain(Number.parseInt(String(now), 16))
     expect(await readFile(join(dataDir, 'postgresql.auto.conf'), 'utf8')).not.toMatch(/recovery|restore_command/)
     expect((await stat(dataDir)).mode & 0o077).toBe(0)
 
-    expect(await live.commit(manifest, confirm, stagedId, createCommitContext())).toMatchObject({ keptAs: done.keptAs })
+    expect(await live.commit(manifest, confirm, staged)).toMatchObject({ keptAs: done.keptAs })
     await live.rollback(manifest)
     expect(await listSiblingDirs()).toEqual([basename(done.keptAs ?? '')])
   })
 
   it('replays to the end of the archive for the target latest, also after an earlier restore', async () => {
     await source.cluster.query(`insert into orders values ('later') on conflict do nothing`)
-    await source.driver.switchWal()
+    await source.driver.pointInTime.switchWal()
     const choice = { to: 'latest' }
     const confirm = await live.fingerprint()
     await live.check(manifest, confirm, choice)
-    const { stagedId } = await live.stage(quiet(), manifest, source.artifacts, { dir: source.root, choice })
-    const done = await live.commit(manifest, confirm, stagedId, createCommitContext(choice))
+    const { staged } = await live.stage(manifest, choice)
+    const done = await live.commit(manifest, confirm, staged)
     expect(done.warnings).toBeUndefined()
     expect(await notes()).toEqual(['after', 'before', 'later'])
     await source.cluster.query(`insert into orders values ('last')`)
-    await source.driver.switchWal()
-    const again = await live.stage(quiet(), manifest, source.artifacts, { dir: source.root, choice })
-    await live.commit(manifest, confirm, again.stagedId, createCommitContext(choice))
+    await source.driver.pointInTime.switchWal()
+    const again = await live.stage(manifest, choice)
+    await live.commit(manifest, confirm, again.staged)
     expect(await notes()).toEqual(['after', 'before', 'last', 'later'])
   })
 
@@ -115,14 +114,14 @@ describe('restoring a cluster in place', () => {
     const space = await createPostgresDir(join(source.root, 'space'))
     await source.cluster.query(`create tablespace apart location '${space}'`)
     await source.cluster.query(`create table far tablespace apart as select generate_series(1, 1000) as n`)
-    await source.driver.switchWal()
+    await source.driver.pointInTime.switchWal()
     const choice = { to: 'latest' }
     const confirm = await live.fingerprint()
-    const { stagedId } = await live.stage(quiet(), manifest, source.artifacts, { dir: source.root, choice })
+    const { staged } = await live.stage(manifest, choice)
     await callService(service().stop)
     const files = async () => (await run({ program: 'find', args: [space, '-printf', '%p %i %T@ %C@\\n'] })).stdout
     const before = await files()
-    const done = await live.commit(manifest, confirm, stagedId, createCommitContext(choice))
+    const done = await live.commit(manifest, confirm, staged)
     expect(done.warnings).toEqual([
       expect.stringMatching(/the tablespace \d+, which was created after the backup, is now inside the data directory/),
     ])
@@ -149,12 +148,12 @@ describe('restoring a cluster in place', () => {
     await source.cluster.query(`insert into orders values ('in time') on conflict do nothing`)
     const [row] = await source.cluster.query(`select to_char(clock_timestamp() at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as now`)
     await source.cluster.query(`insert into orders values ('too late')`)
-    await source.driver.switchWal()
-    const { timeline: now } = (await source.driver.window()).windows.at(-1) ?? { timeline: 0 }
+    await source.driver.pointInTime.switchWal()
+    const { timeline: now } = (await source.driver.pointInTime.window()).windows.at(-1) ?? { timeline: 0 }
     expect(now).toBe(Number.parseInt(String(await timeline()), 16))
     const choice = { to: String(row?.['now']) }
-    const { stagedId } = await live.stage(quiet(), manifest, source.artifacts, { dir: source.root, choice })
-    const done = await live.commit(manifest, await live.fingerprint(), stagedId, createCommitContext(choice))
+    const { staged } = await live.stage(manifest, choice)
+    const done = await live.commit(manifest, await live.fingerprint(), staged)
     expect(done.notes?.join()).toContain(`time ${choice.to}`)
     expect(await notes()).toContain('in time')
     expect(await notes()).not.toContain('too late')
@@ -182,7 +181,7 @@ describe('restoring a cluster in place', () => {
     const own = liveOf({ service: undefined })
     await expect(own.check(manifest, await own.fingerprint())).rejects.toMatchObject({
       code: 'SOURCE_LOCKED',
-      message: expect.stringMatching(/postgres \(pid \d+\) uses it/),
+      message: expect.stringMatching(/in use by .*postgres \(pid \d+\)/),
     })
     await callService(service().stop)
     await own.check(manifest, await own.fingerprint())
@@ -191,8 +190,8 @@ describe('restoring a cluster in place', () => {
   it('without a configured service, replaces a stopped cluster, which finishes recovery when started', async () => {
     const own = liveOf({ service: undefined })
     await callService(service().stop)
-    const { stagedId } = await own.stage(quiet(), manifest, source.artifacts)
-    const { warnings, notes: said } = await own.commit(manifest, await own.fingerprint(), stagedId, createCommitContext())
+    const { staged } = await own.stage(manifest)
+    const { warnings, notes: said } = await own.commit(manifest, await own.fingerprint(), staged)
     expect(warnings?.join()).toContain('start the server on')
     expect(said?.join()).toContain('when it accepts writes: rm -r')
     await callService(service().start)
@@ -202,9 +201,9 @@ describe('restoring a cluster in place', () => {
   })
 
   it('warns and does not roll back if Holdfast cannot log in to the restored cluster', async () => {
-    const blind = createPostgresPhysical(source.config, source.cluster.connection('gone')).inPlace as InPlaceRestore
-    const { stagedId } = await live.stage(quiet(), manifest, source.artifacts)
-    const done = await blind.commit(manifest, await blind.fingerprint(), stagedId, createCommitContext())
+    const blind = liveOf({}, source.cluster.connection('gone'))
+    const { staged } = await live.stage(manifest)
+    const done = await blind.commit(manifest, await blind.fingerprint(), staged)
     expect(done.warnings?.join()).toContain('database "gone" does not exist')
     expect(await notes()).toEqual(['before'])
     expect(await readFile(join(dataDir, 'postgresql.auto.conf'), 'utf8')).not.toMatch(/recovery|restore_command/)
@@ -222,15 +221,15 @@ describe('restoring a cluster in place', () => {
       const connection = `host=127.0.0.1 port=${port} user=postgres dbname=postgres`
       const signal = join(dataDir, 'recovery.signal')
       await writeFile(signal, '')
-      const down = describeLiveCluster({ ...source.config, service: { ...service(), start: ['true'] } }, 'db1', connection)
+      const down = getLiveCluster({ config: { ...source.config, service: { ...service(), start: ['true'] } }, connection })
       const ended = new AbortController()
       let looks = 0
       const onProgress = () => void (++looks > 3 && ended.abort())
       await expect(startServer(down, systemId, { signal: ended.signal, onProgress })).rejects.toMatchObject({ code: 'CANCELLED' })
       await rm(signal)
       await withClient(connection, {}, (client) => client.query('checkpoint'))
-      const up = await startServer(describeLiveCluster(source.config, 'db1', connection), systemId, quiet())
-      expect(up).toEqual({ unseen: 'another server answers at its address' })
+      const up = await startServer(getLiveCluster({ config: source.config, connection }), systemId, quiet())
+      expect(up).toEqual({ unconfirmed: 'another server answers at its address' })
     } finally {
       await callService(elsewhere.stop)
     }
@@ -239,7 +238,7 @@ describe('restoring a cluster in place', () => {
   it('discards a staged cluster that differs from the manifest', async () => {
     const altered = structuredClone(manifest)
     Object.assign(altered.content?.tables['public.orders'] ?? {}, { rows: 7 })
-    await expect(live.stage(quiet(), altered, source.artifacts)).rejects.toMatchObject({ code: 'VERIFY_FAILED' })
+    await expect(live.stage(altered)).rejects.toMatchObject({ code: 'VERIFY_FAILED' })
     expect(await listSiblingDirs()).toEqual([])
   })
 
@@ -248,12 +247,10 @@ describe('restoring a cluster in place', () => {
       service: { ...service(), start: ['sh', '-c', `[ -e "$0/recovery.signal" ] || exec "$@"; exit 1`, dataDir, ...service().start] },
     })
     const confirm = await own.fingerprint()
-    const { stagedId } = await own.stage(quiet(), manifest, source.artifacts)
-    await expect(own.commit(manifest, `db1:${dataDir}:absent`, stagedId, createCommitContext())).rejects.toMatchObject(
-      mismatchWith(confirm),
-    )
+    const { staged } = await own.stage(manifest)
+    await expect(own.commit(manifest, `db1:${dataDir}:absent`, staged)).rejects.toMatchObject(mismatchWith(confirm))
     expect(await notes()).toEqual(expect.arrayContaining(['after']))
-    const swapping = withFastClock({}, (fast) => own.commit(manifest, confirm, stagedId, fast))
+    const swapping = withFastClock((fast) => own.commit(manifest, confirm, staged, fast))
     await expect(swapping).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
     await own.rollback(manifest)
     expect(await listSiblingDirs()).toEqual([])
@@ -264,25 +261,25 @@ describe('restoring a cluster in place', () => {
 
 describe('a commit that was killed', () => {
   let confirm: string
-  let stagedId: string
+  let staged: StagedDirectory
   const kept = () => `${dataDir}.before-${ID}`
   beforeEach(async () => {
     confirm = await live.fingerprint()
-    stagedId = (await live.stage(quiet(), manifest, source.artifacts)).stagedId ?? ''
+    staged = (await live.stage(manifest)).staged
     await callService(service().stop)
-    await writeFile(`${dataDir}.restore-under-way`, JSON.stringify({ made: stagedId, kept: kept() }))
+    await writeFile(`${dataDir}.restore-under-way`, JSON.stringify({ staged, kept: kept() }))
     await rename(dataDir, kept())
   })
 
   it('is completed by the next attempt if it stopped between the two renames', async () => {
-    expect(await live.commit(manifest, confirm, stagedId, createCommitContext())).toMatchObject({ keptAs: kept() })
+    expect(await live.commit(manifest, confirm, staged)).toMatchObject({ keptAs: kept() })
     expect(await notes()).toEqual(['before'])
     expect(await listSiblingDirs()).toEqual([basename(kept())])
   })
 
   it('only starts the server on the next attempt if both renames were done', async () => {
-    await rename(join(dirname(dataDir), stagedId.split('/')[0] ?? '', 'data'), dataDir)
-    expect(await live.commit(manifest, confirm, stagedId, createCommitContext())).toMatchObject({ keptAs: kept() })
+    await rename(staged.path, dataDir)
+    expect(await live.commit(manifest, confirm, staged)).toMatchObject({ keptAs: kept() })
     expect(await notes()).toEqual(['before'])
     expect(await listSiblingDirs()).toEqual([basename(kept())])
   })
@@ -290,7 +287,7 @@ describe('a commit that was killed', () => {
   it('fails if a new cluster was created meanwhile, and can be rolled back once that cluster is removed', async () => {
     await mkdir(dataDir)
     await writeFile(join(dataDir, 'PG_VERSION'), 'new')
-    await expect(live.commit(manifest, confirm, stagedId, createCommitContext())).rejects.toMatchObject({
+    await expect(live.commit(manifest, confirm, staged)).rejects.toMatchObject({
       code: 'STORE_CONFLICT',
       message: expect.stringContaining(kept()),
     })
@@ -311,14 +308,14 @@ describe('restoring in place on a host that lost its cluster', () => {
   }
 
   it.each([false, true])('restores a cluster that accepts writes (empty data directory exists: %s)', async (empty) => {
-    await source.driver.switchWal()
+    await source.driver.pointInTime.switchWal()
     await lose(empty)
     const confirm = await live.fingerprint()
     expect(confirm).toBe(`db1:${dataDir}:absent`)
     await live.check(manifest, confirm)
-    const { stagedId } = await live.stage(quiet(), manifest, source.artifacts)
-    const done = await live.commit(manifest, confirm, stagedId, createCommitContext())
-    expect(done).not.toHaveProperty('keptAs')
+    const { staged } = await live.stage(manifest)
+    const done = await live.commit(manifest, confirm, staged)
+    expect(done.keptAs).toBeUndefined()
     expect(done.warnings).toBeUndefined()
     await source.cluster.query(`insert into orders values ('new')`)
     expect(await notes()).toEqual(['before', 'new'])
@@ -326,17 +323,17 @@ describe('restoring in place on a host that lost its cluster', () => {
   })
 
   it('fails if the archive is unreadable instead of opening without the later WAL, and succeeds on retry', async () => {
-    await source.driver.switchWal()
+    await source.driver.pointInTime.switchWal()
     await lose(false)
     const confirm = await live.fingerprint()
     const choice = { to: 'latest' }
-    const { stagedId } = await live.stage(quiet(), manifest, source.artifacts, { dir: source.root, choice })
+    const { staged } = await live.stage(manifest, choice)
     const away = `${source.configFile}.away`
     await rename(source.configFile, away)
-    const swapping = withFastClock(choice, (fast) => live.commit(manifest, confirm, stagedId, fast))
+    const swapping = withFastClock((fast) => live.commit(manifest, confirm, staged, fast))
     await expect(swapping).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
     await rename(away, source.configFile)
-    const done = await live.commit(manifest, confirm, stagedId, createCommitContext(choice))
+    const done = await live.commit(manifest, confirm, staged)
     expect(done.warnings).toBeUndefined()
     expect(await notes()).toContain('after')
   })

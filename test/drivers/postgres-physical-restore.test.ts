@@ -5,6 +5,7 @@ import type { Manifest } from '../../src/core/records.ts'
 import { contextFor, failures } from '../conformance/driver.ts'
 import { type BasebackupSource, createBasebackupSource } from '../support/basebackup.ts'
 import { createPhysicalSource } from '../support/physical.ts'
+import { bindInPlaceSteps } from '../support/in-place-steps.ts'
 
 type Source = Pick<BasebackupSource, 'root' | 'cluster' | 'driver' | 'artifacts' | 'destroy'> & { backUp(): Promise<Manifest> }
 
@@ -40,12 +41,10 @@ test.for(Object.entries(SOURCES))('%s backs up a cluster, verifies the backup an
   }
 
   await cluster.query('drop table orders')
-  const { inPlace: live } = driver
-  if (!live) throw new Error('the driver cannot restore in place')
+  const live = bindInPlaceSteps(driver, artifacts, dir)
   const fingerprint = await live.fingerprint()
   await live.check(manifest, fingerprint, {})
-  const staged = await live.stage(contextFor(), manifest, artifacts, { dir, choice: {} })
-  await live.commit(manifest, fingerprint, staged.stagedId, { context: contextFor(), source: artifacts, dir, choice: {} })
+  await live.commit(manifest, fingerprint, (await live.stage(manifest)).staged)
   await cluster.query('insert into orders values (101)')
   expect(await cluster.query('select count(*)::int as count from orders')).toEqual([{ count: 101 }])
 })

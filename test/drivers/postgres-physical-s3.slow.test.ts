@@ -5,9 +5,16 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import { createPostgresPhysical, type PhysicalDriver } from '../../src/drivers/postgres-physical/driver.ts'
-import { createPhysicalSource, withRestoredInstance, type PhysicalSource, quiet } from '../support/physical.ts'
+import {
+  openPhysicalSource,
+  type PhysicalDriver,
+  createPhysicalSource,
+  withRestoredInstance,
+  type PhysicalSource,
+  quiet,
+} from '../support/physical.ts'
 import { withCommandLines } from '../support/spawned.ts'
+import { writeRestoreConfig } from '../../src/drivers/postgres-physical/pgbackrest/config.ts'
 
 const cipherPass = randomBytes(24).toString('base64url')
 let s3: S3Server
@@ -42,11 +49,11 @@ afterAll(async () => {
   await s3?.stop()
 })
 
-/** Creates a driver for a host that has no pgBackRest configuration. */
-const createUnconfiguredDriver = (settings: Record<string, string>): PhysicalDriver =>
-  createPostgresPhysical({ ...source.config, pgbackrestConfig: '/nowhere/pgbackrest.conf' }, source.cluster.connection(), {
-    fromManifest: { settings },
-  })
+/** Creates a driver for a host that has no pgBackRest configuration other than the one that it derives from the manifest. */
+async function createUnconfiguredDriver(settings: Record<string, string>, manifest = point): Promise<PhysicalDriver> {
+  const pgbackrestConfig = await writeRestoreConfig(manifest, source.artifacts, join(source.root, 'other-host'), settings)
+  return openPhysicalSource({ ...source.config, pgbackrestConfig }, source.cluster.connection())
+}
 
 test('stores the passphrase encrypted with age, and puts no secret in the manifest or on a command line', async () => {
   expect(point.artifacts.map(({ role, encryption }) => [role, encryption])).toEqual([
@@ -68,11 +75,11 @@ test('the backup passes verification and has a recovery window', async () => {
     expect(checks.map(({ name }) => name)).toContain('table public.orders')
     expect(await readFile(join(target.dir, 'data/postgresql.auto.conf'), 'utf8')).not.toContain(cipherPass)
   })
-  expect((await source.driver.window()).windows).toMatchObject([{ timeline: 1, from: { label: point.reference?.label } }])
+  expect((await source.driver.pointInTime.window()).windows).toMatchObject([{ timeline: 1, from: { label: point.reference?.label } }])
 })
 
 test('another host restores the backup from the manifest, the age identity and the S3 credentials', async () => {
-  const driver = createUnconfiguredDriver({ 'repo1-s3-key': s3.accessKeyId, 'repo1-s3-key-secret': s3.secretAccessKey })
+  const driver = await createUnconfiguredDriver({ 'repo1-s3-key': s3.accessKeyId, 'repo1-s3-key-secret': s3.secretAccessKey })
   await withRestoredInstance(source, point, { driver }, async ({ target }, rows) => {
     expect(await rows('select count(*)::int as n from orders')).toEqual([{ n: 500 }])
     const checks = await driver.verify(quiet(), point, target, { depth: 'restore', checks: [] })
@@ -82,10 +89,11 @@ test('another host restores the backup from the manifest, the age identity and t
 
 test('a wrong passphrase, a missing passphrase and wrong S3 credentials have distinct error codes', async () => {
   const keys = { 'repo1-s3-key': s3.accessKeyId, 'repo1-s3-key-secret': s3.secretAccessKey }
-  const restore = (driver: PhysicalDriver, manifest = point) => withRestoredInstance(source, manifest, { driver }, async () => {})
-  await expect(restore(createUnconfiguredDriver({ ...keys, 'repo1-cipher-pass': 'another' }))).rejects.toMatchObject({ code: 'KEY_WRONG' })
-  await expect(restore(createUnconfiguredDriver(keys), { ...point, artifacts: [] })).rejects.toMatchObject({ code: 'KEY_MISSING' })
-  await expect(restore(createUnconfiguredDriver({ ...keys, 'repo1-s3-key-secret': 'another' }))).rejects.toMatchObject({
+  const restore = async (settings: Record<string, string>, manifest = point) =>
+    withRestoredInstance(source, manifest, { driver: await createUnconfiguredDriver(settings, manifest) }, async () => {})
+  await expect(restore({ ...keys, 'repo1-cipher-pass': 'another' })).rejects.toMatchObject({ code: 'KEY_WRONG' })
+  await expect(restore(keys, { ...point, artifacts: [] })).rejects.toMatchObject({ code: 'KEY_MISSING' })
+  await expect(restore({ ...keys, 'repo1-s3-key-secret': 'another' })).rejects.toMatchObject({
     code: 'STORE_DENIED',
   })
 })

@@ -3,25 +3,23 @@
  * supervisor. Uses plain directories and no server.
  */
 import { mkdir, readdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
-import { basename, join } from 'node:path'
+import { basename, dirname, join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
-import type { Manifest } from '../../src/core/records.ts'
-import { type LiveCluster, readClusterFingerprint, writeSwapJournal } from '../../src/drivers/postgres-physical/data-directory.ts'
-import { swapDataDirectory, rollBackSwap } from '../../src/drivers/postgres-physical/directory-swap.ts'
+import { openSwapJournal, rollBackSwap, type StagedDirectory, swapDirectory } from '../../src/drivers/kit/directory-swap.ts'
+import { type LiveCluster, readClusterFingerprint, toSwapTarget } from '../../src/drivers/postgres-physical/live-cluster.ts'
+import { createMarkedDir } from '../../src/drivers/kit/scratch-dir.ts'
 import { startDaemon } from '../../src/process/run.ts'
 import { processesIn } from '../../src/process/find-processes.ts'
 import { until } from '../../src/process/wait.ts'
 import { quiet } from '../support/physical.ts'
 
-const manifest = { id: 'p', source: 'orders', consistency: {} } as Manifest
-const yes = { confirmed: async () => {} }
 let root: string
 let dataDir: string
 let kept: string
 let copy: string
-let made: string
+let staged: StagedDirectory
 let place: LiveCluster
 
 /** Creates a stand-in for a data directory, with an empty control file and a `name` file that identifies it. */
@@ -37,6 +35,8 @@ const service = (stop: string, start = 'true') => ({
   start: ['sh', '-ec', `${start}; echo start >> ${root}/called`],
 })
 const called = async () => (await readFile(join(root, 'called'), 'utf8').catch(() => '')).split('\n').slice(0, -1)
+const swap = (live: LiveCluster, requireCurrent?: () => Promise<void>) =>
+  swapDirectory(toSwapTarget(live, 'p'), staged, { ...quiet(), requireConfirmed: async () => {}, requireCurrent })
 const underWay = async () => (await readdir(root)).some((name) => name.endsWith('restore-under-way'))
 
 beforeEach(async () => {
@@ -44,8 +44,9 @@ beforeEach(async () => {
   dataDir = join(root, 'data')
   kept = `${dataDir}.before-p`
   copy = join(root, 'data.p-1234', 'data')
+  await createMarkedDir(dirname(copy))
   await cluster(copy, 'new', ['recovery.signal'])
-  made = `data.p-1234/${(await stat(copy)).ino}`
+  staged = { path: copy, inode: String((await stat(copy)).ino) }
   await writeFile(join(root, 'pg_controldata'), '#!/bin/sh\necho "Database system identifier: 7"\n', { mode: 0o755 })
   place = { host: 'db1', dataDir, service: undefined, binDir: root, connection: `host=${root}` }
 })
@@ -54,7 +55,7 @@ afterEach(() => rm(root, { recursive: true, force: true }))
 describe('between the two renames', () => {
   beforeEach(async () => {
     await cluster(kept, 'old')
-    await writeSwapJournal(dataDir, { made, kept })
+    await openSwapJournal(dataDir).write({ staged, kept })
   })
 
   it('the fingerprint is read from the renamed old cluster, so the same command can resume', async () => {
@@ -66,7 +67,7 @@ describe('between the two renames', () => {
     try {
       const works = async () => (await processesIn(kept)).some(({ name }) => name === 'sleep')
       await until(works, { timeoutMs: 60_000, what: 'the process to work there' })
-      await expect(swapDataDirectory(place, manifest, { made, ...yes }, quiet())).rejects.toMatchObject({
+      await expect(swap(place)).rejects.toMatchObject({
         code: 'SOURCE_LOCKED',
         retryable: false,
         message: expect.stringContaining(`${dataDir}: sleep (pid ${server.pid}) was started on it`),
@@ -86,22 +87,24 @@ describe('a stale attempt that resumes', () => {
 
   it('does not stop the server or rename anything if it was abandoned', async () => {
     const requireCurrent = () => Promise.reject(new HoldfastError('CANCELLED', 'try 1 of commitRestore was given up'))
-    const attempt = swapDataDirectory({ ...place, service: service('true') }, manifest, { made, ...yes, requireCurrent }, quiet())
+    const attempt = swap({ ...place, service: service('true') }, requireCurrent)
     await expect(attempt).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await called()).toEqual([])
     expect(await nameIn(dataDir)).toBe('old')
   })
 
   it('succeeds if another attempt has committed meanwhile', async () => {
-    const requireCurrent = async () => void (await swapDataDirectory(place, manifest, { made, ...yes }, quiet()))
-    expect(await swapDataDirectory(place, manifest, { made, ...yes, requireCurrent }, quiet())).toEqual({ kept })
+    const requireCurrent = async () => void (await swap(place))
+    expect(await swap(place, requireCurrent)).toBe(kept)
     expect(await nameIn(dataDir)).toBe('new')
     expect(await nameIn(kept)).toBe('old')
   })
 
   it('does not move the old cluster if another attempt has rolled back meanwhile', async () => {
-    await swapDataDirectory(place, manifest, { made, ...yes }, quiet())
-    await rollBackSwap({ ...place, service: service(`mv ${dataDir} ${copy}; mv ${kept} ${dataDir}; rm -r ${root}/data.p-*`) }, quiet())
+    await swap(place)
+    await rollBackSwap(
+      toSwapTarget({ ...place, service: service(`mv ${dataDir} ${copy}; mv ${kept} ${dataDir}; rm -r ${root}/data.p-*`) }, 'p'),
+    )
     expect(await nameIn(dataDir)).toBe('old')
     expect(await called()).toEqual(['stop'])
   })
@@ -110,11 +113,11 @@ describe('a stale attempt that resumes', () => {
 describe('rollback', () => {
   beforeEach(async () => {
     await cluster(dataDir, 'old')
-    await swapDataDirectory(place, manifest, { made, ...yes }, quiet())
+    await swap(place)
   })
 
   it('moves the old cluster back if the new cluster is still in recovery', async () => {
-    await rollBackSwap({ ...place, service: service('true') }, quiet())
+    await rollBackSwap(toSwapTarget({ ...place, service: service('true') }, 'p'))
     expect(await nameIn(dataDir)).toBe('old')
     expect(await called()).toEqual(['stop', 'start'])
     expect(await underWay()).toBe(false)
@@ -122,7 +125,7 @@ describe('rollback', () => {
 
   it('keeps the new cluster if it has finished recovery, because it may have accepted writes', async () => {
     await rm(join(dataDir, 'recovery.signal'))
-    await rollBackSwap({ ...place, service: service('true') }, quiet())
+    await rollBackSwap(toSwapTarget({ ...place, service: service('true') }, 'p'))
     expect(await nameIn(dataDir)).toBe('new')
     expect(await nameIn(kept)).toBe('old')
     expect(await called()).toEqual([])
@@ -130,9 +133,9 @@ describe('rollback', () => {
   })
 
   it('keeps and restarts the new cluster if it finished recovery while being stopped', async () => {
-    await rollBackSwap({ ...place, service: service(`rm ${dataDir}/recovery.signal`) }, quiet())
+    await rollBackSwap(toSwapTarget({ ...place, service: service(`rm ${dataDir}/recovery.signal`) }, 'p'))
     expect(await nameIn(dataDir)).toBe('new')
     expect(await called()).toEqual(['stop', 'start'])
-    expect((await readdir(root)).filter((name) => name.startsWith('data')).sort()).toEqual(['data', basename(kept), 'data.p-1234'])
+    expect((await readdir(root)).filter((name) => name.startsWith('data')).sort()).toEqual(['data', basename(kept)])
   })
 })

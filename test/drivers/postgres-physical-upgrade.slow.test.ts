@@ -13,11 +13,19 @@ import {
   createAccessibleTempDir,
 } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { InPlaceRestore } from '../../src/drivers/legacy.ts'
-import { createPostgresPhysical, type PhysicalDriver } from '../../src/drivers/postgres-physical/driver.ts'
+import { bindInPlaceSteps } from '../support/in-place-steps.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
-import { createPhysicalSource, dropTemplates, withRestoredInstance, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
+import {
+  openPhysicalSource,
+  type PhysicalDriver,
+  createPhysicalSource,
+  dropTemplates,
+  withRestoredInstance,
+  type PhysicalSource,
+  quiet,
+  STANZA,
+} from '../support/physical.ts'
 
 const path = process.env['PATH']
 let programs: string
@@ -46,7 +54,7 @@ async function upgrade(old: Cluster): Promise<Cluster> {
   await cluster.start()
   await dropTemplates(cluster)
   const config = { ...source.config, pgbackrestConfig: backrest, dataDir: cluster.dataDir }
-  driver = createPostgresPhysical(config, cluster.connection())
+  driver = openPhysicalSource(config, cluster.connection())
   return cluster
 }
 
@@ -73,7 +81,7 @@ describe.skipIf(!lookUpProgram('postgres-17') || !lookUpProgram('pgbackrest-newe
       moment = new Date(Date.now() + 1).toISOString()
       await until(() => Date.now() > Date.parse(moment), { timeoutMs: 60_000, what: 'the moment to be over' })
       await source.cluster.query(`insert into orders values ('too late')`)
-      await source.driver.switchWal()
+      await source.driver.pointInTime.switchWal()
       upgraded = await upgrade(source.cluster)
       after = withServerVersion(await source.take('20260102_000000_full', 'full', { driver }), '17.1')
     })
@@ -94,20 +102,20 @@ describe.skipIf(!lookUpProgram('postgres-17') || !lookUpProgram('pgbackrest-newe
     })
 
     it('point-in-time recovery to a time before the upgrade still works', async () => {
-      const { windows } = await driver.window()
+      const { windows } = await driver.pointInTime.window()
       expect(windows.map(({ from }) => from.label)).toEqual([before.reference?.label, after.reference?.label])
       const to = { time: moment }
-      expect(await driver.plan(to, [before, after])).toMatchObject({ label: before.reference?.label })
+      expect(await driver.pointInTime.plan(to, [before, after])).toMatchObject({ label: before.reference?.label })
       await withRestoredInstance(source, before, { driver, to }, async (_, rows) => {
         expect(await rows('select note from orders order by 1')).toEqual([{ note: 'before' }, { note: 'kept' }])
       })
-      expect(await driver.plan({ latest: true }, [before, after])).toMatchObject({ label: after.reference?.label })
+      expect(await driver.pointInTime.plan({ latest: true }, [before, after])).toMatchObject({ label: after.reference?.label })
     })
 
     it('the preflight check rejects restoring the old version in place of the new version', async () => {
       const service = { stop: ['true'], start: ['true'] }
       const config = { ...source.config, dataDir: upgraded.dataDir, service }
-      const live = createPostgresPhysical(config, upgraded.connection()).inPlace as InPlaceRestore
+      const live = bindInPlaceSteps(openPhysicalSource(config, upgraded.connection()), source.artifacts, source.scratch())
       await expect(live.check(before, await live.fingerprint())).rejects.toMatchObject({ code: 'VERSION_UNFIT', object: upgraded.dataDir })
     })
   },

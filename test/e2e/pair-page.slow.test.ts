@@ -11,7 +11,7 @@ import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from '../.
 import { parseConfig } from '../../src/config/load.ts'
 import { VERSION } from '../../src/core/version.ts'
 import { type Client, formatConnection, parseConnection, withClient } from '../../src/postgres/client.ts'
-import { fetchArchiveHealth, checkArchiveHealth } from '../../src/drivers/postgres-physical/archiver.ts'
+import { readArchiveHealth, checkArchiveHealth } from '../../src/drivers/postgres-physical/archiver.ts'
 import { run } from '../../src/process/run.ts'
 
 const PAGE = readFileSync(new URL('../../docs/pair.md', import.meta.url), 'utf8')
@@ -81,7 +81,11 @@ test('PostgreSQL starts with the documented settings, and they pass the archive 
   await appendFile(conf, block('ini', 'archive_command').replace("listen_addresses = '*'", ''))
   await cluster.stop()
   await cluster.start()
-  const checks = checkArchiveHealth(await fetchArchiveHealth(cluster.connection('shop')), { command: 'unused', rpoSeconds: 300 })
+  const checks = checkArchiveHealth(await withClient(cluster.connection('shop'), {}, readArchiveHealth), {
+    command: 'unused',
+    program: 'pgbackrest',
+    rpoSeconds: 300,
+  })
   await writeFile(conf, before)
   const ofSettings = checks.filter(({ name }) => ['wal_level', 'archive_mode', 'archive_command', 'archive_timeout'].includes(name))
   expect(ofSettings.map(({ ok }) => ok)).toEqual([true, true, true, true])

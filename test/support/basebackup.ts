@@ -5,14 +5,12 @@ import { type Cluster, type ClusterOptions, createCluster, createAccessibleTempD
 import { loadConfig } from '../../src/config/load.ts'
 import type { PointKind } from '../../src/core/ids.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
 import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { basebackupSource } from '../../src/drivers/postgres-physical/config.ts'
-import { createDriver } from '../../src/drivers/postgres-physical/basebackup/driver.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { callService, pgService } from './pg-service.ts'
-import { dropTemplates } from './physical.ts'
+import { dropTemplates, openPhysicalSource, type PhysicalDriver } from './physical.ts'
 import { ARCHIVE, archiveCommand, giveToPostgres, writeArchiveConfig } from './wal-shipping.ts'
 import { openWalArchive } from '../../src/repository/replicas.ts'
 
@@ -21,7 +19,7 @@ export interface BasebackupSource {
   /** Directory of the WAL archive. */
   store: string
   cluster: Cluster
-  driver: SourceDriver
+  driver: PhysicalDriver
   repository: Repository
   artifacts: ArtifactSource
   /** Takes a backup. Without `base`, it is a full backup regardless of `kind`. */
@@ -66,13 +64,7 @@ export async function createBasebackupSource({ keepTemplates, settings, ...optio
     dataDir: cluster.dataDir,
     service,
   })
-  const driver = await createDriver(config, {
-    source: 'orders',
-    connection: async () => cluster.connection(),
-    secret: async (reference) => reference,
-    archive: (name, options) => openWalArchive(configuration, name, options),
-    orchestrator: { address: '127.0.0.1:7233', namespace: 'default' },
-  })
+  const driver = openPhysicalSource(config, cluster.connection(), (name, options) => openWalArchive(configuration, name, options))
   const repository = await openRepository()
   const artifacts = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   const scratches: string[] = []

@@ -6,19 +6,27 @@ import { onTestFinished } from 'vitest'
 import { archiveCommand, type BackrestRepo, createStanza, writePgbackrestConfig } from '../../scripts/toolbox/pgbackrest.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createCluster, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
-import { type PgbackrestConfig, pgbackrestSource } from '../../src/drivers/postgres-physical/config.ts'
+import { type PgbackrestConfig, type PhysicalSourceConfig, pgbackrestSource } from '../../src/drivers/postgres-physical/config.ts'
 import type { PointKind } from '../../src/core/ids.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { ReplayStopTarget } from '../../src/drivers/job.ts'
+import type { ReplayStopTarget, SourceContext } from '../../src/drivers/job.ts'
 import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import type { DriverContext } from '../../src/core/progress.ts'
 import { withClient } from './session.ts'
-import { createPostgresPhysical, type PhysicalDriver } from '../../src/drivers/postgres-physical/driver.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { createMemoryStore, type MemoryStore } from '../../src/repository/stores/memory.ts'
 import { type Identity, makeIdentity } from './age.ts'
 import { callService, pgService } from './pg-service.ts'
+import { driver as physicalDriver } from '../../src/drivers/postgres-physical/driver.ts'
+import type { Source } from '../../src/drivers/source.ts'
+import { openTestSource } from '../conformance/driver.ts'
+
+/** A physical source with all its optional capabilities. The engine `basebackup` has no `externalRepository`. */
+export type PhysicalDriver = Source & { [K in 'pointInTime' | 'externalRepository']: Required<NonNullable<Source[K]>> }
+
+export const openPhysicalSource = (config: PhysicalSourceConfig, connection: string, archive?: SourceContext<unknown>['archive']) =>
+  openTestSource(physicalDriver, config, { connection, archive }) as PhysicalDriver
 
 export interface PhysicalSource {
   root: string
@@ -100,7 +108,7 @@ export async function createPhysicalSource(
     ...(options.live && { dataDir: pg.path, service }),
     ...options.config,
   })
-  const driver = createPostgresPhysical(config, cluster.connection())
+  const driver = openPhysicalSource(config, cluster.connection())
   let replicas = 0
   const scratches: string[] = []
   const prepare = async () => {
@@ -225,7 +233,7 @@ function commandLineOf(pid: string): string {
 /** Pauses the archiver, so that no backup can finish. Returns the function that resumes it; the end of the test does so too. */
 export async function pauseArchiver(source: PhysicalSource): Promise<() => void> {
   // First archive any segment left by an earlier test.
-  await source.driver.switchWal()
+  await source.driver.pointInTime.switchWal()
   const [archiver] = await source.cluster.query(`select pid from pg_stat_activity where backend_type = 'archiver'`)
   const pid = Number(archiver?.pid)
   process.kill(pid, 'SIGSTOP')

@@ -10,7 +10,7 @@ import { OS_USER } from '../../scripts/toolbox/postgres.ts'
 import type { RunCompletion } from '../../src/contract/messages.ts'
 import type { BackupResult, RestoreReport, RetentionReport } from '../../src/contract/results.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
-import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
+import { openStanza } from '../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
 import { stopProcessesIn } from '../../src/process/find-processes.ts'
 import { until } from '../../src/process/wait.ts'
 import { ownSettings } from '../support/failback.ts'
@@ -36,7 +36,7 @@ afterAll(() => source?.destroy())
 // A backup that fails after pgBackRest has finished must leave no backup there. A recovery point is not deleted while another pgBackRest
 // backup depends on it.
 describe('abandoned backups', () => {
-  const engine = () => createPgbackrest({ configFile: source.configFile, stanza: 'shop', osUser: OS_USER })
+  const engine = () => openStanza({ pgbackrestConfig: source.configFile, stanza: 'shop', osUser: OS_USER })
   const labels = async () => (await engine().info()).backups.map(({ label }) => label)
   const points = async () => (await source.services.catalog('hot')).listPoints('shop')
   const backup = (kind: string) => source.run<BackupResult>('backup', { source: 'shop', kind })
@@ -45,8 +45,7 @@ describe('abandoned backups', () => {
     await source.served(ALL_ROLES, async () => {
       const id = point
       const { label } = (await points()).find((one) => one.id === id) ?? {}
-      const stranger = await engine().backup('incremental', {
-        pointId: 'stranger',
+      const stranger = await engine().backup('incremental', 'stranger', {
         signal: new AbortController().signal,
         onProgress: () => {},
       })

@@ -2,19 +2,20 @@
  * Restores a pgBackRest backup on a host without Holdfast configuration, using only the manifest, and generates the commands that start the
  * cluster.
  */
-import { access, appendFile, constants, mkdir, readFile, writeFile } from 'node:fs/promises'
+import { appendFile, mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { errors } from '../../core/errors.ts'
-import type { Manifest, EngineBackupReference } from '../../core/records.ts'
+import type { EngineBackupReference, Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { linkShortPath, shortPath } from '../../drivers/kit/scratch-dir.ts'
-import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
-import { changeOwner, makePostgresFolder, resolvePostgresUser, scratchSocketDir } from '../../postgres/instance.ts'
-import { findBinDir } from '../../postgres/programs.ts'
 import { installGuard } from '../../drivers/postgres-physical/install-guard.ts'
-import { writeRestoreConfig } from '../../drivers/postgres-physical/pgbackrest/config.ts'
-import { createPgbackrest } from '../../drivers/postgres-physical/pgbackrest/stanza.ts'
-import { getRequiredSettings, readControlData, writeAutoConf } from '../../drivers/postgres-physical/recovery-settings.ts'
+import { getBackupReference, writeRestoreConfig } from '../../drivers/postgres-physical/pgbackrest/config.ts'
+import { openStanza } from '../../drivers/postgres-physical/pgbackrest/stanza.ts'
+import { formatSettings, getRequiredSettings, readControlData, writeAutoConf } from '../../drivers/postgres-physical/recovery-settings.ts'
+import { createInstanceDirs } from '../../drivers/postgres-physical/restore.ts'
+import { giveToPostgres, resolvePostgresUser, scratchSocketDir } from '../../postgres/instance.ts'
+import { findBinDir } from '../../postgres/programs.ts'
+import { pathExists } from '../../repository/stores/missing-files.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
 import type { OfflineTarget } from './files.ts'
 
 export interface OfflineClusterOptions extends OfflineTarget {
@@ -29,29 +30,21 @@ export async function restoreCluster(
   source: ArtifactSource,
   options: OfflineClusterOptions,
 ): Promise<{ files: string[]; next: string[] }> {
-  const reference = manifest.reference as EngineBackupReference
-  const { into, signal, onProgress } = options
-  const [dataDir, workDir] = [join(into, 'data'), join(into, 'engine')]
-  const user = resolvePostgresUser(undefined)
-  if (user) await changeOwner(user, into)
-  for (const folder of [workDir, join(workDir, 'tablespaces')]) await makePostgresFolder(folder)
-  const configFile = await writeRestoreConfig({
-    reference,
-    dir: workDir,
-    settings: { ...readS3SettingsFromEnv(reference), ...options.settings },
-    ...(await readPassphrase(manifest, source)),
-  })
-  const engine = createPgbackrest({ configFile, stanza: reference.stanza })
-  if ((await engine.manifestDigest(reference.label)) !== reference.manifestDigest) {
-    throw errors.integrity(`the pgBackRest manifest of ${reference.label} changed after the backup`, { object: reference.label })
-  }
-  await engine.restore({ label: reference.label, dataDir, workDir, signal, onProgress })
+  const reference = getBackupReference(manifest)
+  const { into } = options
+  await giveToPostgres(into)
+  const dirs = await createInstanceDirs(into)
+  const { dataDir, workDir } = dirs
+  const pgbackrestConfig = await writeRestoreConfig(manifest, source, workDir, { ...readS3SettingsFromEnv(reference), ...options.settings })
+  const stanza = openStanza({ pgbackrestConfig, stanza: reference.stanza })
+  await stanza.requireUnchanged(reference)
+  await stanza.restore(reference.label, dirs, options)
   await mkdir(join(into, 'socket'), { mode: 0o755 })
-  if (user) await changeOwner(user, join(into, 'socket'))
-  const guard = await installGuard({ dataDir, workDir })
+  await giveToPostgres(join(into, 'socket'))
+  const guard = await installGuard(dirs)
   const settings = {
-    ...(await completeConfiguration({ dataDir, user })),
-    restore_command: guard(engine.restoreCommand({ dataDir, workDir })),
+    ...(await completeConfiguration(dataDir)),
+    restore_command: guard(stanza.restoreCommand(dirs)),
     recovery_target_timeline: 'latest',
     // The restored cluster must never write to the original stanza.
     archive_mode: 'off',
@@ -60,9 +53,9 @@ export async function restoreCluster(
     listen_addresses: '',
     port: PORT,
   }
-  await writeAutoConf(dataDir, settings, undefined)
+  await writeAutoConf(dataDir, settings)
   await linkShortPath(into)
-  return { files: [dataDir, configFile], next: await listStartCommands({ dataDir, into, user }) }
+  return { files: [dataDir, pgbackrestConfig], next: await listStartCommands(dataDir, into) }
 }
 
 /** Overrides for the source's postgresql.conf, so that the restored cluster writes nothing outside its directory. */
@@ -87,30 +80,16 @@ function readS3SettingsFromEnv(reference: EngineBackupReference): Record<string,
   }
 }
 
-/** Reads the repository passphrase into memory. It is written only to the pgBackRest configuration, which other users cannot read. */
-async function readPassphrase(manifest: Manifest, source: ArtifactSource): Promise<{ passphrase?: string }> {
-  const artifact = manifest.artifacts.find(({ role }) => role === 'passphrase')
-  if (!artifact) return {}
-  const chunks: Buffer[] = []
-  for await (const chunk of await source.read(artifact)) chunks.push(chunk as Buffer)
-  return { passphrase: Buffer.concat(chunks).toString('utf8') }
-}
-
 /** The port cannot conflict with another server, because the socket has a private directory. */
 export const PORT = '5432'
 
-export interface RestoredCluster {
-  dataDir: string
-  into: string
-  user: string | undefined
-}
-
 /** Returns the commands that start the cluster and connect to it, in order. */
-export async function listStartCommands({ dataDir, into, user }: RestoredCluster): Promise<string[]> {
-  const as = user ? `runuser -u ${user} -- ` : ''
+export async function listStartCommands(dataDir: string, into: string): Promise<string[]> {
+  const user = resolvePostgresUser(undefined)
+  const runAs = user ? `runuser -u ${user} -- ` : ''
   const major = await readMajorVersion(dataDir)
   const found = await findInstalledBinDir(major)
-  const program = (name: string) => quoteShellArg(join(found ?? debianFolder(major), name))
+  const program = (name: string) => quoteShellArg(join(found ?? `/usr/lib/postgresql/${major}/bin`, name))
   const socket = scratchSocketDir(into)
   const link = shortPath(into)
   return [
@@ -122,14 +101,14 @@ export async function listStartCommands({ dataDir, into, user }: RestoredCluster
         ]),
     `# To stop before a mistake, first add recovery_target_time = '2026-01-15 12:00:00+00' and recovery_target_action = 'promote' to that file`,
     ...(found ? [] : [`# PostgreSQL ${major} is not installed on this machine: install it, then restore again`]),
-    `${as}${program('pg_ctl')} -D ${quoteShellArg(dataDir)} -l ${quoteShellArg(join(into, 'log'))} -t 3600 -w start`,
-    `${as}${program('psql')} -h ${quoteShellArg(socket)} -p ${PORT} -U postgres -d postgres`,
+    `${runAs}${program('pg_ctl')} -D ${quoteShellArg(dataDir)} -l ${quoteShellArg(join(into, 'log'))} -t 3600 -w start`,
+    `${runAs}${program('psql')} -h ${quoteShellArg(socket)} -p ${PORT} -U postgres -d postgres`,
   ]
 }
 
 const DEFAULT_CONFIG_FILES = {
-  'postgresql.conf': '# Holdfast did not back up the configuration of the source. What this copy needs is in postgresql.auto.conf\n',
-  'pg_hba.conf': '# Holdfast did not back up the rules of the source. Only local users can reach this copy\nlocal all all trust\n',
+  'postgresql.conf': '# Holdfast did not back up the configuration of the source. The required settings are in postgresql.auto.conf\n',
+  'pg_hba.conf': '# Holdfast did not back up the rules of the source. Only local users can reach this instance\nlocal all all trust\n',
   'pg_ident.conf': '',
 }
 
@@ -138,34 +117,22 @@ const DEFAULT_CONFIG_FILES = {
  *
  * @returns The settings that must be at least as large as on the source. Empty if the backup includes postgresql.conf.
  */
-export async function completeConfiguration({ dataDir, user }: Pick<RestoredCluster, 'dataDir' | 'user'>): Promise<Record<string, string>> {
-  const hasOwnConfig = await fileExists(join(dataDir, 'postgresql.conf'))
+export async function completeConfiguration(dataDir: string): Promise<Record<string, string>> {
+  const hasOwnConfig = await pathExists(join(dataDir, 'postgresql.conf'))
   for (const [name, text] of Object.entries(DEFAULT_CONFIG_FILES)) {
     const file = join(dataDir, name)
-    if (await fileExists(file)) continue
+    if (await pathExists(file)) continue
     await writeFile(file, text, { mode: 0o600 })
-    if (user) await changeOwner(user, file)
+    await giveToPostgres(file)
   }
   // The source's postgresql.conf may point to the source's directories, which the restored server must not use.
-  if (hasOwnConfig) await appendFile(join(dataDir, 'postgresql.conf'), `\n# added by the restore\n${formatPathSettings(dataDir)}`)
+  const paths = { data_directory: dataDir, hba_file: join(dataDir, 'pg_hba.conf'), ident_file: join(dataDir, 'pg_ident.conf') }
+  if (hasOwnConfig) await appendFile(join(dataDir, 'postgresql.conf'), `\n# added by the restore\n${formatSettings(paths)}`)
   const binDir = hasOwnConfig ? undefined : await findInstalledBinDir(await readMajorVersion(dataDir))
-  return binDir ? getRequiredSettings(await readControlData({ dataDir, binDir })) : {}
+  return binDir ? getRequiredSettings(await readControlData(dataDir, binDir)) : {}
 }
-
-const formatPathSettings = (dataDir: string) =>
-  Object.entries({ data_directory: dataDir, hba_file: join(dataDir, 'pg_hba.conf'), ident_file: join(dataDir, 'pg_ident.conf') })
-    .map(([name, path]) => `${name} = '${path.replaceAll("'", "''")}'\n`)
-    .join('')
 
 const readMajorVersion = async (dataDir: string) => (await readFile(join(dataDir, 'PG_VERSION'), 'utf8')).trim()
 
-const debianFolder = (major: string) => `/usr/lib/postgresql/${major}/bin`
-
 const findInstalledBinDir = (major: string): Promise<string | undefined> =>
   findBinDir({ version: major, server: true }).catch(() => undefined)
-
-const fileExists = (path: string) =>
-  access(path, constants.F_OK).then(
-    () => true,
-    () => false,
-  )

@@ -1,9 +1,10 @@
 /** Checks that a cluster archives its WAL, and forces a WAL switch to bring the archive up to date. */
-import { errors, HoldfastError } from '../../core/errors.ts'
-import { until } from '../../process/wait.ts'
-import type { HealthCheckResult, SourcePreflightCheck } from '../job.ts'
+import { errors } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
-import { type Client, withClient } from '../../postgres/client.ts'
+import { type Client, queryRow, queryValue, withClient } from '../../postgres/client.ts'
+import { becomesTrue } from '../../process/wait.ts'
+import type { SourcePreflightCheck } from '../job.ts'
+import { adviceCheck, requiredCheck } from '../kit/checks.ts'
 import type { WalArchive } from './engine.ts'
 
 export interface ArchiveHealth {
@@ -17,8 +18,6 @@ export interface ArchiveHealth {
   lastFailedAt?: string
   /** True if the latest archiving attempt failed. */
   failing: boolean
-  /** Time since the last file was archived, by the server's clock. */
-  ageSeconds?: number
   /** Bytes of WAL written after the last archived segment. */
   pendingBytes?: number
 }
@@ -27,143 +26,96 @@ const ARCHIVE_HEALTH_SQL = `
   select current_setting('wal_level') as "walLevel", current_setting('archive_mode') as "archiveMode", current_setting('archive_command') as "archiveCommand",
     (select setting::int from pg_settings where name = 'archive_timeout') as "archiveTimeoutSeconds",
     last_archived_wal as "lastArchivedWal", last_archived_time as "lastArchivedAt", last_failed_wal as "lastFailedWal", last_failed_time as "lastFailedAt",
-    coalesce(last_failed_time > coalesce(last_archived_time, '-infinity'), false) as failing,
-    extract(epoch from clock_timestamp() - last_archived_time)::float8 as "ageSeconds"
+    coalesce(last_failed_time > coalesce(last_archived_time, '-infinity'), false) as failing
   from pg_stat_archiver`
-
-/** Connects to the cluster and calls `readArchiveHealth`. */
-export async function fetchArchiveHealth(connection: string): Promise<ArchiveHealth> {
-  return withClient(connection, {}, readArchiveHealth)
-}
 
 /** Reads the archiving settings and `pg_stat_archiver`. */
 export async function readArchiveHealth(client: Client): Promise<ArchiveHealth> {
-  const { rows } = await client.query(ARCHIVE_HEALTH_SQL)
-  const found = Object.fromEntries(
-    Object.entries(rows[0] as Record<string, unknown>)
+  const health = Object.fromEntries(
+    Object.entries(await queryRow(client, ARCHIVE_HEALTH_SQL))
       .filter(([, value]) => value !== null)
       .map(([key, value]) => [key, value instanceof Date ? value.toISOString() : value]),
   ) as unknown as ArchiveHealth
-  const pendingBytes = await readPendingWalBytes(client, found.lastArchivedWal)
-  return pendingBytes === undefined ? found : { ...found, pendingBytes }
+  return { ...health, pendingBytes: await readPendingWalBytes(client, health.lastArchivedWal) }
 }
 
 async function readPendingWalBytes(client: Client, wal: string | undefined): Promise<number | undefined> {
   if (!wal || !/^[0-9A-F]{24}$/.test(wal)) return undefined
-  const { rows } = await client.query<{ bytes: string }>(
-    `
-    select greatest(0, pg_wal_lsn_diff(pg_current_wal_lsn(), '0/0'::pg_lsn) - (('x' || substr($1, 9, 8))::bit(32)::bigint::numeric * 4294967296
-      + (('x' || substr($1, 17, 8))::bit(32)::bigint + 1) * (select setting::bigint from pg_settings where name = 'wal_segment_size')))::text as bytes
-    where not pg_is_in_recovery()`,
+  const { rows } = await client.query<{ bytes: number }>(
+    `select greatest(0, pg_wal_lsn_diff(pg_current_wal_lsn(), '0/0'::pg_lsn) - (('x' || substr($1, 9, 8))::bit(32)::bigint::numeric * 4294967296
+      + (('x' || substr($1, 17, 8))::bit(32)::bigint + 1) * (select setting::bigint from pg_settings where name = 'wal_segment_size')))::float8 as bytes
+     where not pg_is_in_recovery()`,
     [wal],
   )
-  return rows[0] ? Number(rows[0].bytes) : undefined
+  return rows[0]?.bytes
 }
 
-export interface ArchiveExpectations {
-  rpoSeconds?: number
-  /** The `archive_command` to recommend. */
-  command: string
-  /** Name of the archiving program, which must appear in `archive_command`. */
-  program?: string
-}
-
-/** Returns one preflight check per archiving setting. Each failed check says how to correct the setting. */
+/**
+ * Returns one preflight check per archiving setting. Each failed check says how to correct the setting.
+ *
+ * @param expected - The `archive_command` to recommend, and the archiving program, which must appear in the actual command.
+ */
 export function checkArchiveHealth(
   health: ArchiveHealth,
-  { rpoSeconds, command, program = 'pgbackrest' }: ArchiveExpectations,
-): (HealthCheckResult & { required: boolean })[] {
-  const mode = health.archiveMode !== 'off'
+  expected: { command: string; program: string; rpoSeconds?: number },
+): SourcePreflightCheck[] {
+  const { walLevel, archiveMode, archiveCommand } = health
+  const isReplayable = ['replica', 'logical'].includes(walLevel)
+  const isOn = archiveMode !== 'off'
+  const problem = findCommandProblem(archiveCommand, expected.program)
+  const command = `archive_command is ${problem ?? `"${archiveCommand}"`}`
   return [
     requiredCheck(
       'wal_level',
-      ['replica', 'logical'].includes(health.walLevel),
-      `wal_level is ${health.walLevel}`,
+      isReplayable,
+      `wal_level is ${walLevel}`,
       'set wal_level = replica and restart: minimal WAL cannot be replayed',
     ),
     requiredCheck(
       'archive_mode',
-      mode,
-      `archive_mode is ${health.archiveMode}`,
-      'set archive_mode = on and restart: without it no WAL leaves the host',
+      isOn,
+      `archive_mode is ${archiveMode}`,
+      'set archive_mode = on and restart: without it no WAL is archived',
     ),
-    checkArchiveCommand(health, command, program),
-    checkArchiveTimeout(health, rpoSeconds),
-    ...(mode ? [checkArchiverStatus(health)] : []),
+    requiredCheck('archive_command', problem === undefined, command, `set archive_command = '${expected.command}' and reload`),
+    checkArchiveTimeout(health.archiveTimeoutSeconds, expected.rpoSeconds),
+    ...(isOn ? [checkArchiverStatus(health)] : []),
   ]
 }
 
-function checkArchiveCommand(
-  { archiveCommand }: ArchiveHealth,
-  command: string,
-  program: string,
-): HealthCheckResult & { required: boolean } {
-  const name = 'archive_command'
-  if (archiveCommand === '' || archiveCommand === '(disabled)')
-    return requiredCheck(name, false, 'archive_command is empty', `set archive_command = '${command}' and reload`)
-  if (/^\s*(\/usr)?(\/bin\/)?(true|false|:|exit 0)\s*$/.test(archiveCommand)) {
-    return requiredCheck(
-      name,
-      false,
-      `archive_command is "${archiveCommand}", which does not archive anything`,
-      `set archive_command = '${command}' and reload`,
-    )
-  }
-  if (!archiveCommand.includes(program)) {
-    return requiredCheck(
-      name,
-      false,
-      `archive_command is "${archiveCommand}", which is not ${program}`,
-      `set archive_command = '${command}' and reload`,
-    )
-  }
-  return requiredCheck(name, true, `archive_command is "${archiveCommand}"`)
+function findCommandProblem(command: string, program: string): string | undefined {
+  if (command === '' || command === '(disabled)') return 'empty'
+  if (/^\s*(\/usr)?(\/bin\/)?(true|false|:|exit 0)\s*$/.test(command)) return `"${command}", which does not archive anything`
+  return command.includes(program) ? undefined : `"${command}", which is not ${program}`
 }
 
-function checkArchiveTimeout({ archiveTimeoutSeconds: seconds }: ArchiveHealth, rpoSeconds: number | undefined): SourcePreflightCheck {
+function checkArchiveTimeout(seconds: number, rpoSeconds = Infinity): SourcePreflightCheck {
   const detail = seconds === 0 ? 'archive_timeout is 0: a segment is archived only when it is full' : `archive_timeout is ${seconds} s`
-  const ok = rpoSeconds === undefined ? seconds > 0 : seconds > 0 && seconds <= rpoSeconds
-  const goal = rpoSeconds === undefined ? '60s' : `${Math.max(1, Math.min(60, rpoSeconds))}s`
-  const why =
-    rpoSeconds === undefined
+  const reason =
+    rpoSeconds === Infinity
       ? 'while the database is idle, its last writes are not archived'
       : `you may lose at most ${rpoSeconds} s (objectives.rpo)`
-  return {
-    ...requiredCheck('archive_timeout', ok, detail, `set archive_timeout = ${goal} and reload: ${why}`),
-    required: false,
-    report: 'note',
-  }
+  const next = `set archive_timeout = ${Math.max(1, Math.min(60, rpoSeconds))}s and reload: ${reason}`
+  return adviceCheck('archive_timeout', seconds > 0 && seconds <= rpoSeconds, detail, next)
 }
 
 function checkArchiverStatus(health: ArchiveHealth): SourcePreflightCheck {
-  const { failing, lastFailedWal, lastFailedAt, lastArchivedWal, lastArchivedAt } = health
+  const { failing, lastFailedWal, lastFailedAt, lastArchivedWal, lastArchivedAt, pendingBytes } = health
   if (failing) {
-    return requiredCheck(
-      'archiver',
-      false,
-      `archiving fails: ${lastFailedWal} at ${lastFailedAt}; the last archived segment is ${lastArchivedWal ?? 'none'}`,
-      'read the output of archive_command in the log of PostgreSQL, then run it by hand as the user of the server',
-    )
+    const detail = `archiving fails: ${lastFailedWal} at ${lastFailedAt}; the last archived segment is ${lastArchivedWal ?? 'none'}`
+    const next = 'read the output of archive_command in the log of PostgreSQL, then run it by hand as the user of the server'
+    return requiredCheck('archiver', false, detail, next)
   }
   if (!lastArchivedWal)
-    return {
-      ...requiredCheck('archiver', false, 'nothing has been archived yet', 'run select pg_switch_wal(), then check again'),
-      required: false,
-      report: 'note',
-    }
-  return requiredCheck(
-    'archiver',
-    true,
-    `${lastArchivedWal} was archived at ${lastArchivedAt}${health.pendingBytes === undefined ? '' : `; ${health.pendingBytes} bytes of WAL since`}`,
-  )
-}
-
-function requiredCheck(name: string, ok: boolean, detail: string, next?: string): HealthCheckResult & { required: boolean } {
-  return { name, ok, detail, required: true, ...(ok || next === undefined ? {} : { next }) }
+    return adviceCheck('archiver', false, 'nothing has been archived yet', 'run select pg_switch_wal(), then check again')
+  const pending = pendingBytes === undefined ? '' : `; ${pendingBytes} bytes of WAL since`
+  return requiredCheck('archiver', true, `${lastArchivedWal} was archived at ${lastArchivedAt}${pending}`)
 }
 
 /** Time that a segment may take to reach the archive before the archiver counts as unhealthy. */
 export const ARCHIVE_TIMEOUT_MS = 120_000
+/** Advice for an operator whose server does not archive. */
+export const ARCHIVER_HINT = 'read the log of PostgreSQL for the output of archive_command; run holdfast doctor'
 /** PostgreSQL runs a failing `archive_command` this many times and then pauses for a minute. */
 const MAX_ARCHIVE_FAILURES = 3
 
@@ -175,53 +127,33 @@ const MAX_ARCHIVE_FAILURES = 3
  * @returns The name of the finished segment.
  * @throws ARCHIVE_UNHEALTHY if `archive_command` keeps failing or `ARCHIVE_TIMEOUT_MS` passes.
  */
-export async function switchWalAndAwaitArchive(
-  engine: Pick<WalArchive, 'hasWal'>,
-  connection: string,
-  { signal, onProgress }: DriverContext,
-): Promise<string> {
-  return withClient(connection, {}, async (client) => {
+export function switchWalAndAwaitArchive(job: DriverContext & { connection: string }, archive: WalArchive): Promise<string> {
+  return withClient(job.connection, {}, async (client) => {
     const before = await readArchiverStats(client)
     await client.query(`select pg_logical_emit_message(true, 'holdfast', 'mark')`)
     // The timeline is not read from the control file, which is out of date until the first checkpoint after a promotion.
-    const { rows } = await client.query<{ wal: string }>('select pg_walfile_name(pg_switch_wal()) as wal')
-    const { wal } = rows[0] as { wal: string }
+    const wal = await queryValue(client, 'select pg_walfile_name(pg_switch_wal())')
+    const notArchivedError = (reason: string) =>
+      errors.archiveUnhealthy(`the WAL segment ${wal} did not reach the archive: ${reason}`, { object: wal, next: ARCHIVER_HINT })
     const isArchived = async () => {
-      onProgress({ phase: `archive ${wal}` })
+      job.onProgress({ phase: `archive ${wal}` })
       const { last, failures, failedWal } = await readArchiverStats(client)
       // `last` is null if the last archived file is not a segment, such as a backup history file. Only the archive can answer then.
-      if ((last === null || last >= wal) && (await engine.hasWal(wal))) return true
-      if (failures - before.failures >= MAX_ARCHIVE_FAILURES)
-        throw notArchivedError(wal, `archive_command failed ${failures - before.failures} times meanwhile, on ${failedWal}`)
+      if ((last === null || last >= wal) && (await archive.hasWal(wal))) return true
+      const newFailures = failures - before.failures
+      if (newFailures >= MAX_ARCHIVE_FAILURES)
+        throw notArchivedError(`archive_command failed ${newFailures} times meanwhile, on ${failedWal}`)
       return false
     }
-    await until(isArchived, { timeoutMs: ARCHIVE_TIMEOUT_MS, everyMs: 200, what: `${wal} to be archived`, signal }).catch(
-      (cause: unknown) => {
-        const late = cause instanceof HoldfastError && cause.code === 'PROCESS_TIMEOUT'
-        throw late ? notArchivedError(wal, `that took longer than ${ARCHIVE_TIMEOUT_MS / 1000} s`, cause) : cause
-      },
-    )
-    return wal
+    if (await becomesTrue(isArchived, { timeoutMs: ARCHIVE_TIMEOUT_MS, everyMs: 200, what: `${wal} to be archived`, signal: job.signal }))
+      return wal
+    throw notArchivedError(`that took longer than ${ARCHIVE_TIMEOUT_MS / 1000} s`)
   })
 }
 
-interface ArchiverStats {
-  last: string | null
-  failures: number
-  failedWal: string | null
-}
-
-async function readArchiverStats(client: Client): Promise<ArchiverStats> {
-  const { rows } = await client.query<ArchiverStats>(`
-    select case when last_archived_wal ~ '^[0-9A-F]{24}$' then last_archived_wal end as last, failed_count::int as failures,
-      last_failed_wal as "failedWal" from pg_stat_archiver`)
-  return rows[0] as ArchiverStats
-}
-
-function notArchivedError(wal: string, why: string, cause?: unknown): HoldfastError {
-  return errors.archiveUnhealthy(`the WAL segment ${wal} did not reach the archive: ${why}`, {
-    object: wal,
-    cause,
-    next: 'read the log of PostgreSQL for the output of archive_command; run holdfast doctor',
-  })
-}
+const readArchiverStats = (client: Client) =>
+  queryRow<{ last: string | null; failures: number; failedWal: string | null }>(
+    client,
+    `select case when last_archived_wal ~ '^[0-9A-F]{24}$' then last_archived_wal end as last, failed_count::int as failures,
+      last_failed_wal as "failedWal" from pg_stat_archiver`,
+  )

@@ -1,101 +1,87 @@
 /**
- * Stores the WAL between the end of a backup and its restore point as artifacts of the recovery point.
+ * Stores the WAL up to the restore point of a backup as artifacts of the recovery point.
  *
- * The recovery point can then be restored and verified even after the surrounding WAL is pruned. pgBackRest retains the WAL up to the end
- * of the backup.
+ * The recovery point can then be restored and verified even after the surrounding WAL is pruned.
  */
-import { readdir } from 'node:fs/promises'
-import { tmpdir } from 'node:os'
+import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
-import { DEFAULT_SEGMENT_BYTES, parseLsn, parseSegmentName, segmentNumberBefore, segmentName } from '../../core/wal.ts'
-import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
-import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
-import { removeMarkedDir } from '../kit/scratch-dir.ts'
-import { changeOwner, makePostgresFolder, makeScratchFolder, resolvePostgresUser } from '../../postgres/instance.ts'
-import type { WalArchive } from './engine.ts'
+import { DEFAULT_SEGMENT_BYTES, parseLsn, parseSegmentName, segmentName, segmentNumberBefore } from '../../core/wal.ts'
+import { giveToPostgres, makePostgresFolder } from '../../postgres/instance.ts'
+import type { RestoreJob } from '../job.ts'
+import type { PhysicalSourceConfig } from './config.ts'
+import type { PhysicalBackupJob, WalArchive } from './engine.ts'
+import { getPhysicalBackup } from './pitr-plan.ts'
+import { quoteCommandWord } from './recovery-settings.ts'
 
 const WAL_ROLE = 'wal'
+const PART_PREFIX = 'wal/'
 
 /**
- * Lists the segments after `walStop`, up to and including the segment that contains the restore point.
+ * Lists the segments after the segment `after`, up to and including the segment that contains the restore point.
  *
  * @param lsn - End position of the restore point record, such as `0/16B3748`.
- * @throws INTEGRITY if `walStop` is not a segment name.
+ * @throws INTEGRITY if `after` is not a segment name.
  */
-export function listSegmentsToRestorePoint(walStop: string, lsn: string, segmentBytes = DEFAULT_SEGMENT_BYTES): string[] {
-  const stop = parseSegmentName(walStop, segmentBytes)
-  if (!stop) throw errors.integrity(`"${walStop}" is not the name of a WAL segment`, { object: walStop })
-  const count = Math.max(0, segmentNumberBefore(parseLsn(lsn), segmentBytes) - stop.number)
-  return Array.from({ length: count }, (_, index) =>
-    segmentName({ timeline: stop.timeline, number: stop.number + 1 + index }, segmentBytes),
-  )
+export function listSegmentsToRestorePoint(after: string, lsn: string, segmentBytes = DEFAULT_SEGMENT_BYTES): string[] {
+  const start = parseSegmentName(after, segmentBytes)
+  if (!start) throw errors.integrity(`"${after}" is not the name of a WAL segment`, { object: after })
+  const length = Math.max(0, segmentNumberBefore(parseLsn(lsn), segmentBytes) - start.number)
+  return Array.from({ length }, (_, index) => segmentName({ timeline: start.timeline, number: start.number + 1 + index }, segmentBytes))
 }
 
-/** Returns true if the recovery point can reach its restore point with only its bundled WAL and the WAL retained with its backup. */
-export function hasBundledWal({ reference, consistency, artifacts }: Manifest): boolean {
-  const { restorePoint, lsn } = consistency
-  if (!reference || !restorePoint || !lsn) return true
-  const own = artifacts.filter(({ role }) => role === WAL_ROLE).map(({ part }) => part)
-  return listSegmentsToRestorePoint(reference.walStop, lsn, segmentBytesOf(reference)).every((wal) => own.includes(partOf(wal)))
+/** True if the recovery point can reach its restore point with only its bundled WAL and the WAL that pgBackRest retains for its backup. */
+export function hasBundledWal(manifest: Manifest): boolean {
+  const { restorePoint, lsn } = manifest.consistency
+  if (!manifest.reference || !restorePoint || !lsn) return true
+  const { walStop, segmentBytes } = getPhysicalBackup(manifest)
+  const parts = listBundledWal(manifest).map(({ part }) => part)
+  return listSegmentsToRestorePoint(walStop, lsn, segmentBytes).every((wal) => parts.includes(`${PART_PREFIX}${wal}`))
 }
 
-const partOf = (wal: string) => `wal/${wal}`
-const segmentBytesOf = ({ segmentBytes }: NonNullable<Manifest['reference']>) =>
-  typeof segmentBytes === 'number' ? segmentBytes : DEFAULT_SEGMENT_BYTES
+const listBundledWal = ({ artifacts }: Manifest): Artifact[] => artifacts.filter(({ role }) => role === WAL_ROLE)
 
-export interface BundledWalSetup {
-  engine: WalArchive
-  scratchDir?: string | undefined
-  osUser?: string | undefined
-}
-
-const scratchPrefix = ({ engine }: BundledWalSetup, id: string) => `holdfast-wal-${engine.stanza}-${id}-`
-const scratchRoot = ({ scratchDir }: BundledWalSetup) => scratchDir ?? tmpdir()
-
-/** Copies the segments from the archive into the recovery point, one at a time. */
+/**
+ * Copies segments from the archive into the recovery point, one at a time.
+ *
+ * @param scratch - An existing directory. If it belongs to another `user`, the files are read with that user's privileges.
+ * @throws ARCHIVE_UNHEALTHY if the archive lacks a segment.
+ */
 export async function storeBundledWal(
-  setup: BundledWalSetup,
-  segments: string[],
-  { id, attempt }: { id: string; attempt: number },
-  sink: ArtifactSink,
+  { sink, signal, onProgress }: PhysicalBackupJob,
+  archive: WalArchive,
+  segments: readonly string[],
+  { dir, user }: { dir: string; user?: string },
 ): Promise<Artifact[]> {
   const stored: Artifact[] = []
-  if (segments.length === 0) return stored
-  await removeLeftoverWalDirs(setup, id)
-  const dir = join(scratchRoot(setup), `${scratchPrefix(setup, id)}${attempt}`)
-  await makeScratchFolder(dir, setup.osUser)
-  try {
-    for (const wal of segments) {
-      const file = join(dir, wal)
-      if (!(await setup.engine.archiveGet(wal, file)))
-        throw errors.archiveUnhealthy(`the archive of ${setup.engine.stanza} no longer has ${wal}, which was archived a moment ago`, {
-          object: wal,
-        })
-      const cat = { program: 'cat', args: [file], user: resolvePostgresUser(setup.osUser), cwd: '/' }
-      stored.push(await sink.store({ part: partOf(wal), role: WAL_ROLE, required: true, stages: [cat] }))
-    }
-  } finally {
-    await removeMarkedDir(dir)
+  for (const wal of segments) {
+    onProgress({ phase: 'log', parts: stored.length })
+    signal.throwIfAborted()
+    const file = join(dir, wal)
+    if (!(await archive.archiveGet(wal, file)))
+      throw errors.archiveUnhealthy(`the archive ${archive.name} does not have ${wal}, which the backup needs`, { object: wal })
+    const artifact = { part: `${PART_PREFIX}${wal}`, role: WAL_ROLE, required: true }
+    const stages = [{ program: 'cat', args: [file], user, cwd: '/' }]
+    stored.push(await (user ? sink.store({ ...artifact, stages }) : sink.storeFile({ ...artifact, file })))
+    await rm(file)
   }
   return stored
 }
 
-/** Removes the scratch directories that killed attempts left behind. */
-export async function removeLeftoverWalDirs(setup: BundledWalSetup, id: string): Promise<void> {
-  const root = scratchRoot(setup)
-  for (const name of await readdir(root).catch(() => []))
-    if (name.startsWith(scratchPrefix(setup, id))) await removeMarkedDir(join(root, name))
+/** Downloads the bundled segments into `dir` for a restore. */
+export async function downloadBundledWal({ manifest, artifacts, config }: RestoreJob<PhysicalSourceConfig>, dir: string): Promise<void> {
+  await makePostgresFolder(dir, config.osUser)
+  for (const artifact of listBundledWal(manifest)) {
+    const file = join(dir, artifact.part.slice(PART_PREFIX.length))
+    await artifacts.toFile(artifact, file)
+    await giveToPostgres(file, config.osUser)
+  }
 }
 
-/** Downloads the bundled segments into `dir` for a restore. */
-export async function downloadBundledWal({ artifacts }: Manifest, source: ArtifactSource, dir: string, osUser?: string): Promise<void> {
-  await makePostgresFolder(dir, osUser)
-  const user = resolvePostgresUser(osUser)
-  for (const artifact of artifacts.filter(({ role }) => role === WAL_ROLE)) {
-    const file = join(dir, artifact.part.slice(partOf('').length))
-    await source.toFile(artifact, file)
-    if (user) await changeOwner(user, file)
-  }
+/** Extends a `restore_command` so that it takes a segment from the downloaded WAL in `dir` if it exists there. */
+export function preferBundledWal(restoreCommand: string, dir: string | undefined): string {
+  if (dir === undefined) return restoreCommand
+  const file = `${quoteCommandWord(dir)}/%f`
+  return `[ -e ${file} ] && exec cp ${file} "%p"; ${restoreCommand}`
 }

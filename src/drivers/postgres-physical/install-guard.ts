@@ -5,38 +5,35 @@
  */
 import { copyFile, readdir } from 'node:fs/promises'
 import { join } from 'node:path'
-import { fileURLToPath } from 'node:url'
-import { quoteShellArg } from '../../core/shell.ts'
 import { run } from '../../process/run.ts'
-import { changeOwner, resolvePostgresUser } from '../../postgres/instance.ts'
+import { giveToPostgres, resolvePostgresUser } from '../../postgres/instance.ts'
+import type { InstanceDirs } from './engine.ts'
+import { quoteCommandWord } from './recovery-settings.ts'
 import { GUARD } from './wal-guard.mjs'
 
 /**
  * Wraps a `restore_command` so that the guard processes each fetched file. A guard failure exits with 255 and stops the server, because
- * PostgreSQL treats ordinary failures as the end of the archive. With `elsewhere`, the guard is skipped if Node.js is missing, as it may be
- * in the server's own container.
+ * PostgreSQL treats ordinary failures as the end of the archive. With `mayLackNode`, the guard is skipped if Node.js is missing, as it may
+ * be in the server's own container.
  */
-export type RestoreCommandGuard = (restoreCommand: string, options?: { elsewhere: boolean }) => string
+export type RestoreCommandGuard = (restoreCommand: string, options?: { mayLackNode: boolean }) => string
 
 /**
  * Installs the guard in `workDir` and returns the wrapper for `restore_command`. Also runs the guard on the segments already in `pg_wal`,
  * which PostgreSQL reads without calling `restore_command`.
  */
-export async function installGuard(
-  { dataDir, workDir }: { dataDir: string; workDir: string },
-  osUser?: string,
-): Promise<RestoreCommandGuard> {
+export async function installGuard({ dataDir, workDir }: InstanceDirs, osUser?: string): Promise<RestoreCommandGuard> {
   const user = resolvePostgresUser(osUser)
   const program = join(workDir, GUARD)
-  await copyFile(fileURLToPath(new URL('./wal-guard.mjs', import.meta.url)), program)
-  if (user) await changeOwner(user, program)
+  await copyFile(new URL('./wal-guard.mjs', import.meta.url), program)
+  await giveToPostgres(program, user)
   const node = await ensureExecutableNode(workDir, user)
   const folder = join(dataDir, 'pg_wal')
   const existingSegments = (await readdir(folder)).filter((name) => /^[0-9A-F]{24}$/.test(name)).map((name) => join(folder, name))
   await run({ program: node, args: [program, ...existingSegments], env: { NODE_OPTIONS: '' }, user, cwd: '/' })
-  const [interpreter, script] = [node, program].map((word) => quoteShellArg(word).replaceAll('%', '%%'))
-  return (restoreCommand, { elsewhere } = { elsewhere: false }) =>
-    `(${restoreCommand}) && { ${elsewhere ? `[ ! -x ${interpreter} ] || ` : ''}NODE_OPTIONS= ${interpreter} ${script} "%p" || exit 255; }`
+  const [interpreter, script] = [node, program].map(quoteCommandWord)
+  return (restoreCommand, { mayLackNode } = { mayLackNode: false }) =>
+    `(${restoreCommand}) && { ${mayLackNode ? `[ ! -x ${interpreter} ] || ` : ''}NODE_OPTIONS= ${interpreter} ${script} "%p" || exit 255; }`
 }
 
 /**
@@ -47,6 +44,6 @@ async function ensureExecutableNode(workDir: string, user: string | undefined): 
   if (exitCode === 0) return process.execPath
   const copy = join(workDir, 'node')
   await copyFile(process.execPath, copy)
-  if (user) await changeOwner(user, copy)
+  await giveToPostgres(copy, user)
   return copy
 }

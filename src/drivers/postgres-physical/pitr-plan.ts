@@ -1,10 +1,9 @@
-/** Plans point-in-time recovery: describes base backups, computes the recoverable windows and selects the base backup for a target. */
+/** Describes the base backups of both engines to the point-in-time planner, and selects the base backup for a target. */
 import { errors } from '../../core/errors.ts'
-import { choosePitrBase, computePitrWindows, type PitrBase, type PitrChoice, type RecoveryWindows } from '../../core/pitr-plan.ts'
-import type { EngineBackupReference, Manifest } from '../../core/records.ts'
+import { choosePitrBase, type PitrBase, type PitrChoice } from '../../core/pitr-plan.ts'
+import type { Manifest } from '../../core/records.ts'
 import { parseSegmentTimeline, type WalArchiveListing } from '../../core/wal.ts'
 import type { ReplayStopTarget } from '../job.ts'
-import type { EngineBackup, PhysicalEngine } from './engine.ts'
 
 /** A physical backup as recorded in a manifest, whether its files are in pgBackRest or in the recovery point. */
 export interface PhysicalBackup {
@@ -13,11 +12,14 @@ export interface PhysicalBackup {
   walStop: string
   /** Digest of the backup program's own file list. */
   manifestDigest: string
-  lsnStop?: unknown
-  stoppedAt?: unknown
+  lsnStop?: string
+  stoppedAt?: string
   /** Role and database of the backup connection. Connections to a restored instance use them too. */
-  role?: unknown
-  database?: unknown
+  role?: string
+  database?: string
+  segmentBytes?: number
+  /** The `holdfast wal push` archive that continues a backup of pg_basebackup. */
+  archive?: string
 }
 
 /**
@@ -25,18 +27,9 @@ export interface PhysicalBackup {
  * @throws INTEGRITY if the manifest has none.
  */
 export function getPhysicalBackup({ id, reference, consistency }: Manifest): PhysicalBackup {
-  const found = reference ?? (consistency['backup'] as PhysicalBackup | undefined)
+  const found = (reference ?? consistency['backup']) as PhysicalBackup | undefined
   if (found) return found
   throw errors.integrity(`the manifest of ${id} has no physical backup`, { object: id })
-}
-
-/**
- * Returns the manifest's reference to a backup in the pgBackRest repository.
- * @throws INTEGRITY if the manifest has none.
- */
-export function getBackupReference({ id, reference }: Manifest): EngineBackupReference {
-  if (reference) return reference
-  throw errors.integrity(`the manifest of ${id} names no physical backup`, { object: id })
 }
 
 /** Converts a manifest to a base backup for the point-in-time planner. */
@@ -50,95 +43,28 @@ export function pitrBaseFromManifest(manifest: Manifest): PitrBase {
     walStart,
     walStop,
     // If the end of the backup was not recorded, use the restore point, which is slightly later.
-    lsnStop: asString(lsnStop) ?? consistency.lsn ?? '0/0',
-    stoppedAt: asString(stoppedAt) ?? consistency.time,
+    lsnStop: lsnStop ?? consistency.lsn ?? '0/0',
+    stoppedAt: stoppedAt ?? consistency.time,
     ...getRestorePointFields(manifest),
   }
 }
 
-export function pitrBaseFromBackup(backup: EngineBackup, manifest?: Manifest): PitrBase {
-  const { label, timeline, systemId, walStart, walStop, lsnStop, stoppedAt } = backup
-  return { label, timeline, systemId, walStart, walStop, lsnStop, stoppedAt, ...(manifest ? getRestorePointFields(manifest) : {}) }
-}
-
-export interface DatabaseSystemBackups {
-  archive: WalArchiveListing
-  backups: EngineBackup[]
-}
-
-/**
- * Groups backups and WAL archives by database system, newest first. Each major upgrade of PostgreSQL creates a new system with its own
- * archive.
- */
-export async function listDatabaseSystems(engine: PhysicalEngine): Promise<[DatabaseSystemBackups, ...DatabaseSystemBackups[]]> {
-  const { backups, systemId } = await engine.info()
-  const system = async (id: string | undefined): Promise<DatabaseSystemBackups> => ({
-    archive: await engine.archive(id),
-    backups: backups.filter((backup) => backup.systemId === id),
-  })
-  const others = new Set(backups.map((backup) => backup.systemId).reverse())
-  others.delete(systemId ?? '')
-  return Promise.all([system(systemId), ...[...others].map(system)])
-}
-
-function getRestorePointFields({ consistency }: Manifest): Pick<PitrBase, 'nextXid' | 'restorePoint'> {
-  const nextXid = asString(consistency.nextXid)
-  const { restorePoint: name, lsn } = consistency
-  return { ...(nextXid ? { nextXid } : {}), ...(name && lsn ? { restorePoint: { name, lsn } } : {}) }
-}
-
-const asString = (value: unknown): string | undefined => (typeof value === 'string' ? value : undefined)
-
-/**
- * Returns the recoverable windows and the gaps between them. A window spans one continuous range of WAL on a timeline, starting at its
- * first backup.
- */
-export async function listRecoverableWindows(engine: PhysicalEngine): Promise<RecoveryWindows> {
-  const all = (await listDatabaseSystems(engine)).reverse().map(({ archive, backups }) =>
-    computePitrWindows(
-      archive,
-      backups.map((backup) => pitrBaseFromBackup(backup)),
-    ),
-  )
-  return { windows: all.flatMap(({ windows }) => windows), gaps: all.flatMap(({ gaps }) => gaps) }
-}
-
-/**
- * Selects the base backup and timeline for a target. `manifests` supply the restore points and transaction IDs that pgBackRest does not
- * record.
- */
-export async function planRecovery(
-  engine: PhysicalEngine,
-  target: ReplayStopTarget,
-  manifests: readonly Manifest[] = [],
-): Promise<PitrChoice & { pointId?: string }> {
-  // Validate the target first, because the repository may be slow or unreachable.
-  rejectSequenceTarget(target)
-  const systems = await listDatabaseSystems(engine)
-  const manifestOf = ({ label }: { label: string }) => manifests.find(({ reference }) => reference?.label === label)
-  const choice = selectBaseAcrossSystems(
-    systems.map(({ archive, backups }) => {
-      // If manifests are given, only backups that have one are candidates. Holdfast makes no guarantees about other backups.
-      const known = backups.filter((backup) => manifests.length === 0 || manifestOf(backup))
-      return { archive, bases: known.map((backup) => pitrBaseFromBackup(backup, manifestOf(backup))) }
-    }),
-    target,
-  )
-  const pointId = systems.flatMap(({ backups }) => backups).find(({ label }) => label === choice.label)?.pointId
-  return { ...choice, ...(pointId === undefined ? {} : { pointId }) }
+/** Returns the facts about a base backup that only its manifest records. */
+export function getRestorePointFields({ consistency }: Manifest): Pick<PitrBase, 'nextXid' | 'restorePoint'> {
+  const { restorePoint: name, lsn, nextXid } = consistency
+  return { nextXid: typeof nextXid === 'string' ? nextXid : undefined, restorePoint: name && lsn ? { name, lsn } : undefined }
 }
 
 /**
  * Selects the base backup and timeline for a target from the first database system that can reach it.
  *
  * @param systems - Newest first. Each major upgrade of PostgreSQL creates a new system.
- * @throws INPUT_INVALID for a `sequence` target, or the planner's error for the newest system if no system can reach the target.
+ * @throws The planner's error for the newest system if no system can reach the target.
  */
 export function selectBaseAcrossSystems(
   systems: readonly { archive: WalArchiveListing; bases: PitrBase[] }[],
   target: ReplayStopTarget,
 ): PitrChoice {
-  rejectSequenceTarget(target)
   const refusals: unknown[] = []
   // `latest` always means the newest system. Other targets may precede the upgrade that created it.
   for (const { archive, bases } of target.latest ? systems.slice(0, 1) : systems) {
@@ -151,9 +77,10 @@ export function selectBaseAcrossSystems(
   throw refusals[0]
 }
 
-function rejectSequenceTarget(target: ReplayStopTarget): void {
+/** Throws INPUT_INVALID for a `sequence` target. Call it before reading the repository, which may be slow or unreachable. */
+export function rejectSequenceTarget(target: ReplayStopTarget): void {
   if (target.sequence !== undefined)
-    throw errors.inputInvalid('a physical source knows no sequence of events: it stops at a time, lsn, xid or name', {
+    throw errors.inputInvalid('Cannot recover a physical source to a sequence number: replay stops at a time, lsn, xid or name', {
       object: 'sequence',
       next: 'give the time, or a postgres-logical source with the section events',
     })

@@ -5,9 +5,10 @@
 import { chmod, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
+import { quoteShellArg } from '../../core/shell.ts'
 import { run } from '../../process/run.ts'
 import type { ReplayStopTarget } from '../job.ts'
-import { changeOwner, resolvePostgresUser } from '../../postgres/instance.ts'
+import { giveToPostgres, resolvePostgresUser } from '../../postgres/instance.ts'
 
 /** Where replay stops: at a restore target, or at the end of the backup (`immediate`). */
 export type RecoveryStop = ReplayStopTarget | { immediate: true }
@@ -40,14 +41,21 @@ function targetSettings(stop: RecoveryStop): Record<string, string> {
  * Replaces postgresql.auto.conf with `settings`, so that they apply however the instance is started. This discards the entries of ALTER
  * SYSTEM and pgBackRest. The source's postgresql.conf is not read either, because `startInstance` uses its own file.
  */
-export async function writeAutoConf(dataDir: string, settings: Record<string, string>, osUser: string | undefined): Promise<void> {
+export async function writeAutoConf(dataDir: string, settings: Record<string, string>, osUser?: string): Promise<void> {
   const file = join(dataDir, 'postgresql.auto.conf')
-  const lines = Object.entries(settings).map(([name, value]) => `${name} = '${value.replaceAll('\\', '\\\\').replaceAll("'", "''")}'\n`)
-  await writeFile(file, `# written by Holdfast: a quarantined copy\n${lines.join('')}`)
+  await writeFile(file, `# written by Holdfast: an isolated instance\n${formatSettings(settings)}`)
   await chmod(file, 0o600)
-  const user = resolvePostgresUser(osUser)
-  if (user) await changeOwner(user, file)
+  await giveToPostgres(file, osUser)
 }
+
+/** Formats settings as the lines of a PostgreSQL configuration file. */
+export const formatSettings = (settings: Record<string, string>): string =>
+  Object.entries(settings)
+    .map(([name, value]) => `${name} = '${value.replaceAll('\\', '\\\\').replaceAll("'", "''")}'\n`)
+    .join('')
+
+/** Quotes a word for the shell, and escapes `%`, which PostgreSQL expands in `restore_command`. */
+export const quoteCommandWord = (word: string): string => quoteShellArg(word).replaceAll('%', '%%')
 
 /** Settings of every restored instance, in addition to its recovery settings. */
 export const RESTORED_INSTANCE_SETTINGS = {
@@ -68,24 +76,10 @@ export const RESTORED_INSTANCE_SETTINGS = {
 export type ControlFileFields = Readonly<Record<string, string>>
 
 /** Runs pg_controldata and returns its values by label. The server does not have to be running. */
-export async function readControlData(options: {
-  dataDir: string
-  binDir: string
-  osUser?: string | undefined
-}): Promise<ControlFileFields> {
-  const { stdout } = await run({
-    program: join(options.binDir, 'pg_controldata'),
-    args: [options.dataDir],
-    env: { LC_ALL: 'C' },
-    user: resolvePostgresUser(options.osUser),
-    cwd: '/',
-  })
-  return Object.fromEntries(
-    stdout.split('\n').flatMap((line) => {
-      const found = /^([^:]+):\s*(.*)$/.exec(line)
-      return found ? [[found[1], found[2]]] : []
-    }),
-  )
+export async function readControlData(dataDir: string, binDir: string, osUser?: string): Promise<ControlFileFields> {
+  const user = resolvePostgresUser(osUser)
+  const { stdout } = await run({ program: join(binDir, 'pg_controldata'), args: [dataDir], env: { LC_ALL: 'C' }, user, cwd: '/' })
+  return Object.fromEntries([...stdout.matchAll(/^([^:\n]+):[ \t]*(.*)$/gm)].map(([, label, value]) => [label, value]))
 }
 
 /** Settings that must not be lower during recovery than on the primary, mapped to their labels in pg_controldata. */
@@ -100,10 +94,10 @@ const PRIMARY_SETTING_LABELS = {
 
 /** Returns the settings that a restored instance must take over from the source in order to start and replay WAL. */
 export function getRequiredSettings(control: ControlFileFields): Record<string, string> {
-  const followed = Object.entries(PRIMARY_SETTING_LABELS).flatMap(([setting, line]) =>
+  const inherited = Object.entries(PRIMARY_SETTING_LABELS).flatMap(([setting, line]) =>
     control[line] === undefined ? [] : [[setting, control[line]]],
   )
-  return { ...Object.fromEntries(followed), ...getWalSizeSettings(Number(control['Bytes per WAL segment'])) }
+  return { ...Object.fromEntries(inherited), ...getWalSizeSettings(Number(control['Bytes per WAL segment'])) }
 }
 
 /** PostgreSQL does not start if `min_wal_size` or `max_wal_size` is below two segments. The defaults are too low for large segments. */

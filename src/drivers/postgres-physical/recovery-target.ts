@@ -1,77 +1,80 @@
 /** Decides where the recovery of a restore in place ends, and writes the server configuration for that recovery. */
 import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { hasErrorCode } from '../../core/errors.ts'
 import { describeTarget, isInTimelineHistory } from '../../core/pitr-plan.ts'
 import type { Manifest } from '../../core/records.ts'
-import { listBranchTimelines, newestSegment } from '../../core/wal.ts'
+import { listBranchTimelines, newestSegment, type WalArchiveListing } from '../../core/wal.ts'
+import { giveToPostgres } from '../../postgres/instance.ts'
 import { run } from '../../process/run.ts'
 import { renameDurably, writeSynced } from '../../repository/stores/durable-files.ts'
-import { syncFileSystem } from '../kit/scratch-dir.ts'
-import type { ReplayStopTarget } from '../job.ts'
-import { changeOwner, resolvePostgresUser } from '../../postgres/instance.ts'
-import { pitrBaseFromManifest } from './pitr-plan.ts'
+import { pathExists } from '../../repository/stores/missing-files.ts'
+import type { ReplayStopTarget, RestoreJob } from '../job.ts'
+import { preferBundledWal } from './bundled-wal.ts'
 import type { WalArchive } from './engine.ts'
-import { lstatIfExists } from './data-directory.ts'
-import { recoverySettings, type RecoveryStop, type TargetTimeline } from './recovery-settings.ts'
-import { bundledWalCommandPrefix, planReplay, RESTORED_SETTINGS, targetTimeline } from './restore.ts'
+import { pitrBaseFromManifest } from './pitr-plan.ts'
+import { formatSettings, type RecoveryStop, recoverySettings, type TargetTimeline } from './recovery-settings.ts'
+import { planReplay, RESTORED_SETTINGS, toRestoreTarget, toTargetTimeline } from './restore.ts'
 
+/** Where a server stops its recovery. */
+interface Recovery {
+  stop: RecoveryStop
+  timeline: TargetTimeline
+}
+
+/** The target of a restore in place. It is JSON-serializable. */
 export interface InPlaceRecoveryTarget {
-  /** Description of the target for the restore report. */
-  said: string
+  /** Describes the target in the restore report. */
+  description: string
   /** Where the staged instance stops. By default it stops at the restore point, where its contents can be compared with the manifest. */
-  aside?: ReplayStopTarget
-  /** Where recovery continues to after the staged directory has replaced the data directory. */
-  live?: { stop: RecoveryStop; timeline: number; target: TargetTimeline }
-  /** The last segment that has to be replayed. */
-  newest?: string
-  segmentBytes: number
+  stagingTarget?: ReplayStopTarget
+  /** Where the live server stops, if that is after the position of the staged instance. */
+  liveRecovery?: Recovery
+  /** The last segment that the live server has to replay. */
+  lastSegment?: { name: string; timeline: number; segmentBytes: number }
 }
 
 /**
- * Resolves the target of a restore in place. Without `to`, the target is the restore point of the recovery point.
+ * Resolves the target of a restore in place. Without the option `to`, the target is the restore point of the recovery point.
  * @throws TARGET_OUT_OF_RANGE if the backup and the archive cannot reach the target.
  * @throws TARGET_AMBIGUOUS if no single timeline can be chosen.
  */
 export async function planInPlaceRecovery(
-  engine: Pick<WalArchive, 'archive'>,
-  manifest: Manifest,
-  to: ReplayStopTarget | undefined,
+  archive: WalArchive,
+  { manifest, options }: Pick<RestoreJob<unknown>, 'manifest' | 'options'>,
 ): Promise<InPlaceRecoveryTarget> {
-  if (!to?.latest) {
-    const stagingTarget = to && { ...to, timeline: to.timeline ?? (await selectTimeline(engine, manifest, to)) }
-    const { archive } = await planReplay(engine, manifest, stagingTarget)
-    const description = stagingTarget ? describeTarget(stagingTarget) : `the end of ${manifest.id}, without later writes`
-    return { said: description, ...(stagingTarget && { aside: stagingTarget }), segmentBytes: archive.segmentBytes }
+  const listing = await archive.archive(manifest.consistency.systemId)
+  const to = toRestoreTarget(options)
+  if (!to) return { description: `the end of ${manifest.id}, without later writes` }
+  if (!to.latest) {
+    const stagingTarget = { ...to, timeline: selectTimeline(listing, manifest, to) }
+    return { description: describeTarget(stagingTarget), stagingTarget }
   }
-  const latest = { latest: true, timeline: await findNewestTimeline(engine, manifest) }
-  const { timeline, archive } = await planReplay(engine, manifest, latest)
-  const newest = newestSegment(archive, timeline)
+  const { timeline } = planReplay(listing, manifest, { ...to, timeline: findNewestTimeline(listing, manifest) })
+  const name = newestSegment(listing, timeline)
   return {
-    said: `the end of the archive on timeline ${timeline}${newest === undefined ? '' : `, ${newest}`}`,
-    live: { stop: { latest: true }, timeline, target: targetTimeline(timeline, archive) },
-    ...(newest !== undefined && { newest }),
-    segmentBytes: archive.segmentBytes,
+    description: `the end of the archive on timeline ${timeline}${name === undefined ? '' : `, ${name}`}`,
+    liveRecovery: { stop: to, timeline: toTargetTimeline(timeline, listing) },
+    lastSegment: name === undefined ? undefined : { name, timeline, segmentBytes: listing.segmentBytes },
   }
 }
 
-/** Returns the timeline for a target. If several timelines qualify, picks the newest, because the cluster actually followed it. */
-async function selectTimeline(engine: Pick<WalArchive, 'archive'>, manifest: Manifest, to: ReplayStopTarget): Promise<number> {
-  return planReplay(engine, manifest, to).then(
-    ({ timeline }) => timeline,
-    (error: unknown) => {
-      if (error instanceof HoldfastError && error.code === 'TARGET_AMBIGUOUS') return findNewestTimeline(engine, manifest)
-      throw error
-    },
-  )
+/** Returns the timeline that reaches a target. If several timelines qualify, picks the newest, because the cluster actually followed it. */
+function selectTimeline(listing: WalArchiveListing, manifest: Manifest, to: ReplayStopTarget): number {
+  try {
+    return planReplay(listing, manifest, to).timeline
+  } catch (error) {
+    if (!hasErrorCode(error, 'TARGET_AMBIGUOUS')) throw error
+    return planReplay(listing, manifest, { ...to, timeline: findNewestTimeline(listing, manifest) }).timeline
+  }
 }
 
 /** Returns the newest timeline that branched off after the restore point, or the timeline of the backup if there is none. */
-async function findNewestTimeline(engine: Pick<WalArchive, 'archive'>, manifest: Manifest): Promise<number> {
-  const archive = await engine.archive(manifest.consistency.systemId)
+function findNewestTimeline(listing: WalArchiveListing, manifest: Manifest): number {
   const base = pitrBaseFromManifest(manifest)
-  const marked = { ...base, lsnStop: manifest.consistency.lsn ?? base.lsnStop }
-  return Math.max(base.timeline, ...listBranchTimelines(archive).filter((timeline) => isInTimelineHistory(marked, timeline, archive)))
+  const toRestorePoint = { ...base, lsnStop: manifest.consistency.lsn ?? base.lsnStop }
+  const later = listBranchTimelines(listing).filter((timeline) => isInTimelineHistory(toRestorePoint, timeline, listing))
+  return Math.max(base.timeline, ...later)
 }
 
 const AUTO_CONF = 'postgresql.auto.conf'
@@ -81,31 +84,31 @@ const STAGING_CONFIG_FILES = ['holdfast.conf', 'holdfast_hba.conf', 'holdfast_id
 const RECOVERY_BLOCK_BEGIN = '# recovery by Holdfast; these lines are removed when the server accepts writes'
 const RECOVERY_BLOCK_END = '# end of recovery by Holdfast'
 
-export interface InPlaceRecoverySettings {
-  stop: RecoveryStop
-  timeline: TargetTimeline
-  restoreCommand: string
-}
-
-/**
- * Copies the configuration of the data directory `live` into the staged cluster in `<dir>/data`, adds the recovery settings and syncs to
- * disk.
- */
+/** Copies the configuration of the live data directory into the staged cluster in `<stagingDir>/data`, and adds the recovery settings. */
 export async function configureStagedCluster(
-  dir: string,
-  live: string,
-  recovery: InPlaceRecoverySettings,
-  osUser: string | undefined,
+  stagingDir: string,
+  { dataDir, osUser }: { dataDir: string; osUser?: string },
+  { stop, timeline }: Recovery,
+  restoreCommand: string,
 ): Promise<void> {
-  const data = join(dir, 'data')
-  for (const name of STAGING_CONFIG_FILES) await rm(join(data, name), { force: true })
+  const staged = join(stagingDir, 'data')
+  for (const name of STAGING_CONFIG_FILES) await rm(join(staged, name), { force: true })
   for (const name of PRESERVED_CONFIG_FILES)
-    if (await lstatIfExists(join(live, name)))
-      await run({ program: 'cp', args: ['--archive', '--dereference', '--', join(live, name), join(data, name)] })
-  const before = (await lstatIfExists(join(live, AUTO_CONF))) ? join(live, AUTO_CONF) : join(dir, RESTORED_SETTINGS)
-  await replaceAutoConf(data, `${stripRecoverySettings(await readFile(before, 'utf8'))}${formatRecoveryBlock(recovery)}`, osUser)
-  // The staged instance ran with `fsync = off`.
-  await syncFileSystem(data)
+    if (await pathExists(join(dataDir, name)))
+      await run({ program: 'cp', args: ['--archive', '--dereference', '--', join(dataDir, name), join(staged, name)] })
+  const original = (await pathExists(join(dataDir, AUTO_CONF))) ? join(dataDir, AUTO_CONF) : join(stagingDir, RESTORED_SETTINGS)
+  const recovery = formatSettings({
+    ...recoverySettings(stop, timeline),
+    recovery_target_action: 'promote',
+    restore_command: restoreCommand,
+    // Clients must not read intermediate states. It also keeps recovery from stopping if the source had higher limits, such as
+    // `max_connections`.
+    hot_standby: 'off',
+    recovery_end_command: '',
+    archive_cleanup_command: '',
+  })
+  const preserved = stripRecoverySettings(await readFile(original, 'utf8'))
+  await replaceAutoConf(staged, `${preserved}${RECOVERY_BLOCK_BEGIN}\n${recovery}${RECOVERY_BLOCK_END}\n`, osUser)
 }
 
 /** Removes the recovery settings from postgresql.auto.conf after recovery has finished. */
@@ -120,34 +123,18 @@ async function replaceAutoConf(dataDir: string, text: string, osUser: string | u
   const staged = `${file}.new`
   await rm(staged, { force: true })
   await writeSynced(staged, text, 0o600, 'wx')
-  const user = resolvePostgresUser(osUser)
-  if (user) await changeOwner(user, staged)
+  await giveToPostgres(staged, osUser)
   await renameDurably(staged, file)
 }
 
 /** Strips Holdfast's recovery block, the recovery settings added by pgBackRest, and any leftover `recovery_target*` lines. */
 export function stripRecoverySettings(text: string): string {
-  const own = new RegExp(`${RECOVERY_BLOCK_BEGIN}\n[\\s\\S]*?${RECOVERY_BLOCK_END}\n`, 'g')
+  const block = new RegExp(`${RECOVERY_BLOCK_BEGIN}\n[\\s\\S]*?${RECOVERY_BLOCK_END}\n`, 'g')
   const lines = text
-    .replace(own, '')
+    .replace(block, '')
     .replace(/^# Recovery settings generated by pgBackRest[\s\S]*/m, '')
     .split('\n')
   return lines.filter((line) => !/^\s*recovery_target/.test(line)).join('\n')
-}
-
-function formatRecoveryBlock({ stop, timeline, restoreCommand }: InPlaceRecoverySettings): string {
-  const settings = {
-    ...recoverySettings(stop, timeline),
-    recovery_target_action: 'promote',
-    restore_command: restoreCommand,
-    // Clients must not read intermediate states. It also keeps recovery from stopping if the source had higher limits, such as
-    // `max_connections`.
-    hot_standby: 'off',
-    recovery_end_command: '',
-    archive_cleanup_command: '',
-  }
-  const lines = Object.entries(settings).map(([name, value]) => `${name} = '${value.replaceAll('\\', '\\\\').replaceAll("'", "''")}'\n`)
-  return `${RECOVERY_BLOCK_BEGIN}\n${lines.join('')}${RECOVERY_BLOCK_END}\n`
 }
 
 /**
@@ -155,5 +142,5 @@ function formatRecoveryBlock({ stop, timeline, restoreCommand }: InPlaceRecovery
  * server. PostgreSQL would otherwise treat the failure as the end of the archive and promote without the remaining WAL.
  */
 export function buildStrictRestoreCommand(fromArchive: string, bundledWalDir: string | undefined): string {
-  return `${bundledWalCommandPrefix(bundledWalDir)}${fromArchive}; s=$?; [ $s -le 1 ] || exit 255; exit $s`
+  return preferBundledWal(`${fromArchive}; s=$?; [ $s -le 1 ] || exit 255; exit $s`, bundledWalDir)
 }

@@ -5,8 +5,8 @@
 import { open } from 'node:fs/promises'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
-import type { Progress } from '../../core/progress.ts'
-import { withClient } from '../../postgres/client.ts'
+import type { DriverContext } from '../../core/progress.ts'
+import { queryRow, withClient } from '../../postgres/client.ts'
 import { findRunningInstance } from '../../postgres/instance.ts'
 
 export interface ReplayStopPosition {
@@ -80,77 +80,71 @@ function parseLogLine(log: ReplayLog, line: string): void {
   if (/(ERROR|FATAL|PANIC|WARN)/.test(line)) log.complaints = [...log.complaints, line].slice(-MAX_ERROR_LINES)
 }
 
-export interface ReplayWatchOptions {
+/** An instance that replays WAL. If it has no target (`isUnbounded`), it promotes itself at the end of the WAL instead of pausing. */
+interface ReplayingInstance {
   dataDir: string
   connection: string
-  log: () => Promise<ReplayLog>
-  /** True if the instance replays all WAL and promotes itself instead of pausing at a target. */
-  toTheEnd: boolean
-  signal: AbortSignal
-  onProgress(progress: Progress): void
+  readLog(): Promise<ReplayLog>
+  isUnbounded: boolean
 }
 
-const DAY_MS = 24 * 3600 * 1000
+/** The time limit of a WAL replay. */
+export const REPLAY_TIMEOUT_MS = 24 * 3600 * 1000
 
 /**
  * Waits until replay has stopped. Returns the position, or the settings that must be raised before replay can continue. Throws the error
  * from `replayFailure` if the server exits.
  */
-export async function awaitReplayStop(watch: ReplayWatchOptions): Promise<ReplayStopPosition | { raised: Record<string, string> }> {
-  return until(
-    async () => {
-      const log = await watch.log()
-      watch.onProgress({ phase: `replay ${log.lastRestored ?? ''}`.trim(), parts: log.restored })
-      if (!(await findRunningInstance(watch.dataDir))) throw replayFailure(await watch.log(), watch.dataDir)
-      if (Object.keys(log.raised).length > 0) return { raised: log.raised }
-      if (watch.toTheEnd) return log.promoted ? readPromotedPosition(watch.connection, log) : false
-      // Replay also pauses if settings are too low, so a pause counts only after the log reports that the target was reached.
-      return log.stopping === undefined ? false : readPausedPosition(watch.connection, log)
-    },
-    { timeoutMs: DAY_MS, everyMs: 100, what: `replay in ${watch.dataDir} to stop`, signal: watch.signal },
-  )
-}
-
-async function readPausedPosition(connection: string, log: ReplayLog): Promise<ReplayStopPosition | false> {
-  const row = await readRecoveryState(connection)
-  if (row?.pause !== 'paused' || !row.lsn) return false
-  const xid = /^after commit of transaction (\d+)/.exec(log.stopping ?? '')?.[1]
-  return { lsn: row.lsn, ...(row.time ? { time: row.time } : {}), ...(xid ? { xid } : {}), paused: true, reason: log.stopping ?? '' }
-}
-
-async function readPromotedPosition(connection: string, log: ReplayLog): Promise<ReplayStopPosition | false> {
-  const row = await readRecoveryState(connection)
-  if (!row || row.recovering) return false
-  return {
-    lsn: log.redoDone ?? '0/0',
-    ...(log.lastCommit ? { time: new Date(log.lastCommit).toISOString() } : {}),
-    paused: false,
-    reason: `at the end of the archive, ${log.lastRestored ?? ''}`,
+export function awaitReplayStop(
+  { dataDir, connection, readLog, isUnbounded }: ReplayingInstance,
+  { signal, onProgress }: DriverContext,
+): Promise<ReplayStopPosition | Pick<ReplayLog, 'raised'>> {
+  const probe = async () => {
+    const log = await readLog()
+    onProgress({ phase: `replay ${log.lastRestored ?? ''}`.trim(), parts: log.restored })
+    if (!(await findRunningInstance(dataDir))) throw replayFailure(await readLog(), dataDir)
+    if (Object.keys(log.raised).length > 0) return { raised: log.raised }
+    if (isUnbounded) return log.promoted && readPromotedPosition(connection, log)
+    // Replay also pauses if settings are too low, so a pause counts only after the log reports that the target was reached.
+    return log.stopping !== undefined && readPausedPosition(connection, log.stopping)
   }
+  return until(probe, { timeoutMs: REPLAY_TIMEOUT_MS, everyMs: 100, what: `replay in ${dataDir} to stop`, signal })
 }
 
-interface RecoveryState {
-  recovering: boolean
-  pause: string | null
-  lsn: string | null
-  time: string | null
+async function readPausedPosition(connection: string, reason: string): Promise<ReplayStopPosition | undefined> {
+  const row = await tryQueryRow<{ state: string; lsn: string | null; time: string | null }>(
+    connection,
+    `select pg_get_wal_replay_pause_state() as state, pg_last_wal_replay_lsn()::text as lsn,
+      to_char(pg_last_xact_replay_timestamp() at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as time
+     where pg_is_in_recovery()`,
+  )
+  if (row?.state !== 'paused' || !row.lsn) return undefined
+  return { lsn: row.lsn, time: row.time ?? undefined, xid: /^after commit of transaction (\d+)/.exec(reason)?.[1], paused: true, reason }
 }
 
-/** Returns the recovery state, or undefined if the query fails. It can fail if the instance is promoted between the two queries. */
-async function readRecoveryState(connection: string): Promise<RecoveryState | undefined> {
-  return withClient(connection, {}, async (client) => {
-    const { rows } = await client.query<{ recovering: boolean }>('select pg_is_in_recovery() as recovering')
-    const recovering = rows[0]?.recovering ?? false
-    const sql = recovering
-      ? `select pg_get_wal_replay_pause_state() as pause, pg_last_wal_replay_lsn()::text as lsn, to_char(pg_last_xact_replay_timestamp() at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as time`
-      : 'select null as pause, null as lsn, null as time'
-    return { recovering, ...((await client.query(sql)).rows[0] as Omit<RecoveryState, 'recovering'>) }
-  }).catch(() => undefined)
+async function readPromotedPosition(connection: string, log: ReplayLog): Promise<ReplayStopPosition | undefined> {
+  if (!(await tryQueryRow(connection, 'select 1 where not pg_is_in_recovery()'))) return undefined
+  const time = log.lastCommit && new Date(log.lastCommit).toISOString()
+  return { lsn: log.redoDone ?? '0/0', time, paused: false, reason: `at the end of the archive, ${log.lastRestored ?? ''}` }
+}
+
+/** Returns undefined if there is no row or the query fails, as it may while the instance starts or is promoted. The caller polls again. */
+const tryQueryRow = <Row extends object>(connection: string, sql: string): Promise<Row | undefined> =>
+  queryRow<Row>(connection, sql).catch(() => undefined)
+
+/** Promotes an instance that is paused at its recovery target by resuming replay. */
+export async function promoteRestoredInstance(connection: string, signal: AbortSignal): Promise<void> {
+  await withClient(connection, {}, async (client) => {
+    const isPromoted = async () => (await client.query('select 1 where not pg_is_in_recovery()')).rows.length > 0
+    if (await isPromoted()) return
+    await client.query('select pg_wal_replay_resume()')
+    await until(isPromoted, { timeoutMs: 600_000, what: 'the restored instance to finish its recovery', signal })
+  })
 }
 
 /** Builds the error for an instance that exited during replay: TARGET_OUT_OF_RANGE, TARGET_NOT_REACHED or INTEGRITY. */
 export function replayFailure(log: ReplayLog, object: string, cause?: unknown): HoldfastError {
-  const where = log.redoDone
+  const progress = log.redoDone
     ? `replay ended at ${log.redoDone}${log.lastCommit ? `, its last commit at ${log.lastCommit}` : ', with no commit'}`
     : 'nothing was replayed'
   const isDataAtFault = !log.hasFetchFailed && (log.endedEarly || log.isInconsistent)
@@ -169,14 +163,14 @@ export function replayFailure(log: ReplayLog, object: string, cause?: unknown): 
       next: 'begin with an earlier recovery point',
     })
   if (log.endedEarly) {
-    return errors.targetNotReached(`the archived WAL ends before the target: ${where}`, {
+    return errors.targetNotReached(`the archived WAL ends before the target: ${progress}`, {
       object,
       details,
       cause,
       next: `choose an earlier target, or "latest": for a time after ${log.lastCommit ?? 'the last commit'} it gives the same state if nothing was committed since`,
     })
   }
-  return errors.integrity(`the copy ended while it replayed: ${where}: ${log.complaints.at(-1) ?? 'its log says nothing'}`, {
+  return errors.integrity(`the restored instance exited during replay: ${progress}: ${log.complaints.at(-1) ?? 'its log has no error'}`, {
     object,
     details,
     cause,

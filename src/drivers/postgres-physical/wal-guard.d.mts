@@ -1,11 +1,13 @@
-/** The name of this program beside a copy. */
+/** The file name of this program in the work directory of a restored instance. */
 export const GUARD: string
 
+/** The location of a CREATE TABLESPACE record in a WAL segment. */
 export interface Creation {
-  /** Where the checksum and the first letter of the folder are. */
+  /** The offset of the record's checksum. */
   checksum: number
-  letter: number
-  /** The checksum covers so many bytes after that letter. */
+  /** The offset of the first byte of the tablespace's path. */
+  pathStart: number
+  /** The number of bytes that the checksum covers after that byte. */
   covered: number
 }
 

@@ -11,11 +11,10 @@ const healthy: ArchiveHealth = {
   failing: false,
   lastArchivedWal: '000000010000000000000007',
   lastArchivedAt: '2026-01-01T00:00:00.000Z',
-  ageSeconds: 5,
   pendingBytes: 100,
 }
 const failedChecks = (change: Partial<ArchiveHealth>, rpoSeconds?: number) =>
-  checkArchiveHealth({ ...healthy, ...change }, { command, ...(rpoSeconds === undefined ? {} : { rpoSeconds }) }).filter(({ ok }) => !ok)
+  checkArchiveHealth({ ...healthy, ...change }, { command, program: 'pgbackrest', rpoSeconds }).filter(({ ok }) => !ok)
 
 test('a healthy WAL archive passes all checks', () => {
   expect(failedChecks({})).toEqual([])
@@ -45,7 +44,10 @@ test('compares archive_timeout with the RPO in an optional check', () => {
 test('a cluster that has archived no WAL yet fails only an optional check', () => {
   const { lastArchivedWal, lastArchivedAt, ...fresh } = healthy
   expect([lastArchivedWal, lastArchivedAt]).toHaveLength(2)
-  expect(checkArchiveHealth(fresh, { command }).find(({ name }) => name === 'archiver')).toMatchObject({ ok: false, required: false })
+  expect(checkArchiveHealth(fresh, { command, program: 'pgbackrest' }).find(({ name }) => name === 'archiver')).toMatchObject({
+    ok: false,
+    required: false,
+  })
 })
 
 test('a command that only copies to a folder named wal is not mistaken for wal push', () => {

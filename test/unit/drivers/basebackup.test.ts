@@ -1,6 +1,11 @@
-import { describe, expect, it } from 'vitest'
+import { spawnSync } from 'node:child_process'
+import { mkdtemp, readdir, readFile, rm } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { Readable } from 'node:stream'
+import { describe, expect, it, onTestFinished } from 'vitest'
 import type { Manifest } from '../../../src/core/records.ts'
-import { createTarReader } from '../../../src/drivers/postgres-physical/basebackup/backup-manifest.ts'
+import { readTar } from '../../../src/drivers/kit/tar-reader.ts'
 import { planWalPruning } from '../../../src/drivers/postgres-physical/basebackup/prune-wal.ts'
 
 const BLOCK = 512
@@ -13,23 +18,45 @@ function member(name: string, content: Buffer, { binary = false } = {}): Buffer 
     header.writeBigUInt64BE(BigInt(content.length), 128)
     header[124] = 0x80
   } else header.write(`${content.length.toString(8).padStart(11, '0')} `, 124)
+  header.write('        0', 148)
+  header.write(
+    `${header
+      .reduce((sum, byte) => sum + byte, 0)
+      .toString(8)
+      .padStart(6, '0')}\0`,
+    148,
+  )
   return Buffer.concat([header, content, Buffer.alloc((BLOCK - (content.length % BLOCK)) % BLOCK)])
 }
 
-it.each([1, 7, 512, 100_000])('finds the backup manifest in a tar stream that arrives in chunks of %i bytes', (size) => {
-  const manifest = Buffer.from('{"Files": []}')
-  const archive = Buffer.concat([
-    member('backup_label', Buffer.from('START WAL LOCATION')),
-    member('base/1/2', Buffer.alloc(1500, 'backup_manifest')),
-    member('empty', Buffer.alloc(0)),
-    member('large', Buffer.alloc(1024), { binary: true }),
-    member('backup_manifest', manifest),
-    Buffer.alloc(2 * BLOCK),
-  ])
-  const found: Buffer[] = []
-  const reader = createTarReader('backup_manifest', (bytes) => found.push(Buffer.from(bytes)))
-  for (let at = 0; at < archive.length; at += size) reader.push(archive.subarray(at, at + size))
-  expect([reader.found(), Buffer.concat(found).toString()]).toEqual([true, manifest.toString()])
+const range = { Timeline: 2, 'Start-LSN': '0/10', 'End-LSN': '0/20' }
+const manifest = JSON.stringify({ Files: [{ Size: 5 }], 'WAL-Ranges': [range] })
+const archive = Buffer.concat([
+  member('backup_label', Buffer.from('START WAL LOCATION')),
+  member('base/1/2', Buffer.alloc(1500, 'backup_manifest')),
+  member('empty', Buffer.alloc(0)),
+  member('large', Buffer.alloc(1024), { binary: true }),
+  member('backup_manifest', Buffer.from(manifest)),
+  Buffer.alloc(2 * BLOCK),
+])
+
+it.each([1, 7, 512, 100_000])('finds the backup manifest in a tar stream that arrives in chunks of %i bytes', async (size) => {
+  const chunks = Array.from({ length: Math.ceil(archive.length / size) }, (_, index) => archive.subarray(index * size, (index + 1) * size))
+  const pieces = await Array.fromAsync(readTar(Readable.from(chunks)))
+  const found = pieces.filter((piece) => piece.kind === 'data' && piece.member.path === 'backup_manifest')
+  expect(Buffer.concat(found.map(({ bytes }) => bytes)).toString()).toBe(manifest)
+})
+
+it('passes the tar stream through, and saves the backup manifest unless the stream is truncated', async () => {
+  const dir = await mkdtemp(join(tmpdir(), 'holdfast-manifest-'))
+  onTestFinished(() => rm(dir, { recursive: true }))
+  const program = ['src/drivers/postgres-physical/basebackup/manifest-program.ts', join(dir, 'manifest')]
+  const truncated = archive.subarray(0, 2000)
+  expect(spawnSync(process.execPath, program, { input: truncated })).toMatchObject({ status: 0, stdout: truncated })
+  expect(await readdir(dir)).toEqual([])
+  expect(spawnSync(process.execPath, program, { input: archive })).toMatchObject({ status: 0, stdout: archive })
+  expect(await readFile(join(dir, 'manifest'), 'utf8')).toBe(manifest)
+  expect(JSON.parse(await readFile(join(dir, 'manifest.json'), 'utf8'))).toMatchObject({ files: 1, bytes: 5, timeline: 2, lsnStop: '0/20' })
 })
 
 describe('WAL pruning', () => {

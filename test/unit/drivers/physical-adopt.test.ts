@@ -1,12 +1,10 @@
 /** Tests which backups a source imports from a stanza that several sources share. */
 import { expect, it } from 'vitest'
-import { createImporter } from '../../../src/drivers/postgres-physical/pgbackrest/import.ts'
-import type { PhysicalBackupSetup } from '../../../src/drivers/postgres-physical/pgbackrest/backup.ts'
-import type { EngineBackup } from '../../../src/drivers/postgres-physical/engine.ts'
-import { contextFor } from '../../conformance/driver.ts'
+import type { StanzaBackup, StanzaInfo } from '../../../src/drivers/postgres-physical/pgbackrest/client.ts'
+import { classifyBackups } from '../../../src/drivers/postgres-physical/pgbackrest/import.ts'
 
 const at = '2026-01-01T00:00:00Z'
-const backup = (label: string, ...needs: string[]): Partial<EngineBackup> => ({
+const backup = (label: string, ...needs: string[]): Partial<StanzaBackup> => ({
   label,
   type: needs.length > 0 ? 'incremental' : 'full',
   systemId: '7',
@@ -15,14 +13,12 @@ const backup = (label: string, ...needs: string[]): Partial<EngineBackup> => ({
   stoppedAt: at,
 })
 
-const find = (backups: Partial<EngineBackup>[], { known, own }: { known: string[]; own: string[] }) => {
-  const on = { engine: { stanza: 'main', info: async () => ({ systemId: '7', backups }) } } as unknown as PhysicalBackupSetup
-  return createImporter(on).scan(contextFor(), [], new Set(known), new Set(own))
-}
+const find = (backups: Partial<StanzaBackup>[], { known, own }: { known: string[]; own: string[] }) =>
+  classifyBackups('main', { systemId: '7', backups } as StanzaInfo, new Set(known), new Set(own))
 
-it('skips a backup whose parent belongs to another source without marking it broken, and imports the others', async () => {
+it('skips a backup whose parent belongs to another source without marking it broken, and imports the others', () => {
   const backups = [backup('theirs'), backup('on-theirs', 'theirs'), backup('ours'), backup('on-ours', 'ours'), backup('on-none', 'gone')]
-  const found = await find(backups, { known: ['theirs'], own: [] })
+  const found = find(backups, { known: ['theirs'], own: [] })
   expect(found.already).toBe(1)
   expect(found.backups.map(({ origin }) => origin)).toEqual(['ours', 'on-ours'])
   expect(found.left).toEqual([
@@ -31,7 +27,7 @@ it('skips a backup whose parent belongs to another source without marking it bro
   ])
 })
 
-it('imports a backup whose parent is a recovery point of the same source', async () => {
-  const found = await find([backup('ours'), backup('on-ours', 'ours')], { known: ['ours'], own: ['ours'] })
+it('imports a backup whose parent is a recovery point of the same source', () => {
+  const found = find([backup('ours'), backup('on-ours', 'ours')], { known: ['ours'], own: ['ours'] })
   expect(found.backups.map(({ origin }) => origin)).toEqual(['on-ours'])
 })

@@ -1,7 +1,7 @@
 /** Tests the preconditions and recovery settings for restoring a physical backup in place. */
 import { expect, it } from 'vitest'
 import { pgbackrestSource } from '../../../src/drivers/postgres-physical/config.ts'
-import { createPostgresPhysical } from '../../../src/drivers/postgres-physical/driver.ts'
+import { driver } from '../../../src/drivers/postgres-physical/driver.ts'
 import { buildStrictRestoreCommand, stripRecoverySettings } from '../../../src/drivers/postgres-physical/recovery-target.ts'
 import { run } from '../../../src/process/run.ts'
 
@@ -17,8 +17,8 @@ const config = (more: object) =>
   })
 
 it('supports restore in place only if dataDir is configured, and otherwise names that setting', () => {
-  expect(createPostgresPhysical(config({ dataDir: '/srv/pg' }), '').inPlace).toBeDefined()
-  const without = createPostgresPhysical(config({}), '')
+  expect(driver(config({ dataDir: '/srv/pg' })).inPlace).toBeDefined()
+  const without = driver(config({}))
   expect(without.inPlace).toBeUndefined()
   expect(without.inPlaceHint).toContain('dataDir')
 })

@@ -4,34 +4,65 @@
  *
  * Usage: `manifest-program.ts FILE` writes the manifest to FILE and its summary to FILE.json.
  */
-import { closeSync, openSync, readFileSync, readSync, renameSync, writeFileSync, writeSync } from 'node:fs'
-import { messageOf } from '../../../core/errors.ts'
-import { createTarReader, summarizeBackupManifest } from './backup-manifest.ts'
+import { readSync, renameSync, writeFileSync, writeSync } from 'node:fs'
+import { errors, messageOf } from '../../../core/errors.ts'
+import { readTar } from '../../kit/tar-reader.ts'
 
 const CHUNK_BYTES = 256 * 1024
 
-function main([file = '']: string[]): void {
-  const manifestFd = openSync(file, 'wx', 0o600)
-  const reader = createTarReader('backup_manifest', (bytes) => writeAll(manifestFd, bytes))
-  const buffer = Buffer.allocUnsafe(CHUNK_BYTES)
-  for (let length = readSync(0, buffer); length > 0; length = readSync(0, buffer)) {
-    reader.push(buffer.subarray(0, length))
-    writeAll(1, buffer.subarray(0, length))
+export interface BackupManifestSummary {
+  files: number
+  /** Total size of the files in the backup. For an incremental backup this is less than the size of the cluster. */
+  bytes: number
+  timeline: number
+  lsnStart: string
+  lsnStop: string
+}
+
+interface PgBackupManifest {
+  Files: { Size: number }[]
+  'WAL-Ranges': { Timeline: number; 'Start-LSN': string; 'End-LSN': string }[]
+}
+
+function summarize({ Files: files, 'WAL-Ranges': ranges }: PgBackupManifest): BackupManifestSummary {
+  // A backup of a standby has several ranges if the standby switched timelines during the backup. The newest range comes first.
+  const [last, first] = [ranges[0], ranges.at(-1)]
+  if (!last || !first) throw errors.integrity('the backup manifest names no WAL', { object: 'WAL-Ranges' })
+  const bytes = files.reduce((sum, { Size: size }) => sum + size, 0)
+  return { files: files.length, bytes, timeline: last.Timeline, lsnStart: first['Start-LSN'], lsnStop: last['End-LSN'] }
+}
+
+let hasInputEnded = false
+
+/** Copies stdin to stdout, and yields each chunk. */
+async function* copyInput(): AsyncGenerator<Buffer> {
+  while (!hasInputEnded) {
+    const buffer = Buffer.allocUnsafe(CHUNK_BYTES)
+    const chunk = buffer.subarray(0, readSync(0, buffer))
+    for (let written = 0; written < chunk.length; ) written += writeSync(1, chunk, written)
+    hasInputEnded = chunk.length === 0
+    yield chunk
   }
-  closeSync(manifestFd)
-  // A missing manifest means that pg_basebackup exited early. It reports its own error.
-  if (!reader.found()) return
-  writeFileSync(`${file}.partial`, JSON.stringify(summarizeBackupManifest(readFileSync(file, 'utf8'))))
+}
+
+async function main([file = '']: string[]): Promise<void> {
+  const chunks: Buffer[] = []
+  try {
+    for await (const { kind, member, bytes } of readTar(copyInput()))
+      if (kind === 'data' && member.path === 'backup_manifest') chunks.push(bytes)
+  } catch (error) {
+    // A truncated stream means that pg_basebackup exited early. It reports its own error.
+    if (hasInputEnded) return
+    throw error
+  }
+  if (chunks.length === 0) return
+  const manifest = Buffer.concat(chunks)
+  writeFileSync(file, manifest, { flag: 'wx', mode: 0o600 })
+  writeFileSync(`${file}.partial`, JSON.stringify(summarize(JSON.parse(manifest.toString()))))
   renameSync(`${file}.partial`, `${file}.json`)
 }
 
-function writeAll(to: number, bytes: Buffer): void {
-  for (let at = 0; at < bytes.length; ) at += writeSync(to, bytes, at)
-}
-
-try {
-  main(process.argv.slice(2))
-} catch (error) {
+await main(process.argv.slice(2)).catch((error: unknown) => {
   process.stderr.write(`${messageOf(error)}\n`)
   process.exitCode = 1
-}
+})

@@ -1,115 +1,86 @@
 /** Runs pg_basebackup and streams its full or incremental backup into the repository. */
-import { readFile, rm } from 'node:fs/promises'
+import { rm } from 'node:fs/promises'
 import { extname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { errors, HoldfastError, messageOf } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
-import type { Command } from '../../../process/command.ts'
-import { nodeCommand } from '../../../process/compile-cache.ts'
-import type { BackupRequest } from '../../job.ts'
-import type { ArtifactSink } from '../../../repository/stream/artifact-sink.ts'
-import type { DriverContext } from '../../../core/progress.ts'
 import { pgEnvironment } from '../../../postgres/conninfo.ts'
 import { sessionName } from '../../../postgres/session.ts'
-import type { BackupManifestSummary } from './backup-manifest.ts'
+import type { Command } from '../../../process/command.ts'
+import { nodeCommand } from '../../../process/compile-cache.ts'
+import { readJson } from '../../../repository/stores/durable-files.ts'
+import type { BasebackupConfig } from '../config.ts'
+import type { PhysicalBackupJob } from '../engine.ts'
+import type { BackupManifestSummary } from './manifest-program.ts'
+
+/** A backup attempt with its scratch directory. */
+export type BasebackupJob = PhysicalBackupJob<BasebackupConfig> & { dir: string }
 
 /** Artifact role of the tar archives. They are listed in the order that pg_combinebackup expects. */
-export const FILES_ROLE = 'files'
+const FILES_ROLE = 'files'
 /** Artifact role of PostgreSQL's `backup_manifest`, which the next incremental backup needs. */
-export const BACKUP_MANIFEST_ROLE = 'backup-manifest'
+const BACKUP_MANIFEST_ROLE = 'backup-manifest'
 
 const PROGRAM = fileURLToPath(new URL(`./manifest-program${extname(fileURLToPath(import.meta.url))}`, import.meta.url))
 
-export interface PgBasebackupOptions {
-  binDir: string
-  connection: string
-  startFast: boolean
-  /** An existing scratch directory for this attempt. */
-  folder: string
-  sink: ArtifactSink
-  context: DriverContext
-}
-
-export interface PgBasebackupResult {
-  type: 'full' | 'incremental'
-  /** The tar archives of the backup chain, starting with the full backup. */
-  files: Artifact[]
-  manifest: Artifact
-  facts: BackupManifestSummary
-  warnings: string[]
-}
-
-export const listBackupArchives = ({ artifacts }: Pick<Manifest, 'artifacts'>): Artifact[] =>
-  artifacts.filter(({ role }) => role === FILES_ROLE)
-
-/**
- * Takes an incremental backup if the request has a usable base, and a full backup otherwise. If the server refuses the incremental backup,
- * falls back to a full backup and adds a warning.
- */
-export async function backUpClusterFiles(
-  options: PgBasebackupOptions,
-  { id, base, baseSource }: BackupRequest,
-): Promise<PgBasebackupResult> {
-  const before = base?.artifacts.find(({ role }) => role === BACKUP_MANIFEST_ROLE)
-  if (!base || !before || !baseSource) return runPgBasebackup(options, id, [])
-  const manifest = join(options.folder, 'before')
-  await baseSource.toFile(before, manifest)
-  try {
-    return await runPgBasebackup(options, id, listBackupArchives(base), manifest)
-  } catch (error) {
-    if (options.context.signal.aborted || !INCREMENTAL_REFUSED.test(messageOf(error))) throw error
-    const taken = await runPgBasebackup(options, id, [])
-    return { ...taken, warnings: [...taken.warnings, `a full backup was taken instead of incremental: ${extractServerError(error)}`] }
-  }
-}
+/** Returns the tar archives of a backup chain, starting with the full backup. */
+export const listBackupArchives = ({ artifacts }: Manifest): Artifact[] => artifacts.filter(({ role }) => role === FILES_ROLE)
 
 /** Matches the reasons for refusing an incremental backup: missing WAL summaries, a base from another cluster, or a version before 17. */
 const INCREMENTAL_REFUSED = /(?:ERROR|error): .*(?:summar|system identifier|manifest|incremental backup)|option '--incremental/
 
-const extractServerError = (error: unknown): string => /ERROR: +(.*)/.exec(messageOf(error))?.[1] ?? messageOf(error).split('\n')[0] ?? ''
+/**
+ * Takes an incremental backup if the request has a base from the database system `systemId`, and a full backup otherwise. Adds a warning if
+ * it falls back to a full backup.
+ */
+export async function backUpClusterFiles(job: BasebackupJob, systemId: string) {
+  const { kind, base, baseSource } = job.request
+  const baseManifest = base?.artifacts.find(({ role }) => role === BACKUP_MANIFEST_ROLE)
+  let fallback = kind === 'incremental' ? ', because there was no backup to build on' : undefined
+  if (base?.consistency.systemId === systemId && baseManifest && baseSource) {
+    const manifestFile = join(job.dir, 'base-manifest')
+    await baseSource.toFile(baseManifest, manifestFile)
+    try {
+      return await runPgBasebackup(job, { manifestFile, archives: listBackupArchives(base) })
+    } catch (error) {
+      const message = messageOf(error)
+      if (job.signal.aborted || !INCREMENTAL_REFUSED.test(message)) throw error
+      fallback = `: ${/ERROR: +(.*)/.exec(message)?.[1] ?? message.split('\n')[0]}`
+    }
+  }
+  const full = await runPgBasebackup(job)
+  if (fallback !== undefined) full.warnings.push(`a full backup was taken instead of incremental${fallback}`)
+  return full
+}
 
-async function runPgBasebackup(
-  options: PgBasebackupOptions,
-  id: string,
-  before: Artifact[],
-  manifest?: string,
-): Promise<PgBasebackupResult> {
-  const { folder, sink } = options
-  const file = join(folder, 'manifest')
-  for (const left of [file, `${file}.json`]) await rm(left, { force: true })
-  const manifestExtractor = nodeCommand(PROGRAM, [file])
+async function runPgBasebackup(job: BasebackupJob, base?: { manifestFile: string; archives: Artifact[] }) {
+  const file = join(job.dir, 'manifest')
+  for (const leftover of [file, `${file}.json`]) await rm(leftover, { force: true })
   const warnings: string[] = []
-  const part = before.length === 0 ? 'base.tar' : `incremental-${before.length}.tar`
+  const part = base ? `incremental-${base.archives.length}.tar` : 'base.tar'
   const onStderr = (text: string) => warnings.push(...text.split('\n').flatMap((line) => /WARNING: +(.*)/.exec(line)?.[1] ?? []))
-  const stages = [backupCommand(options, id, manifest), manifestExtractor]
-  const stored = await sink.store({ part, role: FILES_ROLE, required: true, stages, onStderr }).catch((error: unknown) => {
+  const stages = [buildCommand(job, base?.manifestFile), nodeCommand(PROGRAM, [file])]
+  const archive = await job.sink.store({ part, role: FILES_ROLE, required: true, stages, onStderr }).catch((error: unknown) => {
     throw translateError(error)
   })
-  const facts = await readFile(`${file}.json`, 'utf8').catch(() => {
-    throw errors.integrity('pg_basebackup ended well, but its backup has no manifest', { object: part })
-  })
-  const manifestArtifact = await sink.storeFile({ part: BACKUP_MANIFEST_ROLE, role: BACKUP_MANIFEST_ROLE, required: false, file })
-  return {
-    type: manifest === undefined ? 'full' : 'incremental',
-    files: [...before, stored],
-    manifest: manifestArtifact,
-    facts: JSON.parse(facts) as BackupManifestSummary,
-    warnings,
-  }
+  const summary = await readJson<BackupManifestSummary>(`${file}.json`)
+  if (!summary) throw errors.integrity('pg_basebackup succeeded, but its backup has no manifest', { object: part })
+  const manifest = await job.sink.storeFile({ part: BACKUP_MANIFEST_ROLE, role: BACKUP_MANIFEST_ROLE, required: false, file })
+  return { inherited: base?.archives ?? [], archive, manifest, summary, warnings }
 }
 
 /** Builds the pg_basebackup command. The backup includes no WAL, because the server archives it and need not retain any for the backup. */
-function backupCommand({ binDir, connection, startFast }: PgBasebackupOptions, id: string, manifest: string | undefined): Command {
+function buildCommand({ config, connection, request }: BasebackupJob, baseManifestFile: string | undefined): Command {
   return {
-    program: join(binDir, 'pg_basebackup'),
+    program: join(config.binDir, 'pg_basebackup'),
     args: [
       '--pgdata=-',
       '--format=tar',
       '--wal-method=none',
-      `--checkpoint=${startFast ? 'fast' : 'spread'}`,
-      `--label=holdfast ${id}`,
+      `--checkpoint=${config.startFast ? 'fast' : 'spread'}`,
+      `--label=holdfast ${request.id}`,
       '--no-password',
-      ...(manifest === undefined ? [] : [`--incremental=${manifest}`]),
+      ...(baseManifestFile === undefined ? [] : [`--incremental=${baseManifestFile}`]),
     ],
     env: { ...pgEnvironment(connection), PGAPPNAME: sessionName(connection), LC_ALL: 'C' },
   }
@@ -129,5 +100,5 @@ const ERROR_HINTS: readonly [RegExp, string][] = [
   ],
   [/must be superuser or replication role|permission denied to start WAL sender/, 'alter role <the role of connection> replication'],
   [/number of requested standby connections exceeds max_wal_senders/, 'raise max_wal_senders, which needs a restart'],
-  [/can only write single tablespace to stdout/, 'use the driver postgres-physical, which backs up tablespaces'],
+  [/can only write single tablespace to stdout/, 'use engine: pgbackrest, which backs up tablespaces'],
 ]

@@ -8,16 +8,12 @@ import type { Manifest } from '../../../core/records.ts'
 import { parseSegmentName } from '../../../core/wal.ts'
 import { parseWalName } from '../../../repository/wal/layout.ts'
 import type { LogRetentionRequest, LogRetentionPlan } from '../../capabilities.ts'
-import { getPhysicalBackup } from '../pitr-plan.ts'
+import { getPhysicalBackup, type PhysicalBackup } from '../pitr-plan.ts'
 import type { BasebackupConfig } from '../config.ts'
 
-interface ArchiveDetails {
-  archive?: string
-  segmentBytes?: number
-}
-
-export const getArchiveDetails = (manifest: Manifest): ArchiveDetails =>
-  (manifest.consistency['backup'] as ArchiveDetails | undefined) ?? {}
+/** Returns the name of the archive that continues a backup, or undefined for a recovery point of another engine. */
+export const getArchiveName = ({ consistency }: Manifest): string | undefined =>
+  (consistency['backup'] as PhysicalBackup | undefined)?.archive
 
 /**
  * Returns the base backups that cover all times from `since` (epoch milliseconds): the newest backup completed by then and all later
@@ -35,11 +31,11 @@ export function planWalPruning(
   now = Date.now(),
 ): LogRetentionPlan {
   const since = Math.min(before.getTime(), now - parseDurationSeconds(pitrWindow) * 1000)
-  const own = points.filter((manifest) => getArchiveDetails(manifest).archive === archive)
+  const own = points.filter((manifest) => getArchiveName(manifest) === archive)
   const usable = own.filter(({ id }) => !unusable.includes(id))
   const bases = [...selectBasesSince(own, since), ...selectBasesSince(usable, since)]
   if (bases.length === 0 && archive === wal.archive) return { go: [], left: 'no recovery point uses it yet' }
-  const { segmentBytes } = getArchiveDetails(bases[0] ?? ({ consistency: {} } as Manifest))
+  const segmentBytes = bases[0] && getPhysicalBackup(bases[0]).segmentBytes
   const numberOf = (name: string) => parseSegmentName(name.slice(0, 24), segmentBytes)?.number ?? 0
   // Take the minimum over all bases. After a restore in place to an earlier time, a newer backup may start at a lower WAL position.
   const [from, by] = bases

@@ -4,13 +4,14 @@
  * The server has neither the encryption keys nor access to the repository. Its `restore_command` creates a request file in a shared
  * directory, and the worker answers by placing the segment there.
  */
-import { chmod, readdir, rename, rm, stat, writeFile } from 'node:fs/promises'
+import { chmod, readdir, rename, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { quoteShellArg } from '../../../core/shell.ts'
 import { parseSegmentName, segmentName } from '../../../core/wal.ts'
-import { changeOwner, makePostgresFolder, resolvePostgresUser } from '../../../postgres/instance.ts'
+import { giveToPostgres, makePostgresFolder } from '../../../postgres/instance.ts'
+import { pathExists } from '../../../repository/stores/missing-files.ts'
 import type { WalArchive } from '../engine.ts'
+import { quoteCommandWord } from '../recovery-settings.ts'
 
 const FOLDER = 'served-wal'
 const PROGRAM = 'ask-for-wal'
@@ -22,7 +23,7 @@ const KEPT_FILES = 2
 
 /** The `restore_command` script. Exits with 1 if the archive does not have the file, and with 2 if no worker is answering. */
 const SCRIPT = `#!/bin/sh
-# Written by Holdfast. The worker that restores this server has the keys of the log: it is asked for each file.
+# Written by Holdfast. Requests each WAL file from the worker that restores this server, because only that worker has the keys.
 folder="$(dirname "$0")/${FOLDER}"
 file="$folder/$1"
 if [ ! -e "$file" ]; then
@@ -40,33 +41,30 @@ export async function installWalRequestScript(workDir: string, osUser: string | 
   const program = join(workDir, PROGRAM)
   await writeFile(program, SCRIPT)
   await chmod(program, 0o755)
-  const user = resolvePostgresUser(osUser)
-  if (user) await changeOwner(user, program)
+  await giveToPostgres(program, osUser)
   await makePostgresFolder(join(workDir, FOLDER), osUser)
 }
 
-export const walRequestCommand = (workDir: string): string => `${quoteShellArg(join(workDir, PROGRAM)).replaceAll('%', '%%')} %f "%p"`
+export const walRequestCommand = (workDir: string): string => `${quoteCommandWord(join(workDir, PROGRAM))} %f "%p"`
 
-export interface ServeWalOptions {
-  workDir: string
-  osUser?: string | undefined
-  signal: AbortSignal
+/** The archive whose files are delivered, and the user that must be able to read them. */
+interface ServedArchive extends Pick<WalArchive, 'archive' | 'archiveGet'> {
+  osUser?: string
 }
 
 /** Answers WAL requests while `use` runs. The signal passed to `use` aborts if the archive cannot be read. */
 export async function serveWal<T>(
-  archive: Pick<WalArchive, 'archiveGet'> & { segmentBytes(): Promise<number> },
-  { workDir, osUser, signal }: ServeWalOptions,
+  archive: ServedArchive,
+  workDir: string,
+  signal: AbortSignal,
   use: (signal: AbortSignal) => Promise<T>,
 ): Promise<T> {
   const folder = join(workDir, FOLDER)
   // The directory is missing if an earlier attempt already finished the restore in place. No WAL is needed then.
-  if (!(await exists(folder))) return use(signal)
+  if (!(await pathExists(folder))) return use(signal)
   const [failed, ended] = [new AbortController(), new AbortController()]
   await writeFile(join(folder, SERVING_MARKER), '')
-  const answering = answerRequests(folder, archive, osUser, AbortSignal.any([signal, ended.signal])).catch((error: unknown) =>
-    failed.abort(error),
-  )
+  const answering = answerRequests(folder, archive, AbortSignal.any([signal, ended.signal])).catch((error: unknown) => failed.abort(error))
   try {
     return await use(AbortSignal.any([signal, failed.signal]))
   } catch (error) {
@@ -78,49 +76,37 @@ export async function serveWal<T>(
   }
 }
 
-async function answerRequests(
-  folder: string,
-  archive: Parameters<typeof serveWal>[0],
-  osUser: string | undefined,
-  signal: AbortSignal,
-): Promise<void> {
-  const segmentBytes = await archive.segmentBytes()
-  const user = resolvePostgresUser(osUser)
+async function answerRequests(folder: string, archive: ServedArchive, signal: AbortSignal): Promise<void> {
+  const { segmentBytes } = await archive.archive()
   const prefetched = new Map<string, Promise<boolean>>()
   const delivered: string[] = []
   const fetch = async (name: string): Promise<boolean> => {
     const file = join(folder, `${name}.fetched`)
     if (!(await archive.archiveGet(name, file))) return false
-    if (user) await changeOwner(user, file)
+    await giveToPostgres(file, archive.osUser)
     return true
   }
   const answer = async (name: string): Promise<void> => {
-    const early = prefetched.get(name)
+    const prefetch = prefetched.get(name)
     prefetched.delete(name)
     // If the prefetch found nothing, fetch again, because the file may have been archived since.
-    if (!(await early) && !(await fetch(name))) return
+    if (!(await prefetch) && !(await fetch(name))) return
     await rename(join(folder, `${name}.fetched`), join(folder, name))
     delivered.push(name)
     if (delivered.length > KEPT_FILES) await rm(join(folder, delivered.shift() ?? ''), { force: true })
     const segment = parseSegmentName(name, segmentBytes)
     if (!segment) return
     const next = segmentName({ ...segment, number: segment.number + 1 }, segmentBytes)
-    const coming = fetch(next)
-    coming.catch(() => {})
-    prefetched.set(next, coming)
+    const nextFetch = fetch(next)
+    nextFetch.catch(() => {})
+    prefetched.set(next, nextFetch)
   }
   while (!signal.aborted) {
-    for (const asked of (await readdir(folder)).filter((name) => name.endsWith(REQUEST_SUFFIX))) {
-      await answer(asked.slice(0, -REQUEST_SUFFIX.length))
-      await rm(join(folder, asked), { force: true })
+    for (const request of (await readdir(folder)).filter((name) => name.endsWith(REQUEST_SUFFIX))) {
+      await answer(request.slice(0, -REQUEST_SUFFIX.length))
+      await rm(join(folder, request), { force: true })
     }
     await delay(10, undefined, { signal }).catch(() => {})
   }
   await Promise.allSettled(prefetched.values())
 }
-
-const exists = (path: string): Promise<boolean> =>
-  stat(path).then(
-    () => true,
-    () => false,
-  )

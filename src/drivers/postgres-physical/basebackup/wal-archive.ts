@@ -1,76 +1,61 @@
 /** Read access to the WAL archive that `holdfast wal push` fills. */
 import { errors } from '../../../core/errors.ts'
-import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, formatLsn, parseSegmentName } from '../../../core/wal.ts'
-import { listWalFiles, readPostgresArchive } from '../../../repository/wal/list.ts'
-import { fetchWal } from '../../../repository/wal/fetch.ts'
-import { findWalRecord, parseWalName, type FetchableWalArchive } from '../../../repository/wal/layout.ts'
-import type { WalArchive } from '../engine.ts'
+import { computePitrWindows, type RecoveryWindows } from '../../../core/pitr-plan.ts'
+import { DEFAULT_SEGMENT_BYTES, formatLsn, parseSegmentName, parseSegmentTimeline } from '../../../core/wal.ts'
 import { readWalWithFallback } from '../../../repository/replicas.ts'
+import { fetchWal } from '../../../repository/wal/fetch.ts'
+import { type FetchableWalArchive, findWalRecord, parseWalName } from '../../../repository/wal/layout.ts'
+import { listWalFiles, readPostgresArchive } from '../../../repository/wal/list.ts'
+import type { SourceContext } from '../../job.ts'
+import type { BasebackupConfig } from '../config.ts'
+import type { WalArchive } from '../engine.ts'
+import { serveWal } from './serve-wal.ts'
 
-export interface PushedWalArchive extends WalArchive {
-  /** Lists the backup history files in the archive, with the start position of each backup and the time the file was archived. */
-  backups(): Promise<{ name: string; wal: string; lsn(segmentBytes: number): string; at: string }[]>
-  segmentBytes(): Promise<number>
-}
+type BasebackupSource = SourceContext<BasebackupConfig>
 
-export function createWalArchive(name: string, open: () => Promise<FetchableWalArchive>): PushedWalArchive {
-  const read = async (): Promise<WalArchiveListing> => {
-    const archive = await open()
-    return readPostgresArchive(archive, (await listWalFiles(archive)).held)
-  }
-  return {
-    stanza: name,
-    archive: read,
-    segmentBytes: async () => (await read()).segmentBytes,
-    hasWal: async (wal) => (await findWalRecord(await open(), parseWalName(wal))) !== undefined,
-    async archiveGet(wal, to) {
-      const { found } = await readWalWithFallback(await open(), (place) => fetchWal(place, wal, to))
-      return found !== undefined
-    },
-    async backups() {
-      const { held } = await listWalFiles(await open())
-      return held
-        .filter((one) => parseWalName(one.name).kind === 'backup')
-        .map(({ name, archivedAt }) => ({
-          name,
-          wal: name.slice(0, 24),
-          lsn: (segmentBytes) => parseBackupStartLsn(name, segmentBytes),
-          at: archivedAt.toISOString(),
-        }))
-    },
-  }
-}
-
-/**
- * Returns an empty archive, for a restore that needs only the WAL in its recovery point. Such a restore works while the real archive is
- * unreachable.
- */
-export function emptyWalArchive(name: string, segmentBytes = DEFAULT_SEGMENT_BYTES): PushedWalArchive {
-  return {
-    stanza: name,
-    archive: async () => ({ segmentBytes, segments: [], histories: {} }),
-    segmentBytes: async () => segmentBytes,
-    hasWal: async () => false,
-    archiveGet: async () => false,
-    backups: async () => [],
-  }
-}
-
-/** Returns the start LSN that the name of a backup history file encodes as `<segment>.<offset>.backup`. */
-function parseBackupStartLsn(name: string, segmentBytes: number): string {
-  const { number } = parseSegmentName(name.slice(0, 24), segmentBytes) ?? { number: 0 }
-  return formatLsn(BigInt(number) * BigInt(segmentBytes) + BigInt(`0x${name.slice(25, 33)}`))
+async function openStoredArchive(source: BasebackupSource, name: string): Promise<FetchableWalArchive> {
+  if (!source.archive) throw errors.unexpected('the driver has no access to its WAL archive', { object: name })
+  return source.archive(name)
 }
 
 /** Returns the named archive, which is opened on first use. If opening fails, the next call retries it. */
-export function openWalArchive(name: string, archive: ((name: string) => Promise<FetchableWalArchive>) | undefined): PushedWalArchive {
-  let opened: Promise<FetchableWalArchive> | undefined
-  return createWalArchive(name, () => {
-    if (!archive) throw errors.unexpected('the driver has no access to its log archive', { object: name })
-    opened ??= archive(name)
-    opened.catch(() => {
-      opened = undefined
-    })
-    return opened
+export function openPushedArchive(source: BasebackupSource, name = source.config.wal.archive): WalArchive {
+  let opened: FetchableWalArchive | undefined
+  const open = async () => (opened ??= await openStoredArchive(source, name))
+  return withServing(source, {
+    name,
+    archive: async () => readPostgresArchive(await open(), (await listWalFiles(await open())).held),
+    hasWal: async (wal) => (await findWalRecord(await open(), parseWalName(wal))) !== undefined,
+    archiveGet: async (wal, to) => (await readWalWithFallback(await open(), (replica) => fetchWal(replica, wal, to))).found !== undefined,
   })
+}
+
+/** Returns an empty archive, for a restore that needs only the WAL in its recovery point. It works while the real archive is unreachable. */
+export const openEmptyArchive = (source: BasebackupSource, name: string, segmentBytes = DEFAULT_SEGMENT_BYTES): WalArchive =>
+  withServing(source, {
+    name,
+    archive: async () => ({ segmentBytes, segments: [], histories: {} }),
+    hasWal: async () => false,
+    archiveGet: async () => false,
+  })
+
+const withServing = ({ config }: BasebackupSource, archive: WalArchive): WalArchive => ({
+  ...archive,
+  serveWal: (workDir, signal, use) => serveWal({ ...archive, osUser: config.osUser }, workDir, signal, use),
+})
+
+/** Computes the recoverable windows from the backup history files in the archive, whose names are `<segment>.<offset>.backup`. */
+export async function readRecoverableWindows(source: BasebackupSource): Promise<RecoveryWindows> {
+  const archive = await openStoredArchive(source, source.config.wal.archive)
+  const { held } = await listWalFiles(archive)
+  const listing = await readPostgresArchive(archive, held)
+  const histories = held.filter(({ name }) => parseWalName(name).kind === 'backup')
+  const bases = histories.map(({ name, archivedAt }) => {
+    const wal = name.slice(0, 24)
+    const segmentStart = BigInt(parseSegmentName(wal, listing.segmentBytes)?.number ?? 0) * BigInt(listing.segmentBytes)
+    const lsnStop = formatLsn(segmentStart + BigInt(`0x${name.slice(25, 33)}`))
+    const stoppedAt = archivedAt.toISOString()
+    return { label: name, timeline: parseSegmentTimeline(wal), systemId: '', walStart: wal, walStop: wal, lsnStop, stoppedAt }
+  })
+  return computePitrWindows(listing, bases)
 }

@@ -1,144 +1,155 @@
-/** Takes a backup with pgBackRest, writes a restore point after it, and describes both for the manifest. */
-import { listPhysicalOmissions } from '../../../postgres/relations.ts'
-import type { Artifact, EngineBackupReference } from '../../../core/records.ts'
-import { until } from '../../../process/wait.ts'
-import type { BackupOutput, BackupRequest } from '../../job.ts'
-import type { ArtifactSink } from '../../../repository/stream/artifact-sink.ts'
+/**
+ * Takes a backup with pgBackRest, and removes orphans: backups whose run failed or was cancelled before it published a recovery point.
+ *
+ * An orphan would otherwise never expire, its WAL would be retained, and later incremental backups would depend on it.
+ */
+import { readdir } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { hasErrorCode } from '../../../core/errors.ts'
 import type { DriverContext } from '../../../core/progress.ts'
+import type { Artifact } from '../../../core/records.ts'
 import { parseConnection } from '../../../postgres/client.ts'
+import { makeScratchFolder, resolvePostgresUser } from '../../../postgres/instance.ts'
 import { watchSessions } from '../../../postgres/session.ts'
-import type { BackupType, EngineBackup, PhysicalEngine } from '../engine.ts'
-import { removeOrphanBackups, selectBackupType } from './orphan-backups.ts'
+import { until } from '../../../process/wait.ts'
+import type { ArtifactSink } from '../../../repository/stream/artifact-sink.ts'
+import type { BackupOutput, Job } from '../../job.ts'
+import { removeMarkedDir } from '../../kit/scratch-dir.ts'
 import { listSegmentsToRestorePoint, storeBundledWal } from '../bundled-wal.ts'
-import { readNextXid, createBackupRestorePoint, checkpointAfterPromotion } from '../restore-point.ts'
-import { switchWalAndAwaitArchive } from '../archiver.ts'
+import type { PgbackrestConfig } from '../config.ts'
+import type { PhysicalBackupJob } from '../engine.ts'
+import { markBackupEnd } from '../restore-point.ts'
+import type { BackupType, StanzaBackup } from './client.ts'
+import { getPublicRepoOptions } from './config.ts'
+import { openStanza, type Stanza } from './stanza.ts'
 
-export interface PhysicalBackupSetup {
-  engine: PhysicalEngine
-  connection: string
-  barrier: boolean
-  binDir: string
-  scratchDir?: string | undefined
-  osUser?: string | undefined
-}
+type PgbackrestJob = PhysicalBackupJob<PgbackrestConfig>
 
 /** How long a retry waits for the pgBackRest process of an earlier attempt to exit. */
 const EARLIER_ATTEMPT_TIMEOUT_MS = 600_000
+/** How long the clean-up waits for that process. Shorter than the timeout of the clean-up activity. */
+const DISCARD_TIMEOUT_MS = 240_000
 
-export async function takePhysicalBackup(
-  setup: PhysicalBackupSetup,
-  context: DriverContext,
-  request: BackupRequest,
-  sink: ArtifactSink,
-): Promise<BackupOutput> {
-  const { engine } = setup
-  const warnings: string[] = []
-  await checkpointAfterPromotion(setup.connection)
+/** Takes the backup, writes a restore point after it, and describes both for the manifest. */
+export async function backup(job: PgbackrestJob): Promise<BackupOutput> {
+  const stanza = openStanza(job.config)
   // pgBackRest is silent while the server runs the checkpoint at the start of a backup.
-  const { backup, again } = await watchSessions(
-    setup.connection,
-    'pgBackRest [backup]',
-    takeOrReuseBackup(setup, context, request, warnings),
-  )
+  const { taken, isReused, warnings } = await watchSessions(job.connection, 'pgBackRest [backup]', takeOrReuseBackup(job, stanza))
   // pgBackRest never expires its last full backup. After this backup, an orphaned full backup may have become removable.
-  warnings.push(...(await removeOrphanBackups(engine)))
-  context.onProgress({ phase: 'mark' })
-  const nextXid = await readNextXid(setup.connection)
-  const mark = await createBackupRestorePoint(setup, context, request.id, again)
-  warnings.push(...mark.warnings)
-  await switchWalAndAwaitArchive(engine, setup.connection, context)
-  context.onProgress({ phase: 'describe' })
-  const secret = await storePassphrase(engine, sink)
-  const toMark = mark.restorePoint ? listSegmentsToRestorePoint(backup.walStop, mark.lsn, await engine.segmentBytes()) : []
-  const bundledWal = await storeBundledWal(setup, toMark, request, sink)
-  if (backup.pageErrors) warnings.push(`some pages of the database are damaged. To list them: pgbackrest info --set=${backup.label}`)
+  for (const { label, isOrphan } of (await stanza.info()).backups)
+    if (isOrphan && !(await tryExpire(stanza, label)))
+      warnings.push(`the backup ${label} belongs to no recovery point, but pgBackRest still needs it`)
+  const mark = await markBackupEnd(job, stanza, isReused || job.request.attempt > 1)
+  job.onProgress({ phase: 'describe' })
+  const output = await describeBackup(job, stanza, taken, job.sink)
+  // pgBackRest itself retains the WAL up to the end of the backup.
+  const { restorePoint, lsn } = mark.position
+  const segments = restorePoint ? listSegmentsToRestorePoint(taken.walStop, lsn, await stanza.segmentBytes()) : []
+  const wal = await storeWal(job, stanza, segments)
   return {
-    artifacts: [...secret, ...bundledWal],
-    warnings,
-    omissions: await listPhysicalOmissions(setup.connection, context.signal),
-    reference: await buildBackupReference(setup, backup),
-    consistency: {
-      time: mark.time,
-      lsn: mark.lsn,
-      timeline: backup.timeline,
-      systemId: backup.systemId,
-      nextXid,
-      ...(mark.restorePoint ? { restorePoint: mark.restorePoint } : {}),
-    },
-    sizeBytes: backup.sizeBytes,
-    storedBytes: bundledWal.reduce((sum, { storedBytes }) => sum + storedBytes, backup.addedBytes),
-    fileCount: await engine.fileCount(backup.label),
-    ...(mark.content ? { content: mark.content } : {}),
+    ...output,
+    artifacts: [...output.artifacts, ...wal],
+    consistency: { ...output.consistency, ...mark.position },
+    content: mark.content,
+    storedBytes: wal.reduce((sum, { storedBytes }) => sum + storedBytes, taken.addedBytes),
+    warnings: [...warnings, ...mark.warnings, ...listPageWarnings(taken)],
   }
 }
 
 /** Takes the backup for this recovery point, or reuses the backup of an earlier attempt, which is identified by its annotation. */
-async function takeOrReuseBackup(
-  { engine }: Pick<PhysicalBackupSetup, 'engine'>,
-  context: DriverContext,
-  request: BackupRequest,
-  warnings: string[],
-): Promise<{ backup: EngineBackup; again: boolean }> {
-  if (request.attempt > 1) {
-    await until(
-      async () => {
-        context.onProgress({ phase: 'wait for an earlier try' })
-        return !(await engine.info()).busy
-      },
-      {
-        timeoutMs: EARLIER_ATTEMPT_TIMEOUT_MS,
-        everyMs: 500,
-        what: `the backup of stanza ${engine.stanza} that is running`,
-        signal: context.signal,
-      },
-    )
+async function takeOrReuseBackup(job: PgbackrestJob, stanza: Stanza) {
+  const { id, kind, attempt, known } = job.request
+  if (attempt > 1) await awaitIdle(stanza, job, EARLIER_ATTEMPT_TIMEOUT_MS)
+  const { backups } = await stanza.info()
+  const requested: BackupType = kind === 'incremental' || kind === 'differential' ? kind : 'full'
+  const earlier = backups.find(({ pointId, isOrphan }) => pointId === id && !isOrphan)
+  const unprotected = earlier ? undefined : findUnprotectedBase(backups, requested, known)
+  const taken = earlier ?? (await stanza.backup(unprotected === undefined ? requested : 'full', id, job))
+  const reason =
+    unprotected === undefined
+      ? 'because there was no full backup to build on'
+      : `which would depend on ${unprotected}, a backup without a recovery point of this source`
+  const warnings = taken.type === requested ? [] : [`a ${taken.type} backup was taken instead of ${requested}, ${reason}`]
+  return { taken, isReused: earlier !== undefined, warnings }
+}
+
+/** Returns a backup that the requested one would depend on, but that has no recovery point. Nothing protects it from deletion. */
+function findUnprotectedBase(backups: readonly StanzaBackup[], requested: BackupType, known: readonly string[] | undefined) {
+  const base = backups.findLast(({ type }) => requested === 'incremental' || type === 'full')
+  if (requested === 'full' || !known || !base) return undefined
+  return [...base.needs, base.label].find((label) => !known.includes(label))
+}
+
+async function awaitIdle(stanza: Stanza, { signal, onProgress }: DriverContext, timeoutMs: number): Promise<void> {
+  const isIdle = async () => {
+    onProgress({ phase: 'wait for pgBackRest' })
+    return !(await stanza.info()).busy
   }
-  const { backups } = await engine.info()
-  const requestedType = toBackupType(request.kind)
-  const found = backups.find((backup) => backup.pointId === request.id && !backup.givenUp)
-  const { type, warning } = found ? { type: found.type } : selectBackupType(backups, requestedType, request.known)
-  const taken =
-    found ??
-    (await engine.backup(type, { pointId: request.id, signal: context.signal, onProgress: (progress) => context.onProgress(progress) }))
-  if (warning) warnings.push(warning)
-  else if (taken.type !== requestedType)
-    warnings.push(`a ${taken.type} backup was taken instead of ${requestedType}, because there was no full backup to build on`)
-  return { backup: taken, again: request.attempt > 1 || found !== undefined }
+  await until(isIdle, { timeoutMs, everyMs: 500, what: `the running backup of the stanza ${stanza.name}`, signal })
 }
 
-function toBackupType(kind: BackupRequest['kind']): BackupType {
-  return kind === 'incremental' || kind === 'differential' ? kind : 'full'
-}
+/** Returns a warning if pgBackRest found pages with a wrong checksum. */
+export const listPageWarnings = ({ pageErrors, label }: StanzaBackup): string[] =>
+  pageErrors ? [`some pages of the database are damaged. To list them: pgbackrest info --set=${label}`] : []
 
-/** Stores the passphrase of an encrypted pgBackRest repository as an artifact, so that the recovery point can be restored on a new host. */
-export async function storePassphrase(engine: PhysicalEngine, sink: ArtifactSink): Promise<Artifact[]> {
-  const passphrase = await engine.passphrase()
-  if (passphrase === undefined) return []
-  return [await sink.storeBytes({ part: 'passphrase', role: 'passphrase', required: true, bytes: Buffer.from(passphrase) })]
-}
-
-export async function buildBackupReference(
-  { engine, connection }: Pick<PhysicalBackupSetup, 'engine' | 'connection'>,
-  backup: EngineBackup,
-): Promise<EngineBackupReference> {
-  const repository = await engine.repository()
-  const { user, dbname } = parseConnection(connection)
+/** Describes a backup for its manifest, and stores the passphrase of an encrypted repository so that a new host can restore it. */
+export async function describeBackup(job: Job<PgbackrestConfig>, stanza: Stanza, taken: StanzaBackup, sink: ArtifactSink) {
+  const { label, type, walStart, walStop, needs, lsnStop, stoppedAt, timeline, systemId } = taken
+  const settings = await stanza.settings()
+  const passphrase = settings['repo1-cipher-pass']
+  const artifact = { part: 'passphrase', role: 'passphrase', required: true }
+  const repository = getPublicRepoOptions(settings)
+  const { user: role = 'postgres', dbname: database = role } = parseConnection(job.connection)
+  const location = { engine: 'pgbackrest' as const, stanza: stanza.name, repoPath: repository['repo1-path'] ?? '' }
+  // The manifest format does not require these fields. They allow a restore on a host that has no configuration for the source.
+  const standalone = { lsnStop, stoppedAt, segmentBytes: await stanza.segmentBytes(), repository, role, database }
   return {
-    engine: engine.kind,
-    stanza: engine.stanza,
-    repoPath: repository['repo1-path'] ?? '',
-    label: backup.label,
-    type: backup.type,
-    walStart: backup.walStart,
-    walStop: backup.walStop,
-    needs: backup.needs,
-    manifestDigest: await engine.manifestDigest(backup.label),
-    // These fields are not required by the manifest format. They allow a restore on a host that has no configuration for the source.
-    lsnStop: backup.lsnStop,
-    stoppedAt: backup.stoppedAt,
-    segmentBytes: await engine.segmentBytes(),
-    repository,
-    role: user ?? 'postgres',
-    database: dbname ?? user ?? 'postgres',
+    artifacts: passphrase === undefined ? [] : [await sink.storeBytes({ ...artifact, bytes: Buffer.from(passphrase) })],
+    reference: { ...location, label, type, walStart, walStop, needs, manifestDigest: await stanza.manifestDigest(label), ...standalone },
+    consistency: { time: stoppedAt, lsn: lsnStop, timeline, systemId },
+    sizeBytes: taken.sizeBytes,
+    storedBytes: taken.addedBytes,
+    fileCount: await stanza.fileCount(label),
+  }
+}
+
+const walDirPrefix = ({ stanza }: PgbackrestConfig, id: string) => `holdfast-wal-${stanza}-${id}-`
+
+async function storeWal(job: PgbackrestJob, stanza: Stanza, segments: string[]): Promise<Artifact[]> {
+  const { config, request } = job
+  if (segments.length === 0) return []
+  await removeWalDirs(config, request.id)
+  const dir = join(config.scratchDir ?? tmpdir(), `${walDirPrefix(config, request.id)}${request.attempt}`)
+  await makeScratchFolder(dir, config.osUser)
+  return storeBundledWal(job, stanza, segments, { dir, user: resolvePostgresUser(config.osUser) }).finally(() => removeMarkedDir(dir))
+}
+
+/** Removes the scratch directories that killed attempts left behind. */
+async function removeWalDirs(config: PgbackrestConfig, id: string): Promise<void> {
+  const root = config.scratchDir ?? tmpdir()
+  for (const name of await readdir(root).catch(() => []))
+    if (name.startsWith(walDirPrefix(config, id))) await removeMarkedDir(join(root, name))
+}
+
+/**
+ * Removes the backups taken for `id`, except those in `published`. A backup that cannot be removed yet, such as the last full backup, is
+ * marked for removal by a later backup.
+ */
+export async function discardBackups(job: Job<PgbackrestConfig>, id: string, published: readonly string[]): Promise<void> {
+  const stanza = openStanza(job.config)
+  await removeWalDirs(job.config, id)
+  await awaitIdle(stanza, job, DISCARD_TIMEOUT_MS)
+  for (const { label, pointId } of (await stanza.info()).backups)
+    if (pointId === id && !published.includes(label) && !(await tryExpire(stanza, label))) await stanza.markOrphan(label)
+}
+
+async function tryExpire(stanza: Stanza, label: string): Promise<boolean> {
+  try {
+    await stanza.expire(label)
+    return true
+  } catch (error) {
+    if (hasErrorCode(error, 'POINT_PROTECTED')) return false
+    throw error
   }
 }

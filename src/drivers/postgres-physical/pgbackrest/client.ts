@@ -3,94 +3,70 @@
  * arguments.
  */
 import type { Readable } from 'node:stream'
+import type { PitrBase } from '../../../core/pitr-plan.ts'
+import type { DriverContext } from '../../../core/progress.ts'
 import { parseSegmentTimeline } from '../../../core/wal.ts'
+import { resolvePostgresUser } from '../../../postgres/instance.ts'
 import { startChain } from '../../../process/chain.ts'
 import type { Command } from '../../../process/command.ts'
-import { run, type RunOptions, type RunResult } from '../../../process/run.ts'
-import type { Progress } from '../../../core/progress.ts'
-import { resolvePostgresUser } from '../../../postgres/instance.ts'
-import type { BackupType, EngineBackup, EngineInfo } from '../engine.ts'
+import { type RunOptions, run } from '../../../process/run.ts'
+import type { PgbackrestConfig } from '../config.ts'
 import { translatePgbackrestError, translateReportedError } from './errors.ts'
 
-export interface PgbackrestOptions {
-  configFile: string
-  stanza: string
-  osUser?: string | undefined
-}
-
-export interface PgbackrestProgressOptions {
-  phase: string
-  signal: AbortSignal
-  onProgress(progress: Progress): void
-}
-
-export interface PgbackrestClient {
-  stanza: string
-  /** Options that every command of this stanza needs. */
-  base: readonly string[]
-  call(name: string, args: string[], options?: RunOptions & { operands?: string[] }): Promise<RunResult>
-  /** Lists the files below a path of the repository. */
-  list(path: string, args?: string[]): Promise<PgbackrestFile[]>
-  /** Runs a command to completion and reports progress from its per-file log lines. */
-  watch(name: string, args: string[], watcher: PgbackrestProgressOptions, cwd?: string): Promise<void>
-  /** Passes the command's stdout to `read`. If the command fails, `read` may already have consumed partial output. */
-  stream(name: string, args: string[], operands: string[], read: (stream: Readable) => Promise<void>): Promise<void>
-}
+export type StanzaLocation = Pick<PgbackrestConfig, 'pgbackrestConfig' | 'stanza' | 'osUser'>
+export type PgbackrestClient = ReturnType<typeof createPgbackrestClient>
 
 const LOG_OPTIONS = ['--log-level-file=off', '--log-level-stderr=warn', '--no-log-timestamp']
 const NO_CONSOLE_LOG = '--log-level-console=off'
 const MAX_OUTPUT_BYTES = 512 * 1024 * 1024
 
-export function createPgbackrestClient({ configFile, stanza, osUser }: PgbackrestOptions): PgbackrestClient {
+/** Each method takes the name of a pgBackRest command, followed by its options and operands. */
+export function createPgbackrestClient({ pgbackrestConfig, stanza, osUser }: StanzaLocation) {
   const user = resolvePostgresUser(osUser)
-  const base = [`--config=${configFile}`, `--stanza=${stanza}`, ...LOG_OPTIONS]
-  const command = (name: string, args: string[], operands: string[] = [], cwd = '/'): Command => ({
-    program: 'pgbackrest',
-    args: [...base, ...args, name, ...operands],
-    cwd,
-    user,
-    env: { LC_ALL: 'C' },
-  })
-  const withTranslatedErrors = async <T>(work: () => Promise<T>): Promise<T> => {
-    try {
-      return await work()
-    } catch (error) {
-      throw translatePgbackrestError(error, stanza)
-    }
+  const baseOptions = [`--config=${pgbackrestConfig}`, `--stanza=${stanza}`, ...LOG_OPTIONS]
+  const command = (name: string, args: string[], cwd = '/'): Command => {
+    const [options, operands] = [args.filter((arg) => arg.startsWith('--')), args.filter((arg) => !arg.startsWith('--'))]
+    return { program: 'pgbackrest', args: [...baseOptions, ...options, name, ...operands], cwd, user, env: { LC_ALL: 'C' } }
   }
-  const call: PgbackrestClient['call'] = (name, args, { operands = [], ...options } = {}) =>
-    withTranslatedErrors(() => run(command(name, [NO_CONSOLE_LOG, ...args], operands), { maxOutputBytes: MAX_OUTPUT_BYTES, ...options }))
+  const translate = (error: unknown): never => {
+    throw translatePgbackrestError(error, stanza)
+  }
+  const call = (name: string, args: string[], options?: RunOptions) =>
+    run(command(name, [NO_CONSOLE_LOG, ...args]), { maxOutputBytes: MAX_OUTPUT_BYTES, ...options }).catch(translate)
+  const pipe = async (started: Command, read: (stdout: Readable) => Promise<void>, signal?: AbortSignal) => {
+    const chain = startChain([started], { signal })
+    await read(chain.stdout)
+    await chain.done
+  }
   return {
     stanza,
-    base,
+    baseOptions,
     call,
-    list: async (path, args = []) => parseListing((await call('repo-ls', ['--output=json', ...args], { operands: [path] })).stdout),
-    watch: (name, args, watcher, cwd) =>
-      withTranslatedErrors(async () => {
-        const chain = startChain([command(name, ['--log-level-console=detail', ...args], [], cwd)], { signal: watcher.signal })
-        await reportProgress(chain.stdout, watcher)
-        await chain.done
-      }),
-    stream: (name, args, operands, read) =>
-      withTranslatedErrors(async () => {
-        const chain = startChain([command(name, [NO_CONSOLE_LOG, ...args], operands)])
-        await read(chain.stdout)
-        await chain.done
-      }),
+    info: async () => parseInfo((await call('info', ['--output=json'])).stdout, stanza),
+    /** Lists the files below a path of the repository. */
+    list: async (path: string, option: string) => parseListing((await call('repo-ls', ['--output=json', option, path])).stdout),
+    /** Runs a command to completion and reports progress from its per-file log lines. */
+    watch(name: 'backup' | 'restore', args: string[], context: DriverContext, cwd?: string) {
+      const logging = command(name, ['--log-level-console=detail', ...args], cwd)
+      return pipe(logging, (stdout) => reportProgress(stdout, name, context), context.signal).catch(translate)
+    },
+    /** Passes the command's stdout to `read`. If the command fails, `read` may already have consumed partial output. */
+    stream: (name: string, args: string[], read: (stdout: Readable) => Promise<void>) =>
+      pipe(command(name, [NO_CONSOLE_LOG, ...args]), read).catch(translate),
   }
 }
 
 const UNITS: Record<string, number> = { B: 1, KB: 1024, MB: 1024 ** 2, GB: 1024 ** 3, TB: 1024 ** 4 }
 
 /** Reports progress from lines such as `backup file /data/base/1/2 (8KB, 12.34%) checksum …`. A restore logs the same format. */
-async function reportProgress(stdout: Readable, { phase, onProgress }: PgbackrestProgressOptions): Promise<void> {
+async function reportProgress(stdout: Readable, phase: string, { onProgress }: DriverContext): Promise<void> {
   let bytes = 0
   for await (const line of readLines(stdout)) {
     const file = / \((?:bundle [^,]*, )?([\d.]+)(B|KB|MB|GB|TB), ([\d.]+)%\)/.exec(line)
     if (!file) continue
     bytes += Math.round(Number(file[1]) * (UNITS[file[2] as string] ?? 1))
     const share = Number(file[3])
-    onProgress({ phase, bytes, ...(share > 0 ? { totalBytes: Math.max(bytes, Math.round((bytes * 100) / share)) } : {}) })
+    onProgress({ phase, bytes, totalBytes: share > 0 ? Math.max(bytes, Math.round((bytes * 100) / share)) : undefined })
   }
 }
 
@@ -107,14 +83,47 @@ export async function* readLines(stream: Readable): AsyncGenerator<string> {
 /** Annotation that stores the recovery point ID, so that a retry can find the backup of an earlier attempt. */
 export const POINT_ID_ANNOTATION = 'holdfast-id'
 /** Annotation of an orphaned backup that could not be removed immediately. */
-export const ORPHAN_ANNOTATION = 'holdfast-given-up'
+export const ORPHAN_ANNOTATION = 'holdfast-orphan'
+
+export type BackupType = 'full' | 'incremental' | 'differential'
+
+/** A complete backup in the repository. Its times are ISO 8601, in whole seconds. */
+export interface StanzaBackup extends PitrBase {
+  type: BackupType
+  /** ID of the recovery point, if Holdfast took the backup. */
+  pointId?: string
+  /** True for an orphaned backup that could not be removed yet. */
+  isOrphan: boolean
+  lsnStart: string
+  startedAt: string
+  /** Labels of the backups that this backup depends on, oldest first. */
+  needs: string[]
+  /** The size of the cluster. `addedBytes` is the stored size that this backup added to the repository. */
+  sizeBytes: number
+  addedBytes: number
+  /** True if any page failed its checksum during the backup. */
+  pageErrors: boolean
+}
+
+export interface StanzaInfo {
+  /** False if the stanza has not been created. */
+  exists: boolean
+  systemId?: string
+  postgresVersion?: string
+  /** Name of the WAL archive directory by system identifier. Each major upgrade of PostgreSQL adds an entry. */
+  archives: Readonly<Record<string, string>>
+  /** True while a backup or an expiry is running. */
+  busy: boolean
+  /** Oldest first. */
+  backups: StanzaBackup[]
+}
 
 interface InfoBackup {
   annotation?: Record<string, string>
   archive: { start: string | null; stop: string | null }
   database: { id: number }
   error?: boolean | null
-  info: { size: number; repository: { size?: number; delta?: number } }
+  info: { size: number; repository: { delta?: number } }
   label: string
   lsn?: { start: string; stop: string }
   reference: string[] | null
@@ -124,7 +133,6 @@ interface InfoBackup {
 interface InfoStanza {
   name: string
   backup: InfoBackup[]
-  cipher: string
   db: { id: number; 'system-id': number | string; version: string }[]
   status: { code: number; message: string; lock?: { backup?: { held: boolean } } }
   repo: { status: { code: number; message: string } }[]
@@ -139,63 +147,52 @@ const OTHER_ERROR_STATUS = 99
  * Parses the output of `pgbackrest --output=json info`. Throws if it reports a repository error, because `info` exits with 0 even if it
  * could read nothing.
  */
-export function parseInfo(json: string, stanza: string): EngineInfo {
+function parseInfo(json: string, stanza: string): StanzaInfo {
   // Quote system identifiers, which are too large for a JavaScript number. Remove control characters, which appear in messages after a
   // wrong passphrase.
   const text = json.replace(/\p{Cc}/gu, ' ').replace(/("system-id":)(\d+)/g, '$1"$2"')
   const stanzas = JSON.parse(text) as InfoStanza[]
   const found = stanzas.find(({ name }) => name === stanza)
-  if (!found || NO_STANZA_STATUSES.includes(found.status.code))
-    return { exists: false, archives: {}, encrypted: false, busy: false, backups: [] }
+  if (!found || NO_STANZA_STATUSES.includes(found.status.code)) return { exists: false, archives: {}, busy: false, backups: [] }
   const failed = found.repo.find(({ status }) => status.code === OTHER_ERROR_STATUS)
   if (failed) throw translateReportedError(failed.status.message, stanza)
   const newest = found.db.at(-1)
   return {
     exists: true,
     archives: Object.fromEntries(found.db.map((db) => [String(db['system-id']), `${db.version}-${db.id}`])),
-    encrypted: found.cipher !== 'none',
     busy: found.status.lock?.backup?.held ?? false,
     backups: found.backup.flatMap((backup) => toBackup(backup, found)),
-    ...(newest ? { systemId: String(newest['system-id']), postgresVersion: newest.version } : {}),
+    systemId: newest && String(newest['system-id']),
+    postgresVersion: newest?.version,
   }
 }
 
 /** Converts one backup. Skips offline backups, because they have no WAL position. */
-function toBackup(backup: InfoBackup, { db }: InfoStanza): EngineBackup[] {
+function toBackup(backup: InfoBackup, { db }: InfoStanza): StanzaBackup | [] {
   const { archive, lsn, info, timestamp } = backup
   if (!lsn || !archive.start || !archive.stop) return []
-  const pointId = backup.annotation?.[POINT_ID_ANNOTATION]
-  return [
-    {
-      label: backup.label,
-      type: TYPES[backup.type],
-      timeline: parseSegmentTimeline(archive.stop),
-      systemId: String(db.find(({ id }) => id === backup.database.id)?.['system-id'] ?? ''),
-      walStart: archive.start,
-      walStop: archive.stop,
-      lsnStart: lsn.start,
-      lsnStop: lsn.stop,
-      startedAt: new Date(timestamp.start * 1000).toISOString(),
-      stoppedAt: new Date(timestamp.stop * 1000).toISOString(),
-      needs: backup.reference ?? [],
-      sizeBytes: info.size,
-      repositoryBytes: info.repository.size ?? 0,
-      addedBytes: info.repository.delta ?? 0,
-      pageErrors: backup.error ?? false,
-      ...(pointId === undefined ? {} : { pointId }),
-      ...(backup.annotation?.[ORPHAN_ANNOTATION] === undefined ? {} : { givenUp: true }),
-    },
-  ]
-}
-
-export interface PgbackrestFile {
-  path: string
-  size: number
-  storedAt: string
+  return {
+    label: backup.label,
+    type: TYPES[backup.type],
+    pointId: backup.annotation?.[POINT_ID_ANNOTATION],
+    isOrphan: backup.annotation?.[ORPHAN_ANNOTATION] !== undefined,
+    timeline: parseSegmentTimeline(archive.stop),
+    systemId: String(db.find(({ id }) => id === backup.database.id)?.['system-id'] ?? ''),
+    walStart: archive.start,
+    walStop: archive.stop,
+    lsnStart: lsn.start,
+    lsnStop: lsn.stop,
+    startedAt: new Date(timestamp.start * 1000).toISOString(),
+    stoppedAt: new Date(timestamp.stop * 1000).toISOString(),
+    needs: backup.reference ?? [],
+    sizeBytes: info.size,
+    addedBytes: info.repository.delta ?? 0,
+    pageErrors: backup.error ?? false,
+  }
 }
 
 /** Parses the output of `repo-ls --output=json` and returns the files. */
-function parseListing(json: string): PgbackrestFile[] {
+function parseListing(json: string) {
   const entries = JSON.parse(json) as Record<string, { type: string; size?: number; time?: number }>
   return Object.entries(entries).flatMap(([path, { type, size, time }]) =>
     type === 'file' ? [{ path, size: size ?? 0, storedAt: new Date((time ?? 0) * 1000).toISOString() }] : [],

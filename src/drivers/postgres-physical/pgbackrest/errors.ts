@@ -1,10 +1,10 @@
 /** Translates pgBackRest failures to Holdfast errors. The exit code of pgBackRest is the number in brackets in its message. */
-import { errors, type ErrorCode, HoldfastError } from '../../../core/errors.ts'
+import { errors, type ErrorCode, HoldfastError, hasErrorCode } from '../../../core/errors.ts'
 
 interface ErrorRule {
   code: ErrorCode
   exits?: number[]
-  says?: RegExp
+  pattern?: RegExp
   next: string
   retryable?: boolean
 }
@@ -22,7 +22,7 @@ const ERROR_RULES: ErrorRule[] = [
   },
   {
     code: 'STORE_UNREACHABLE',
-    says: /certificate/,
+    pattern: /certificate/,
     next: 'check repo1-storage-ca-file, and use a host name in repo1-s3-endpoint: pgBackRest does not accept IP addresses in certificates',
     retryable: false,
   },
@@ -30,38 +30,42 @@ const ERROR_RULES: ErrorRule[] = [
     code: 'KEY_WRONG',
     exits: [95],
     // With a wrong passphrase, the info file either fails to decrypt or decrypts to garbage. Both happen about equally often.
-    says: /CryptoError|unable to load info file[\s\S]*FormatError/,
+    pattern: /CryptoError|unable to load info file[\s\S]*FormatError/,
     next: 'correct repo1-cipher-type and repo1-cipher-pass in the pgBackRest configuration; if the repository is not encrypted, its info file is damaged',
   },
   // A write error without a reason is a short write: the disk became full during the call.
-  { code: 'SPACE_SHORT', says: /No space left on device|unable to write '[^']*'$/m, next: 'free space on the disk that the message names' },
+  {
+    code: 'SPACE_SHORT',
+    pattern: /No space left on device|unable to write '[^']*'$/m,
+    next: 'free space on the disk that the message names',
+  },
   {
     code: 'STORE_DENIED',
     exits: [105],
-    says: /AccessDenied|SignatureDoesNotMatch|CanonicalRequest|InvalidAccessKeyId|403 \(Forbidden\)|Permission denied/,
+    pattern: /AccessDenied|SignatureDoesNotMatch|CanonicalRequest|InvalidAccessKeyId|403 \(Forbidden\)|Permission denied/,
     next: 'let the user that pgBackRest runs as read and write the repository',
   },
   {
     code: 'STORE_UNREACHABLE',
     exits: [49, 101],
-    says: /HostConnectError|ServiceError/,
+    pattern: /HostConnectError|ServiceError/,
     next: 'check that the pgBackRest repository can be reached from this host',
   },
-  { code: 'POINT_PROTECTED', says: /cannot be expired until/, next: 'take another full backup first' },
-  { code: 'NOT_FOUND', says: /backup set .* is not valid/, next: 'run holdfast point list to see what exists' },
+  { code: 'POINT_PROTECTED', pattern: /cannot be expired until/, next: 'take another full backup first' },
+  { code: 'NOT_FOUND', pattern: /backup set .* is not valid/, next: 'run holdfast point list to see the recovery points' },
   {
     code: 'ARCHIVE_UNHEALTHY',
     exits: [82, 68, 87],
-    says: /was not archived before/,
+    pattern: /was not archived before/,
     next: 'find out why archive_command fails: see pg_stat_archiver and the log of PostgreSQL',
   },
   {
     code: 'SOURCE_UNFIT',
     exits: [44, 51, 58],
-    says: /do not match|does not match/,
+    pattern: /do not match|does not match/,
     next: 'the stanza belongs to another cluster: check pg1-path, or run pgbackrest stanza-upgrade',
   },
-  { code: 'SOURCE_UNFIT', exits: [62], next: 'somebody stopped pgBackRest on this host; to start it again: pgbackrest start' },
+  { code: 'SOURCE_UNFIT', exits: [62], next: 'pgBackRest was stopped on this host; to start it again: pgbackrest start' },
   { code: 'NOT_FOUND', exits: [55, 103], next: 'create the stanza: pgbackrest --stanza=… stanza-create' },
   {
     code: 'SOURCE_UNREACHABLE',
@@ -75,33 +79,32 @@ const ERROR_RULES: ErrorRule[] = [
 
 /** Translates a PROCESS_FAILED error of pgBackRest to a specific error code and keeps its message. Other errors are returned unchanged. */
 export function translatePgbackrestError(error: unknown, object: string): unknown {
-  if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_FAILED') return error
-  return applyErrorRules(error, object) ?? error
+  return hasErrorCode(error, 'PROCESS_FAILED') ? applyErrorRules(error, object) : error
 }
 
-function applyErrorRules(error: HoldfastError, object: string): HoldfastError | undefined {
+function applyErrorRules(error: HoldfastError, object: string): HoldfastError {
   const stderr = String(error.details.stderr ?? '')
   const exit = Number(error.details.exitCode ?? Number.NaN)
-  const found = ERROR_RULES.find(({ says }) => says?.test(stderr)) ?? ERROR_RULES.find(({ exits }) => exits?.includes(exit))
-  if (!found) return undefined
+  const rule = ERROR_RULES.find(({ pattern }) => pattern?.test(stderr)) ?? ERROR_RULES.find(({ exits }) => exits?.includes(exit))
+  if (!rule) return error
   // Keep only pgBackRest's own messages. Drop garbage from a wrong passphrase and XML responses of the object store.
   const messageLines = stderr
     .split('\n')
     .map((line) => line.replace(/^.*?(?=ERROR|WARN)/, '').trim())
     .filter((line) => /^[\x20-\x7e]+$/.test(line) && !line.includes('</'))
-  return new HoldfastError(found.code, `pgBackRest: ${messageLines.join(' ').slice(0, 600) || `exit code ${exit}: ${found.next}`}`, {
+  return new HoldfastError(rule.code, `pgBackRest: ${messageLines.join(' ').slice(0, 600) || `exit code ${exit}: ${rule.next}`}`, {
     object,
-    next: found.next,
+    next: rule.next,
     cause: error,
     // pgBackRest's `local-N` processes read the backup files after the repository has been opened, so an error from them indicates damaged
     // data.
-    details: { ...error.details, ...(found.code === 'INTEGRITY' && { isDamaged: /raised from local-\d+/.test(stderr) }) },
-    ...(found.retryable === undefined ? {} : { retryable: found.retryable }),
+    details: { ...error.details, ...(rule.code === 'INTEGRITY' && { isDamaged: /raised from local-\d+/.test(stderr) }) },
+    retryable: rule.retryable,
   })
 }
 
 /** Translates a failure that `pgbackrest info` reports in its output while it exits with 0. */
 export function translateReportedError(message: string, object: string): HoldfastError {
   const error = errors.processFailed(`pgBackRest: ${message.split('\n')[0]}`, { object, details: { stderr: message } })
-  return applyErrorRules(error, object) ?? error
+  return applyErrorRules(error, object)
 }

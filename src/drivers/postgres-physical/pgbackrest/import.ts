@@ -1,109 +1,85 @@
 /** Imports existing pgBackRest backups as recovery points. The backups stay in the pgBackRest repository and are not copied. */
 import { errors } from '../../../core/errors.ts'
-import type { BackupImporter } from '../../legacy.ts'
-import type { ImportableBackup, ImportScanResult } from '../../capabilities.ts'
-import type { BackupOutput } from '../../job.ts'
-import type { ArtifactSink } from '../../../repository/stream/artifact-sink.ts'
-import type { DriverContext } from '../../../core/progress.ts'
-import { type PhysicalBackupSetup, buildBackupReference, storePassphrase } from './backup.ts'
-import type { EngineBackup, EngineInfo, PhysicalEngine } from '../engine.ts'
+import type { ImportableBackup, Importer, ImportScanResult } from '../../capabilities.ts'
+import type { PgbackrestConfig } from '../config.ts'
+import { describeBackup, listPageWarnings } from './backup.ts'
+import type { StanzaBackup, StanzaInfo } from './client.ts'
+import { openStanza } from './stanza.ts'
 
-type ImportSetup = Omit<PhysicalBackupSetup, 'binDir'>
-
-export function createImporter(setup: ImportSetup): BackupImporter {
-  const { engine } = setup
-  return {
-    async scan(_, from, known, own = known) {
-      const otherStanza = from.find((name) => name !== engine.stanza)
-      if (otherStanza !== undefined)
-        throw errors.inputInvalid(`Cannot import the stanza ${otherStanza}: this source has the stanza ${engine.stanza}`, {
-          object: otherStanza,
-          next: `leave it out`,
-        })
-      return classifyBackups(engine, await engine.info(), { known, own })
-    },
-    import: (_context: DriverContext, backup, _id, sink) => importBackup(setup, backup, sink),
-  }
+export const importer: Importer<PgbackrestConfig> = {
+  async scan({ config }, from, known, own = known) {
+    const otherStanza = from.find((name) => name !== config.stanza)
+    if (otherStanza !== undefined)
+      throw errors.inputInvalid(`Cannot import the stanza ${otherStanza}: this source has the stanza ${config.stanza}`, {
+        object: otherStanza,
+        next: 'leave it out',
+      })
+    return classifyBackups(config.stanza, await openStanza(config).info(), known, own)
+  },
+  async import(job, { origin, warnings }, _id, sink) {
+    const stanza = openStanza(job.config)
+    const { backups, postgresVersion } = await stanza.info()
+    const backup = backups.find(({ label }) => label === origin)
+    if (!backup)
+      throw errors.notFound(`the stanza ${stanza.name} no longer has the backup ${origin}`, {
+        object: origin,
+        next: 'switch off the retention of pgBackRest itself, then start the import again',
+      })
+    const versions = { ...(postgresVersion && { postgresql: postgresVersion }), pgbackrest: await stanza.version() }
+    return { ...(await describeBackup(job, stanza, backup, sink)), warnings, versions }
+  },
 }
 
-/** Backup labels that already have a recovery point: `known` in any source that uses this stanza, `own` in this source. */
-interface ImportedLabels {
-  known: ReadonlySet<string>
-  own: ReadonlySet<string>
-}
-
-/** Splits the backups into importable and skipped. pgBackRest lists them oldest first, so a base is handled before its dependents. */
-function classifyBackups({ stanza }: PhysicalEngine, info: EngineInfo, { known, own }: ImportedLabels): ImportScanResult {
-  const found: ImportScanResult = { backups: [], already: 0, left: [] }
-  const points = new Set(own)
-  for (const backup of info.backups) {
+/**
+ * Splits the backups into importable and skipped. pgBackRest lists them oldest first, so a base is handled before its dependents.
+ *
+ * @param known - The labels that have a recovery point in any source that uses this stanza. `own` has those of this source.
+ */
+export function classifyBackups(stanza: string, info: StanzaInfo, known: ReadonlySet<string>, own: ReadonlySet<string>): ImportScanResult {
+  const unknown = info.backups.filter(({ label }) => !known.has(label))
+  const result: ImportScanResult = { backups: [], already: info.backups.length - unknown.length, left: [] }
+  const available = new Set(own)
+  for (const backup of unknown) {
     const from = `stanza ${stanza}, ${backup.label}`
-    if (known.has(backup.label)) {
-      found.already += 1
+    const missingBases = backup.needs.filter((label) => !available.has(label))
+    const skip = findSkipReason(backup, info, missingBases, known)
+    if (skip) {
+      result.left.push({ from, ...skip })
       continue
     }
-    const why = findSkipReason(backup, info, { known, own: points })
-    if (why !== undefined) found.left.push({ from, ...why })
-    else found.backups.push(describeBackup(backup, from))
-    if (why === undefined) points.add(backup.label)
+    result.backups.push(toImportableBackup(backup, from))
+    available.add(backup.label)
   }
-  return found
+  return result
 }
 
 function findSkipReason(
-  { pointId, givenUp, systemId, needs }: EngineBackup,
-  info: EngineInfo,
-  { known, own }: ImportedLabels,
-): { why: string; broken: boolean } | undefined {
-  if (givenUp) return { why: 'it belongs to a cancelled backup, and will be deleted', broken: false }
+  { pointId, isOrphan, systemId }: StanzaBackup,
+  info: StanzaInfo,
+  missingBases: string[],
+  known: ReadonlySet<string>,
+) {
+  if (isOrphan) return { why: 'it belongs to a cancelled backup, and will be deleted', broken: false }
   if (pointId !== undefined) return { why: `it belongs to ${pointId}, which is being created or was deleted`, broken: false }
   if (systemId !== info.systemId) return { why: `it belongs to another database system, ${systemId}`, broken: false }
-  const missing = needs.filter((label) => !own.has(label))
-  if (missing.length === 0) return undefined
-  const others = missing.filter((label) => known.has(label))
+  if (missingBases.length === 0) return undefined
   // A recovery point protects its base from pruning only within the same source.
-  if (others.length > 0) return { why: `it needs ${others.join(', ')}, which belongs to another source: import it there`, broken: false }
-  return { why: `it needs ${missing.join(', ')}, which cannot be imported`, broken: true }
+  const foreign = missingBases.filter((label) => known.has(label))
+  if (foreign.length > 0) return { why: `it needs ${foreign.join(', ')}, which belongs to another source: import it there`, broken: false }
+  return { why: `it needs ${missingBases.join(', ')}, which cannot be imported`, broken: true }
 }
 
-function describeBackup({ label, type, startedAt, stoppedAt, sizeBytes, pageErrors }: EngineBackup, from: string): ImportableBackup {
-  return {
-    origin: label,
-    from,
-    kind: type,
-    createdAt: startedAt,
-    completedAt: stoppedAt,
-    description: `imported from ${from}`,
-    tags: ['imported'],
-    sizeBytes,
-    warnings: [
-      'nobody measured the contents of the source at that time, so a verification cannot compare them',
-      ...(pageErrors ? [`some pages of the database are damaged. To list them: pgbackrest info --set=${label}`] : []),
-    ],
-  }
-}
-
-async function importBackup(
-  setup: ImportSetup,
-  { origin, warnings }: ImportableBackup,
-  sink: ArtifactSink,
-): Promise<BackupOutput & { versions: Record<string, string> }> {
-  const { engine } = setup
-  const { backups, postgresVersion } = await engine.info()
-  const backup = backups.find(({ label }) => label === origin)
-  if (!backup)
-    throw errors.notFound(`the stanza ${engine.stanza} no longer has the backup ${origin}`, {
-      object: origin,
-      next: 'switch off the retention of pgBackRest itself, then start the import again',
-    })
-  return {
-    artifacts: await storePassphrase(engine, sink),
-    reference: await buildBackupReference(setup, backup),
-    consistency: { time: backup.stoppedAt, lsn: backup.lsnStop, timeline: backup.timeline, systemId: backup.systemId },
-    sizeBytes: backup.sizeBytes,
-    storedBytes: backup.addedBytes,
-    fileCount: await engine.fileCount(backup.label),
-    warnings,
-    versions: { ...(postgresVersion && { postgresql: postgresVersion }), [engine.kind]: await engine.version() },
-  }
-}
+const toImportableBackup = (backup: StanzaBackup, from: string): ImportableBackup => ({
+  origin: backup.label,
+  from,
+  kind: backup.type,
+  createdAt: backup.startedAt,
+  completedAt: backup.stoppedAt,
+  description: `imported from ${from}`,
+  tags: ['imported'],
+  sizeBytes: backup.sizeBytes,
+  warnings: [
+    'the contents of the source were not recorded at that time, so a verification cannot compare them',
+    ...listPageWarnings(backup),
+  ],
+})

@@ -4,19 +4,19 @@ import { parseDurationSeconds } from '../../../core/format.ts'
 import type { Manifest } from '../../../core/records.ts'
 import { type ArchivedBackup, listWindowBaseLabels, planWalExpiry } from '../../../core/wal-retention.ts'
 import type { WalRetentionRequest } from '../../capabilities.ts'
-import { pitrBaseFromBackup, listDatabaseSystems } from '../pitr-plan.ts'
-import type { EngineBackup, PhysicalEngine } from '../engine.ts'
+import type { StanzaBackup } from './client.ts'
+import { listDatabaseSystems, type Stanza } from './stanza.ts'
 import { hasBundledWal } from '../bundled-wal.ts'
 
 const NOTHING_PRUNED = { segments: 0, bytes: 0 }
 const BACKUP_RUNNING = 'a backup is running: the next retention run continues'
 
 export async function expireArchive(
-  engine: PhysicalEngine,
+  stanza: Stanza,
   { window, points, leaving = [], dryRun }: WalRetentionRequest,
   now = Date.now(),
 ): Promise<ArchiveExpiry> {
-  const [{ backups, busy }, archive] = await Promise.all([engine.info(), engine.archive()])
+  const [{ backups, busy }, archive] = await Promise.all([stanza.info(), stanza.archive()])
   if (busy) return { ...NOTHING_PRUNED, left: BACKUP_RUNNING }
   const gone = new Set(leaving.flatMap(({ reference }) => reference?.label ?? []))
   const remaining = backups.filter(({ label }) => !gone.has(label))
@@ -33,10 +33,10 @@ export async function expireArchive(
   const bytes = archive.segments.reduce((sum, segment) => sum + (expired.has(segment.wal) ? (segment.bytes ?? 0) : 0), 0)
   if (!dryRun && expired.size > 0) {
     // pgBackRest counts retention from its newest backup. If a backup was added since the plan, it would delete WAL that the plan keeps.
-    const now = await engine.info()
+    const now = await stanza.info()
     if (now.busy || now.backups.map(({ label }) => label).join() !== backups.map(({ label }) => label).join())
       return { ...NOTHING_PRUNED, left: BACKUP_RUNNING }
-    await engine.expireWal(plan.keepFulls)
+    await stanza.expireWal(plan.keepFulls)
   }
   return { segments: expired.size, bytes }
 }
@@ -45,11 +45,11 @@ const labelOf = ({ reference }: Manifest) => reference?.label ?? ''
 
 /** Returns the labels of the backups that the recovery window needs, regardless of the retention rules for their recovery points. */
 export async function findBases(
-  engine: PhysicalEngine,
+  stanza: Stanza,
   { window, points }: Pick<WalRetentionRequest, 'window' | 'points'>,
   now = Date.now(),
 ): Promise<string[]> {
-  const systems = await listDatabaseSystems(engine)
+  const systems = await listDatabaseSystems(stanza)
   return systems.flatMap(({ archive, backups }) =>
     listWindowBaseLabels(archive, backups.map(toArchivedBackup(points)), now - parseDurationSeconds(window) * 1000),
   )
@@ -59,11 +59,10 @@ export async function findBases(
  * Returns a converter to the planner's backup type. It dates a backup by the completion time of its recovery point, because retention uses
  * that time to find the start of the window.
  */
-function toArchivedBackup(points: WalRetentionRequest['points']): (backup: EngineBackup) => ArchivedBackup {
+function toArchivedBackup(points: WalRetentionRequest['points']): (backup: StanzaBackup) => ArchivedBackup {
   const bases = new Map(points.filter(({ usable }) => usable).map(({ manifest }) => [labelOf(manifest), manifest.completedAt]))
   return (backup) => {
     const completedAt = bases.get(backup.label)
-    const { type, needs, stoppedAt } = backup
-    return { ...pitrBaseFromBackup(backup), type, needs, base: completedAt !== undefined, stoppedAt: completedAt ?? stoppedAt }
+    return { ...backup, base: completedAt !== undefined, stoppedAt: completedAt ?? backup.stoppedAt }
   }
 }

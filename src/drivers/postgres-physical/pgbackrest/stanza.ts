@@ -1,82 +1,83 @@
-/** Implements `PhysicalEngine` with pgBackRest. */
+/** The operations on one pgBackRest stanza: backups, restores, expiry, and access to its WAL archive. */
 import { mkdtemp, rm, stat } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, HoldfastError } from '../../../core/errors.ts'
-import { quoteShellArg } from '../../../core/shell.ts'
-import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, parseHistory, inferSegmentBytes } from '../../../core/wal.ts'
+import type { DriverContext } from '../../../core/progress.ts'
+import type { EngineBackupReference } from '../../../core/records.ts'
+import { DEFAULT_SEGMENT_BYTES, inferSegmentBytes, parseHistory, type WalArchiveListing } from '../../../core/wal.ts'
+import { giveToPostgres } from '../../../postgres/instance.ts'
 import { run } from '../../../process/run.ts'
-import { changeOwner, resolvePostgresUser } from '../../../postgres/instance.ts'
-import type {
-  BackupType,
-  EngineBackup,
-  EngineBackupOptions,
-  EngineInfo,
-  EngineRestoreOptions,
-  PhysicalEngine,
-  RepositoryCheckResult,
-} from '../engine.ts'
+import type { InstanceDirs } from '../engine.ts'
+import { quoteCommandWord } from '../recovery-settings.ts'
 import {
+  type BackupType,
   createPgbackrestClient,
   ORPHAN_ANNOTATION,
-  parseArchivedSegmentName,
-  parseInfo,
   type PgbackrestClient,
-  type PgbackrestOptions,
   POINT_ID_ANNOTATION,
+  parseArchivedSegmentName,
   readLines,
+  type StanzaBackup,
+  type StanzaLocation,
 } from './client.ts'
-import { readPgbackrestConfig, getPublicRepoOptions, getStanzaSettings } from './config.ts'
+import { readStanzaSettings } from './config.ts'
+
+export type Stanza = ReturnType<typeof openStanza>
+
+/** Opens a stanza. It ignores the retention settings in the pgBackRest configuration and expires backups only on request. */
+export function openStanza(location: StanzaLocation) {
+  const client = createPgbackrestClient(location)
+  return {
+    name: location.stanza,
+    info: client.info,
+    /** Reads the configuration of the stanza, which includes secrets. */
+    settings: () => readStanzaSettings(location.pgbackrestConfig, location.stanza),
+    version: async () =>
+      /pgBackRest (\S+)/.exec((await run({ program: 'pgbackrest', args: ['version'], cwd: '/' })).stdout)?.[1] ?? 'unknown',
+    backup: (type: BackupType, pointId: string, context: DriverContext) => takeBackup(client, type, pointId, context),
+    /** Reads the whole repository and verifies its checksums. If `labels` is given, damage to other backups is not reported. */
+    async verify(signal: AbortSignal, labels?: readonly string[]) {
+      const { stdout, stderr } = await client.call('verify', ['--output=text', '--verbose'], { signal })
+      return parseVerify(stdout, stderr, labels)
+    },
+    ...createRestoreMethods(client),
+    ...createArchiveMethods(client, location.osUser),
+    ...createExpiryMethods(client),
+    ...createManifestMethods(client),
+  }
+}
+
+/** Groups backups and WAL archives by database system, newest first. Each major upgrade of PostgreSQL creates a new system. */
+export async function listDatabaseSystems(stanza: Stanza): Promise<{ archive: WalArchiveListing; backups: StanzaBackup[] }[]> {
+  const { backups, systemId } = await stanza.info()
+  const ids = new Set([systemId, ...backups.map((backup) => backup.systemId).reverse()])
+  return Promise.all(
+    [...ids].map(async (id) => ({ archive: await stanza.archive(id), backups: backups.filter((backup) => backup.systemId === id) })),
+  )
+}
 
 const PGBACKREST_TYPES = { full: 'full', incremental: 'incr', differential: 'diff' } as const
 
 /**
- * Creates the engine for one stanza. It ignores the retention settings in the pgBackRest configuration and expires backups only on request.
+ * Takes a backup. The result has the actual type, which may differ from `type`. A failed or killed backup leaves no lock and no backup mode
+ * behind, and its partial files do not count as a backup.
+ *
+ * @throws BUSY if another backup is running.
  */
-export function createPgbackrest(options: PgbackrestOptions): PhysicalEngine {
-  const caller = createPgbackrestClient(options)
-  const { call, stanza } = caller
-  const settings = async () => getStanzaSettings(await readPgbackrestConfig(options.configFile), stanza)
-  const info = async (): Promise<EngineInfo> => parseInfo((await call('info', ['--output=json'])).stdout, stanza)
-  return {
-    kind: 'pgbackrest',
-    stanza,
-    info,
-    ...archiveMethods(caller, info, options.osUser),
-    ...expiryMethods(caller, info),
-    ...manifestMethods(caller),
-    version: async () =>
-      /pgBackRest (\S+)/.exec((await run({ program: 'pgbackrest', args: ['version'], cwd: '/' })).stdout)?.[1] ?? 'unknown',
-    backup: (type, backup) => takeBackup(caller, info, type, backup),
-    restore: (restore) => restoreFiles(caller, restore),
-    restoreCommand: (place) => restoreCommand(caller, place),
-    verify: (options) => verifyRepository(caller, options),
-    check: async () => void (await call('check', [])),
-    repository: async () => getPublicRepoOptions(await settings()),
-    passphrase: async () => (await settings())['repo1-cipher-pass'],
-  }
-}
-
-async function takeBackup(
-  { watch, stanza }: PgbackrestClient,
-  info: () => Promise<EngineInfo>,
-  type: BackupType,
-  { pointId, ...watcher }: EngineBackupOptions,
-): Promise<EngineBackup> {
-  const take = (wanted: BackupType) =>
-    watch('backup', [`--type=${PGBACKREST_TYPES[wanted]}`, '--no-expire-auto', `--annotation=${POINT_ID_ANNOTATION}=${pointId}`], {
-      phase: 'backup',
-      ...watcher,
-    })
+async function takeBackup(client: PgbackrestClient, type: BackupType, pointId: string, context: DriverContext): Promise<StanzaBackup> {
+  const annotation = `${POINT_ID_ANNOTATION}=${pointId}`
+  const take = (actual: BackupType) =>
+    client.watch('backup', [`--type=${PGBACKREST_TYPES[actual]}`, '--no-expire-auto', `--annotation=${annotation}`], context)
   await take(type).catch((error: unknown) => {
     if (type !== 'full' && isStaleLabelError(error)) return take('full')
     throw error
   })
-  const taken = (await info()).backups.findLast((backup) => backup.pointId === pointId)
+  const taken = (await client.info()).backups.findLast((backup) => backup.pointId === pointId)
   if (taken) return taken
-  throw errors.integrity(`pgBackRest reported success, but ${stanza} has no backup with the annotation ${POINT_ID_ANNOTATION}=${pointId}`, {
-    object: stanza,
+  throw errors.integrity(`pgBackRest reported success, but ${client.stanza} has no backup with the annotation ${annotation}`, {
+    object: client.stanza,
   })
 }
 
@@ -88,150 +89,147 @@ function isStaleLabelError(error: unknown): boolean {
   return error instanceof HoldfastError && /is not later than latest backup label/.test(String(error.details.stderr ?? ''))
 }
 
-/** A restore uses its own lock and log directories, so that it does not interfere with a live cluster on the same host. */
-const privatePathOptions = (workDir: string) => [`--lock-path=${workDir}/lock`, `--log-path=${workDir}/log`]
-
 /** Resets link and tablespace mappings from the configuration, which would point at the files of the live cluster. */
 const RESET_MAPPING_OPTIONS = ['--no-link-all', '--reset-link-map', '--reset-tablespace-map']
 
-async function restoreFiles({ watch }: PgbackrestClient, { label, dataDir, workDir, ...watcher }: EngineRestoreOptions): Promise<void> {
-  // A restore clears the stanza's spool directory. The default directory belongs to the live cluster, and other users cannot access it.
-  const own = [...privatePathOptions(workDir), `--spool-path=${workDir}/spool`]
-  const place = [`--pg1-path=${dataDir}`, `--tablespace-map-all=${workDir}/tablespaces`, ...RESET_MAPPING_OPTIONS, ...own]
-  await watch('restore', [`--set=${label}`, '--type=default', '--archive-mode=off', ...place], { phase: 'restore', ...watcher }, workDir)
-}
-
-// Asynchronous mode is off, because its prefetching process would outlive the restored instance.
-function restoreCommand({ base }: PgbackrestClient, { dataDir, workDir }: { dataDir: string; workDir: string }): string {
-  const words = [
-    'pgbackrest',
-    ...base,
+function createRestoreMethods({ watch, baseOptions }: PgbackrestClient) {
+  // A restore uses its own lock and log directories, so that it does not interfere with a live cluster on the same host.
+  const pathOptions = ({ dataDir, workDir }: InstanceDirs) => [
     `--pg1-path=${dataDir}`,
-    ...privatePathOptions(workDir),
-    '--no-archive-async',
-    '--log-level-console=off',
-    'archive-get',
+    `--lock-path=${workDir}/lock`,
+    `--log-path=${workDir}/log`,
   ]
-  return `${words.map(quoteCommandWord).join(' ')} %f "%p"`
-}
-
-/** Quotes a word for the shell, and escapes `%`, which PostgreSQL expands in `restore_command`. */
-function quoteCommandWord(word: string): string {
-  return quoteShellArg(word.replaceAll('%', '%%'))
+  return {
+    restore(label: string, dirs: InstanceDirs, context: DriverContext): Promise<void> {
+      const { workDir } = dirs
+      // A restore clears the stanza's spool directory. The default directory belongs to the live cluster, and other users cannot access it.
+      const paths = [...pathOptions(dirs), `--spool-path=${workDir}/spool`, `--tablespace-map-all=${workDir}/tablespaces`]
+      return watch(
+        'restore',
+        [`--set=${label}`, '--type=default', '--archive-mode=off', ...paths, ...RESET_MAPPING_OPTIONS],
+        context,
+        workDir,
+      )
+    },
+    restoreCommand(dirs: InstanceDirs): string {
+      // Asynchronous mode is off, because its prefetching process would outlive the restored instance.
+      const words = ['pgbackrest', ...baseOptions, ...pathOptions(dirs), '--no-archive-async', '--log-level-console=off', 'archive-get']
+      return `${words.map(quoteCommandWord).join(' ')} %f "%p"`
+    },
+  }
 }
 
 /** Retention limits high enough that `expire` never removes a backup because of the configuration file. */
 const KEEP_ALL_BACKUPS = ['--repo1-retention-full-type=count', '--repo1-retention-full=9999999', '--repo1-retention-diff=9999999']
 
-function expiryMethods(
-  { call }: PgbackrestClient,
-  info: () => Promise<EngineInfo>,
-): Pick<PhysicalEngine, 'expire' | 'expireWal' | 'dependentsOf' | 'giveUp'> {
+function createExpiryMethods({ call, info }: PgbackrestClient) {
   /** Uses pgBackRest's own list, because backups without a recovery point have dependencies too. */
   const dependentsOf = async (label: string) =>
     (await info()).backups.filter(({ needs }) => needs.includes(label)).map((backup) => backup.label)
   return {
     dependentsOf,
-    async giveUp(label) {
-      await call('annotate', [`--set=${label}`, `--annotation=${ORPHAN_ANNOTATION}=yes`])
-    },
-    async expire(label) {
-      const { backups } = await info()
-      if (!backups.some((backup) => backup.label === label)) return
+    markOrphan: (label: string) => call('annotate', [`--set=${label}`, `--annotation=${ORPHAN_ANNOTATION}=yes`]),
+    /** Removes one backup if it exists. Throws POINT_PROTECTED if another backup depends on it, or if it is the last full backup. */
+    async expire(label: string): Promise<void> {
+      if (!(await info()).backups.some((backup) => backup.label === label)) return
       // pgBackRest would silently remove the dependent backups as well.
       const dependents = await dependentsOf(label)
-      if (dependents.length > 0) {
-        throw errors.pointProtected(
-          `Cannot delete the backup ${label}: ${dependents.join(', ')} need${dependents.length === 1 ? 's' : ''} it`,
-          { object: label, next: 'first delete the recovery points that need it', details: { dependents } },
-        )
-      }
+      if (dependents.length > 0)
+        throw errors.pointProtected(`Cannot delete the backup ${label}: it is needed by ${dependents.join(', ')}`, {
+          object: label,
+          next: 'first delete the recovery points that need it',
+          details: { dependents },
+        })
       await call('expire', [`--set=${label}`, ...KEEP_ALL_BACKUPS, '--repo1-retention-archive=9999999'])
     },
-    async expireWal(keepFulls) {
+    /** Removes WAL older than the newest `keepFulls` full backups, except the WAL that older backups need to become consistent. */
+    async expireWal(keepFulls: number): Promise<void> {
+      if (!Number.isInteger(keepFulls) || keepFulls < 1)
+        throw errors.inputInvalid(`keepFulls cannot be ${keepFulls}`, {
+          object: 'keepFulls',
+          next: 'keep the WAL of at least one full backup',
+        })
       await call('expire', [...KEEP_ALL_BACKUPS, '--repo1-retention-archive-type=full', `--repo1-retention-archive=${keepFulls}`])
     },
   }
 }
 
-function manifestMethods({ stream, stanza }: PgbackrestClient): Pick<PhysicalEngine, 'manifestDigest' | 'fileCount' | 'tablespaces'> {
-  const path = (label: string) => [`backup/${stanza}/${label}/backup.manifest`]
-  async function forEachManifestKey(sectionName: string, label: string, each: (key: string) => void): Promise<void> {
-    let section = ''
-    await stream('repo-get', [], path(label), async (stdout) => {
+function createManifestMethods({ stream, stanza }: PgbackrestClient) {
+  const manifestPath = (label: string) => `backup/${stanza}/${label}/backup.manifest`
+  const forEachKey = (label: string, heading: string, visit: (key: string) => void) =>
+    stream('repo-get', [manifestPath(label)], async (stdout) => {
+      let section = ''
       for await (const line of readLines(stdout)) {
         if (line.startsWith('[')) section = line
-        else if (section === `[${sectionName}]` && line.includes('=')) each(line.slice(0, line.indexOf('=')))
+        else if (section === heading && line.includes('=')) visit(line.slice(0, line.indexOf('=')))
       }
     })
+  /** Returns the digest of pgBackRest's manifest of a backup, as stored. */
+  async function manifestDigest(label: string): Promise<string> {
+    const hasher = new Blake3Hasher()
+    await stream('repo-get', ['--raw', manifestPath(label)], async (stdout) => {
+      for await (const chunk of stdout) hasher.update(chunk as Buffer)
+    })
+    return hasher.digest('hex')
   }
   return {
-    async manifestDigest(label) {
-      const hasher = new Blake3Hasher()
-      await stream('repo-get', ['--raw'], path(label), async (stdout) => {
-        for await (const chunk of stdout) hasher.update(chunk as Buffer)
-      })
-      return hasher.digest('hex')
+    manifestDigest,
+    /** Throws INTEGRITY if pgBackRest's manifest of the backup differs from the digest in the recovery point. */
+    async requireUnchanged({ label, manifestDigest: expected }: EngineBackupReference): Promise<void> {
+      const found = await manifestDigest(label)
+      if (found !== expected)
+        throw errors.integrity(`the pgBackRest manifest of ${label} changed after the backup`, {
+          object: label,
+          details: { expected, found },
+        })
     },
-    async fileCount(label) {
+    /** Counts the files of the cluster in this backup, including files stored in the backups that it depends on. */
+    async fileCount(label: string): Promise<number> {
       let files = 0
-      await forEachManifestKey('target:file', label, () => {
-        files += 1
-      })
+      await forEachKey(label, '[target:file]', () => files++)
       return files
     },
-    async tablespaces(label) {
-      const found: string[] = []
-      await forEachManifestKey('backup:target', label, (key) => {
-        if (key.startsWith('pg_tblspc/')) found.push(key)
-      })
-      return found
+    /** Lists the links in `pg_tblspc` of this backup, which are the tablespaces outside the data directory. */
+    async tablespaces(label: string): Promise<string[]> {
+      const targets: string[] = []
+      await forEachKey(label, '[backup:target]', (key) => targets.push(key))
+      return targets.filter((key) => key.startsWith('pg_tblspc/'))
     },
   }
 }
 
-function archiveMethods(
-  { call, list, stanza }: PgbackrestClient,
-  info: () => Promise<EngineInfo>,
-  osUser: string | undefined,
-): Pick<PhysicalEngine, 'archiveGet' | 'hasWal' | 'archive' | 'segmentBytes'> {
+function createArchiveMethods({ call, list, info, stanza }: PgbackrestClient, osUser: string | undefined) {
   const segmentBytesCache = new Map<string | undefined, number>()
+
   /** Returns the archive directory of a database system, by default the newest. An upgraded stanza has several. */
   async function findArchiveDir(systemId?: string): Promise<string | undefined> {
     if (systemId !== undefined) {
       const name = (await info()).archives[systemId]
       return name && `archive/${stanza}/${name}`
     }
-    const { stdout } = await call('repo-ls', [], { operands: [`archive/${stanza}`] })
+    const { stdout } = await call('repo-ls', [`archive/${stanza}`])
     const ids = stdout.split('\n').filter((name) => /^\d[\d.]*-\d+$/.test(name))
     const newest = ids.sort((a, b) => Number(a.split('-')[1]) - Number(b.split('-')[1])).at(-1)
     return newest && `archive/${stanza}/${newest}`
   }
 
-  async function archiveGet(wal: string, to: string): Promise<boolean> {
-    const { exitCode } = await call('archive-get', ['--no-archive-async'], { operands: [wal, to], accept: [0, 1] })
-    return exitCode === 0
-  }
+  const archiveGet = async (wal: string, to: string) =>
+    (await call('archive-get', ['--no-archive-async', wal, to], { accept: [0, 1] })).exitCode === 0
 
   /**
    * Derives the segment size from the start positions of the backups. That is ambiguous if all of them started in the first segment after a
    * multiple of 4 GiB, so the fallback is to download a segment.
    */
-  async function findSegmentBytes(of?: string): Promise<number | undefined> {
-    const { backups, systemId } = await info()
-    const own = backups.filter((backup) => backup.systemId === (of ?? systemId))
-    const newest = own.at(-1)
-    return (
-      newest &&
-      (inferSegmentBytes(own.map(({ walStart, lsnStart }) => ({ wal: walStart, lsn: lsnStart }))) ?? measureSegment(newest.walStop))
-    )
-  }
-
-  async function measureSegment(wal: string): Promise<number | undefined> {
+  async function findSegmentBytes(systemId?: string): Promise<number | undefined> {
+    const current = await info()
+    const backups = current.backups.filter((backup) => backup.systemId === (systemId ?? current.systemId))
+    const wal = backups.at(-1)?.walStop
+    if (wal === undefined) return undefined
+    const inferred = inferSegmentBytes(backups.map(({ walStart, lsnStart }) => ({ wal: walStart, lsn: lsnStart })))
+    if (inferred !== undefined) return inferred
     const dir = await mkdtemp(join(tmpdir(), 'holdfast-wal-'))
     try {
-      const user = resolvePostgresUser(osUser)
-      if (user) await changeOwner(user, dir)
+      await giveToPostgres(dir, osUser)
       return (await archiveGet(wal, join(dir, wal))) ? (await stat(join(dir, wal))).size : undefined
     } finally {
       await rm(dir, { recursive: true })
@@ -246,55 +244,39 @@ function archiveMethods(
 
   return {
     archiveGet,
-    segmentBytes: () => segmentBytes(),
-
-    async hasWal(wal) {
-      const path = await findArchiveDir()
-      if (!path) return false
-      return (await list(`${path}/${wal.slice(0, 16)}`, [`--filter=^${wal}-`])).some((file) => parseArchivedSegmentName(file.path) === wal)
+    segmentBytes,
+    async hasWal(wal: string): Promise<boolean> {
+      const dir = await findArchiveDir()
+      const files = dir ? await list(`${dir}/${wal.slice(0, 16)}`, `--filter=^${wal}-`) : []
+      return files.some(({ path }) => parseArchivedSegmentName(path) === wal)
     },
-
-    async archive(systemId): Promise<WalArchiveListing> {
-      const path = await findArchiveDir(systemId)
-      const files = path ? await list(path, ['--recurse']) : []
-      const histories: WalArchiveListing['histories'] = {}
-      for (const file of files) {
-        const timeline = /^([0-9A-F]{8})\.history$/.exec(file.path)?.[1]
-        if (!timeline) continue
-        const { stdout } = await call('repo-get', [], { operands: [`${path}/${file.path}`] })
-        histories[Number.parseInt(timeline, 16)] = parseHistory(stdout)
+    async archive(systemId?: string): Promise<WalArchiveListing> {
+      const dir = await findArchiveDir(systemId)
+      const listing: WalArchiveListing = { segmentBytes: await segmentBytes(systemId), segments: [], histories: {} }
+      for (const { path, storedAt, size } of dir ? await list(dir, '--recurse') : []) {
+        const wal = parseArchivedSegmentName(path)
+        const timeline = /^([0-9A-F]{8})\.history$/.exec(path)?.[1]
+        if (wal) listing.segments.push({ wal, storedAt, bytes: size })
+        if (timeline) listing.histories[Number.parseInt(timeline, 16)] = parseHistory((await call('repo-get', [`${dir}/${path}`])).stdout)
       }
-      const segments = files.flatMap((file) => {
-        const wal = parseArchivedSegmentName(file.path)
-        return wal ? [{ wal, storedAt: file.storedAt, bytes: file.size }] : []
-      })
-      return { segmentBytes: await segmentBytes(systemId), segments, histories }
+      return listing
     },
   }
-}
-
-/** Runs `pgbackrest verify`. The command exits with 0 even if it finds damage, so the result is parsed from its output. */
-async function verifyRepository(
-  { call }: PgbackrestClient,
-  { signal, labels }: { signal: AbortSignal; labels?: readonly string[] },
-): Promise<RepositoryCheckResult> {
-  const { stdout, stderr } = await call('verify', ['--output=text', '--verbose'], { signal })
-  return parseVerify(stdout, stderr, labels)
 }
 
 const VERIFY_PROBLEM = /status: (error|invalid)|(missing|checksum invalid|size invalid|other): [1-9]|ERROR/
 
 /**
- * Extracts the problems from the output of `pgbackrest verify`. With `labels`, ignores problems of other backups, and reports each listed
- * backup that the output does not call valid.
+ * Extracts the problems from the output of `pgbackrest verify`, which exits with 0 even if it finds damage. With `labels`, ignores
+ * problems of other backups, and reports each listed backup that the output does not call valid.
  */
-export function parseVerify(stdout: string, stderr: string, labels?: readonly string[]): RepositoryCheckResult {
+export function parseVerify(stdout: string, stderr: string, labels?: readonly string[]): { ok: boolean; problems: string[] } {
   const lines = tagLinesByBackup(stdout)
   const bad = lines.filter(({ text }) => VERIFY_PROBLEM.test(text))
-  const ofOthers = bad.filter(({ backup }) => labels && backup !== undefined && !labels.includes(backup))
+  const unrelated = bad.filter(({ backup }) => labels && backup !== undefined && !labels.includes(backup))
   const valid = lines.flatMap(({ backup, text }) => (backup !== undefined && /, status: valid\b/.test(text) ? [backup] : []))
   // The overall status is also `error` if only an unrelated backup is damaged.
-  const counted = bad.filter((line) => !ofOthers.includes(line) && !(ofOthers.length > 0 && line.text === 'status: error'))
+  const counted = bad.filter((line) => !unrelated.includes(line) && !(unrelated.length > 0 && line.text === 'status: error'))
   const problems = [
     ...counted.map(({ text }) => text),
     ...stderr.split('\n').filter((line) => VERIFY_PROBLEM.test(line)),
@@ -302,8 +284,8 @@ export function parseVerify(stdout: string, stderr: string, labels?: readonly st
       .filter((label) => !valid.includes(label) && !counted.some(({ backup }) => backup === label))
       .map((label) => `backup: ${label} is not valid`),
   ]
-  const whole = lines.some(({ text }) => text === 'status: ok') || ofOthers.length > 0
-  return { ok: problems.length === 0 && whole, problems }
+  const isComplete = lines.some(({ text }) => text === 'status: ok') || unrelated.length > 0
+  return { ok: problems.length === 0 && isComplete, problems }
 }
 
 /** Tags each line with the backup that it describes. Lines about the archive or the whole stanza have no tag. */
@@ -313,6 +295,6 @@ function tagLinesByBackup(stdout: string): { text: string; backup?: string }[] {
     const text = line.trim()
     const begins = /^(?:stanza|status|archiveId|backup): ?([^,\s]*)/.exec(text)
     if (begins) backup = text.startsWith('backup:') ? begins[1] : undefined
-    return { text, ...(backup !== undefined && { backup }) }
+    return { text, backup }
   })
 }

@@ -2,7 +2,7 @@
 import { STANZA } from '../../../../scripts/quickstart/names.ts'
 import type { PairSite } from '../../../../scripts/toolbox/pair.ts'
 import type { RecoveryReport } from '../../../../src/contract/results.ts'
-import { createPgbackrest } from '../../../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
+import { openStanza } from '../../../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
 import { withClient } from '../../session.ts'
 import { freshId, type Scenario } from '../scenario.ts'
 import type { CrashStage, Lane } from '../stage.ts'
@@ -52,7 +52,7 @@ async function primarySite({ stack }: CrashStage): Promise<PairSite> {
 async function engineProblems(stage: CrashStage, lane: Lane): Promise<string[]> {
   const { config } = await primarySite(stage)
   const configFile = lane.config.failoverGroups['shop']?.sites[config.host]?.pgbackrestConfig ?? ''
-  const engine = createPgbackrest({ configFile, stanza: STANZA, osUser: config.osUser })
+  const engine = openStanza({ pgbackrestConfig: configFile, stanza: STANZA, osUser: config.osUser })
   const { busy, backups } = await engine.info()
   const points = (await Promise.all([KEPT, SHORT].map((source) => pointsOf(lane, source)))).flat()
   return [

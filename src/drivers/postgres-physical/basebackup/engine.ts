@@ -1,0 +1,125 @@
+/**
+ * The engine that uses only pg_basebackup and pg_combinebackup, with `holdfast wal push` as the WAL archiver.
+ *
+ * The backup files are artifacts of the recovery point, so they are replicated, pruned and encrypted like all other artifacts.
+ */
+import { rm, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { parseDurationSeconds } from '../../../core/format.ts'
+import { type Client, queryRow } from '../../../postgres/client.ts'
+import { giveToPostgres, makePostgresFolder, resolvePostgresUser } from '../../../postgres/instance.ts'
+import { parseMajorVersion } from '../../../postgres/programs.ts'
+import { run } from '../../../process/run.ts'
+import type { RestoreJob, SourcePreflightCheck } from '../../job.ts'
+import { adviceCheck, requiredCheck } from '../../kit/checks.ts'
+import type { BasebackupConfig } from '../config.ts'
+import type { InstanceDirs, PhysicalEngine } from '../engine.ts'
+import { getPhysicalBackup, pitrBaseFromManifest, rejectSequenceTarget, selectBaseAcrossSystems } from '../pitr-plan.ts'
+import { requireSpace, resolveServerBinDir } from '../restore.ts'
+import { backup } from './backup.ts'
+import { listBackupArchives } from './pg-basebackup.ts'
+import { getArchiveName, planWalPruning, selectBasesSince } from './prune-wal.ts'
+import { installWalRequestScript, walRequestCommand } from './serve-wal.ts'
+import { openEmptyArchive, openPushedArchive, readRecoverableWindows } from './wal-archive.ts'
+
+export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
+  capabilities: { sharesObjects: true },
+  programs: [{ program: 'tar', purpose: 'archives and unpacks folders' }],
+  serverPrograms: ['pg_basebackup'],
+  describeArchiver: ({ wal }) => ({
+    command: `holdfast --config /etc/holdfast/holdfast.yaml wal push ${wal.archive} "%p"`,
+    program: 'wal push',
+  }),
+  preflight: async ({ config }, client, { version }) => ({ versions: {}, checks: await checkSupport(client, config, version) }),
+  backup,
+  openArchive: openPushedArchive,
+  async openBackup(job, needsArchive) {
+    const { role = 'postgres', database = role, archive = job.config.wal.archive, segmentBytes } = getPhysicalBackup(job.manifest)
+    return {
+      archive: needsArchive ? openPushedArchive(job, archive) : openEmptyArchive(job, archive, segmentBytes),
+      role,
+      database,
+      restoreFiles: (dirs) => restoreFiles(job, dirs),
+      restoreCommand: ({ workDir }) => walRequestCommand(workDir),
+    }
+  },
+  // The recovering server gets its WAL from the worker, so it needs `service` and cannot be started by hand later.
+  explainNoInPlace: ({ dataDir, service, group }) =>
+    dataDir === undefined || service === undefined || group !== undefined
+      ? 'restore to a new instance; or set host, dataDir and service of the source, like service.stop: [systemctl, stop, postgresql@17-main]'
+      : undefined,
+  pointInTime: {
+    async plan(source, target, manifests) {
+      rejectSequenceTarget(target)
+      const { wal } = source.config
+      const systems = [wal.archive, ...wal.earlier].map(async (name) => ({
+        archive: await openPushedArchive(source, name).archive(),
+        bases: manifests.filter((manifest) => getArchiveName(manifest) === name).map(pitrBaseFromManifest),
+      }))
+      const { label, timeline } = selectBaseAcrossSystems(await Promise.all(systems), target)
+      return { label, timeline, pointId: label }
+    },
+    window: readRecoverableWindows,
+    planWalPruning: ({ config }, retention) => planWalPruning(config, retention),
+    async findBases(_, { window, points }) {
+      const usable = points.filter((point) => point.usable).map(({ manifest }) => manifest)
+      return selectBasesSince(usable, Date.now() - parseDurationSeconds(window) * 1000).map(({ id }) => id)
+    },
+  },
+}
+
+/** First major version of PostgreSQL that supports incremental backups. */
+const FIRST_INCREMENTAL_VERSION = 17
+
+async function checkSupport(client: Client, { schedules }: BasebackupConfig, version: string): Promise<SourcePreflightCheck[]> {
+  type Support = { role: string; canReplicate: boolean; senders: number; tablespaces: string | null; summaries: string | null }
+  const { role, canReplicate, senders, tablespaces, summaries } = await queryRow<Support>(
+    client,
+    `select current_user as role, (select rolsuper or rolreplication from pg_roles where rolname = current_user) as "canReplicate",
+      current_setting('max_wal_senders')::int as senders, current_setting('summarize_wal', true) as summaries,
+      (select string_agg(spcname::text, ', ') from pg_tablespace where pg_tablespace_location(oid) <> '') as tablespaces`,
+  )
+  const major = parseMajorVersion(version)
+  const [obstacle, fix] =
+    major < FIRST_INCREMENTAL_VERSION
+      ? [`PostgreSQL ${major} cannot take them`, 'leave schedules.incremental out']
+      : [summaries !== 'on' && 'summarize_wal is off', 'alter system set summarize_wal = on; then select pg_reload_conf()']
+  const replication = `the role ${role} may ${canReplicate ? '' : 'not '}replicate, as pg_basebackup does`
+  const external = tablespaces ? `the cluster has tablespaces: ${tablespaces}` : 'there are no tablespaces outside of the data directory'
+  const incremental = obstacle ? `backups are always full, because ${obstacle}` : 'incremental backups are possible'
+  return [
+    requiredCheck('replication', canReplicate, replication, `alter role ${role} replication`),
+    requiredCheck('max_wal_senders', senders > 0, `max_wal_senders is ${senders}`, 'set max_wal_senders = 10 and restart'),
+    requiredCheck('tablespaces', !tablespaces, external, 'use engine: pgbackrest, which backs up tablespaces'),
+    adviceCheck('incremental backups', !obstacle || schedules.incremental === undefined, incremental, fix),
+  ]
+}
+
+/** Unpacks the backup, combines it if it is incremental, and prepares the data directory for archive recovery. */
+async function restoreFiles(job: RestoreJob<BasebackupConfig>, { dataDir, workDir }: InstanceDirs): Promise<void> {
+  const { osUser } = job.config
+  const user = resolvePostgresUser(osUser)
+  const archives = listBackupArchives(job.manifest)
+  const isChain = archives.length !== 1
+  const folderOf = (index: number) => (isChain ? join(workDir, `backup-${index}`) : dataDir)
+  // The extracted backups and the combined result are on disk at the same time.
+  if (isChain) await requireSpace(workDir, 2 * job.manifest.sizeBytes)
+  for (const [index, archive] of archives.entries()) {
+    job.onProgress({ phase: `restore ${archive.part}`, parts: index })
+    await makePostgresFolder(folderOf(index), osUser)
+    await job.artifacts.feed(archive, { program: 'tar', args: ['-x', '-p', '-f', '-', '-C', folderOf(index)], user, cwd: '/' })
+  }
+  if (isChain) {
+    job.onProgress({ phase: 'combine' })
+    const folders = archives.map((_, index) => folderOf(index))
+    const program = join(await resolveServerBinDir(job), 'pg_combinebackup')
+    await run(
+      { program, args: ['--no-sync', '--output', dataDir, ...folders], user, cwd: '/', env: { LC_ALL: 'C' } },
+      { signal: job.signal },
+    )
+    for (const folder of folders) await rm(folder, { recursive: true, force: true })
+  }
+  await installWalRequestScript(workDir, osUser)
+  await writeFile(join(dataDir, 'recovery.signal'), '')
+  await giveToPostgres(join(dataDir, 'recovery.signal'), osUser)
+}

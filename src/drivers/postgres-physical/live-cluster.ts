@@ -1,0 +1,176 @@
+/** The live cluster that a restore in place replaces: identifies its data directory, describes it to the swap, and starts its server. */
+import { lstat, readdir, stat } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
+import type { DriverContext } from '../../core/progress.ts'
+import { queryRow, queryValue, withClient } from '../../postgres/client.ts'
+import { destroyInstance } from '../../postgres/instance.ts'
+import { findBinDir, readDataDirVersion } from '../../postgres/programs.ts'
+import { processesIn } from '../../process/find-processes.ts'
+import { until } from '../../process/wait.ts'
+import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
+import type { SourceContext } from '../job.ts'
+import { openSwapJournal, type SwapTarget, tryStartService } from '../kit/directory-swap.ts'
+import type { PhysicalSourceConfig } from './config.ts'
+import { type ControlFileFields, readControlData } from './recovery-settings.ts'
+import { REPLAY_TIMEOUT_MS } from './replay.ts'
+
+export interface LiveCluster extends Pick<PhysicalSourceConfig, 'binDir' | 'osUser'>, Pick<SwapTarget, 'service'> {
+  host: string
+  dataDir: string
+  connection: string
+}
+
+/** Describes the cluster of a source. Its service commands run in `/`, because the user of PostgreSQL may not enter other directories. */
+export function getLiveCluster({ config, connection }: Pick<SourceContext<PhysicalSourceConfig>, 'config' | 'connection'>): LiveCluster {
+  const { host = '', dataDir = '', service, binDir, osUser } = config
+  return { host, dataDir, service: service && { ...service, cwd: '/' }, binDir, osUser, connection }
+}
+
+/** Describes the data directory to the swap for a restore of the recovery point `id`. */
+export function toSwapTarget(cluster: LiveCluster, id: string): SwapTarget {
+  const { dataDir } = cluster
+  return {
+    path: dataDir,
+    service: cluster.service,
+    stagingPrefix: `${dataDir}.${id}-`,
+    removeStagingDir: destroyInstance,
+    keptPrefix: `${dataDir}.before-`,
+    keptSuffix: id,
+    findUsers: processesIn,
+    stopHint: 'stop the server, then start the restore with --no-safety-backup; or set service.stop and service.start of the source',
+    stopTimeoutMs: 120_000,
+    // A server that answers although none of its processes is visible runs in another container.
+    findHiddenPidFile: async () =>
+      !(await isRunning(dataDir)) && (await isAnswering(cluster)) ? join(dataDir, 'postmaster.pid') : undefined,
+    mayHaveWrites: () => hasFinishedRecovery(dataDir),
+  }
+}
+
+const isRunning = async (dataDir: string): Promise<boolean> => (await processesIn(dataDir)).length > 0
+
+const isAnswering = ({ connection }: LiveCluster): Promise<boolean> => queryValue<boolean>(connection, 'select true').catch(() => false)
+
+/** A staged cluster has the file recovery.signal, and PostgreSQL removes it before it accepts writes. */
+const hasFinishedRecovery = async (dataDir: string): Promise<boolean> => !(await pathExists(join(dataDir, 'recovery.signal')))
+
+/**
+ * Returns the system identifier of the cluster in the data directory, or undefined if the directory is missing or empty.
+ * @throws SOURCE_UNFIT if the path is a link or a mount point, is fenced, or holds files that are not a cluster.
+ */
+async function readSystemId(cluster: LiveCluster): Promise<string | undefined> {
+  const { dataDir } = cluster
+  const unfit = (problem: string, next: string) => errors.sourceUnfit(`${dataDir} ${problem}`, { object: dataDir, next })
+  const found = await lstat(dataDir).catch(ifMissing(undefined))
+  if (!found) return undefined
+  if (!found.isDirectory()) throw unfit('is not a folder', 'set dataDir to the folder itself, not to a link')
+  if (found.dev !== (await stat(dirname(dataDir))).dev)
+    throw unfit('is a mount point, and cannot be replaced', 'set dataDir to a folder below it')
+  if ((await readdir(dataDir)).length === 0) return undefined
+  if (await pathExists(join(dataDir, 'global/pg_control.fenced')))
+    throw unfit(
+      'was fenced by a failover',
+      'if its data is not needed: unmask its service, move the folder away, and start the restore again',
+    )
+  if (!(await pathExists(join(dataDir, 'global/pg_control'))))
+    throw unfit('has files, but is not a PostgreSQL cluster', 'check these files, and move them away')
+  return (await readLiveControlData(cluster))['Database system identifier'] ?? 'unknown'
+}
+
+/** Reads the control file with the pg_controldata version that matches the data directory. */
+async function readLiveControlData({ dataDir, binDir, osUser }: LiveCluster): Promise<ControlFileFields> {
+  return readControlData(dataDir, binDir ?? (await findBinDir({ version: await readDataDirVersion(dataDir), server: true })), osUser)
+}
+
+/**
+ * Returns `<host>:<dataDir>:<system identifier>`, which identifies the cluster whether or not it is running. If a restore was killed
+ * between its two renames, the confirmation still refers to the renamed cluster.
+ */
+export async function readClusterFingerprint(cluster: LiveCluster): Promise<string> {
+  let systemId = await readSystemId(cluster)
+  const swap = systemId === undefined && (await openSwapJournal(cluster.dataDir).read())
+  if (swap) systemId = await readSystemId({ ...cluster, dataDir: swap.kept })
+  return `${cluster.host}:${cluster.dataDir}:${systemId ?? 'absent'}`
+}
+
+/** How long to wait for a server process. A start command may return before the server has started. */
+const PROCESS_START_TIMEOUT_MS = 30_000
+/** How long to retry connecting after recovery has ended. All connection slots may be taken, or the address may still be moving. */
+const CONNECT_RETRY_MS = 10_000
+/** SQLSTATE with which the server rejects connections until recovery has ended. */
+const STARTING_UP = '57P03'
+
+export interface WritablePosition {
+  timeline: number
+  lsn: string
+}
+
+/**
+ * `unconfirmed` means that the server runs and has finished recovery, so clients may be writing to it, but Holdfast could not confirm that.
+ * Its value is the reason.
+ */
+export type ServerStartResult = WritablePosition | { unconfirmed: string }
+
+/**
+ * Starts the server and waits until it has finished recovery and accepts writes.
+ * @throws PROCESS_FAILED if the server does not stay up.
+ */
+export async function startServer(cluster: LiveCluster, systemId: string | undefined, context: DriverContext): Promise<ServerStartResult> {
+  const { dataDir } = cluster
+  const { signal, onProgress } = context
+  // A supervisor may report a long recovery as a failed start, so the command's failure counts only if the server does not stay up.
+  const startError = await tryStartService(cluster, signal)
+  let lastSeenRunningAt = Date.now()
+  let lastRecoveringAt = Date.now()
+  const probe = async () => {
+    onProgress({ phase: 'recovery' })
+    const result = await probeWrites(cluster, systemId).catch(toProbeFailure)
+    const [isRecovered, isUp] = await Promise.all([hasFinishedRecovery(dataDir), isRunning(dataDir)])
+    if (isRecovered && 'lsn' in result) return result
+    const { reason, isPermanent, isStartingUp } = 'lsn' in result ? OTHER_SERVER_ANSWERS : result
+    if (isUp) lastSeenRunningAt = Date.now()
+    if (!isRecovered || !isUp || isStartingUp) lastRecoveringAt = Date.now()
+    else if (isPermanent || Date.now() - lastRecoveringAt > CONNECT_RETRY_MS) return { unconfirmed: reason }
+    if (Date.now() - lastSeenRunningAt < PROCESS_START_TIMEOUT_MS) return false
+    throw errors.processFailed(`Cannot start PostgreSQL on ${dataDir}: ${startError ?? reason}`, {
+      object: dataDir,
+      next: 'read the log of PostgreSQL. The restore retries, and finally rolls back to the old cluster, unless the new one has finished its recovery',
+    })
+  }
+  return until(probe, { timeoutMs: REPLAY_TIMEOUT_MS, everyMs: 250, what: `the server on ${dataDir} to accept writes`, signal })
+}
+
+/** The reason why write access could not be confirmed. */
+interface WriteProbeFailure {
+  reason: string
+  isPermanent?: boolean
+  isStartingUp?: boolean
+}
+
+const OTHER_SERVER_ANSWERS: WriteProbeFailure = { reason: 'another server answers at its address' }
+
+/** Returns the server's WAL position if it accepts writes, or the reason why not. Fails if a different server answers at the address. */
+function probeWrites(cluster: LiveCluster, systemId: string | undefined): Promise<WritablePosition | WriteProbeFailure> {
+  return withClient(cluster.connection, {}, async (client) => {
+    const { system, recovering, checkpoint } = await queryRow<{ system: string; recovering: boolean; checkpoint: string }>(
+      client,
+      `select system_identifier::text as system, pg_is_in_recovery() as recovering, checkpoint_lsn::text as checkpoint
+         from pg_control_system(), pg_control_checkpoint()`,
+    )
+    if (systemId !== undefined && system !== systemId) return { reason: `the server that answers belongs to the database system ${system}` }
+    if (recovering) return { reason: 'the server that answers is in recovery' }
+    // The system identifier is not enough to recognize the server, because a promoted standby and the replaced cluster have the same one.
+    if (checkpoint !== (await readLiveControlData(cluster))['Latest checkpoint location']) return OTHER_SERVER_ANSWERS
+    // Assigning a transaction ID tests write access.
+    await client.query('select txid_current()')
+    return queryRow<WritablePosition>(
+      client,
+      `select ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int as timeline, pg_current_wal_lsn()::text as lsn`,
+    )
+  })
+}
+
+function toProbeFailure(error: unknown): WriteProbeFailure {
+  const { retryable = true, details = {} } = error instanceof HoldfastError ? error : {}
+  return { reason: messageOf(error), isPermanent: !retryable, isStartingUp: details['sqlstate'] === STARTING_UP }
+}
