@@ -2,10 +2,9 @@
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Manifest } from '../../src/core/records.ts'
-import { fromLegacy } from '../../src/drivers/legacy.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import { rocksdbSource } from '../../src/drivers/rocksdb/config.ts'
-import { createRocksdbDriver } from '../../src/drivers/rocksdb/driver.ts'
+import { driver as rocksdbDriver } from '../../src/drivers/rocksdb/driver.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { run } from '../../src/process/run.ts'
 import { createFolderStore } from '../../src/repository/stores/folder.ts'
@@ -16,7 +15,7 @@ import { ENGINES } from '../toolbox/programs.ts'
 import type { Bench } from './bench.ts'
 import { measureInRounds, formatBusyCores, formatCpuComparison } from './rounds.ts'
 import { buildComparisonRow } from './rows.ts'
-import { createAgeIdentity, takeBackup } from './source.ts'
+import { createAgeIdentity, takeBackup, openBenchSource } from './source.ts'
 
 const VALUE_BYTES = 1000
 const KEY_BYTES = 16
@@ -47,7 +46,7 @@ export async function benchRocksdb(bench: Bench): Promise<void> {
   const env = { RECIPIENT: identity.recipient, IDENTITY: identity.identityFile, LDB: programs.ldb }
   const fixture: RocksdbFixture = {
     ...identity,
-    driver: fromLegacy(createRocksdbDriver({ config, source: 'bench', steadyMs: 60_000 })),
+    driver: openBenchSource(rocksdbDriver, config),
     store: await createFolderStore(repository),
     shell: (script) => run({ program: 'bash', args: ['-eo', 'pipefail', '-c', script], env, cwd: dir }, { signal }),
   }

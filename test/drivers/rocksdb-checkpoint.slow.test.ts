@@ -19,10 +19,10 @@ afterEach(() => store.remove())
 
 const make = async (request: BackupRequest = nextRequest(), more: object = {}) => {
   const driver = store.driver(more)
-  const { checkpoint, ...rest } = (await driver.snapshot?.(contextFor(), request)) ?? {}
+  const { checkpoint, ...rest } = (await driver.snapshots?.create(contextFor(), request)) ?? {}
   return { driver, request, folder: String(checkpoint), ...rest }
 }
-const remove = async ({ driver, request }: Awaited<ReturnType<typeof make>>) => driver.removeSnapshot?.(contextFor(), request.id)
+const remove = async ({ driver, request }: Awaited<ReturnType<typeof make>>) => driver.snapshots?.remove(contextFor(), request.id)
 const listSiblings = async () => (await readdir(store.dir)).filter((name) => name !== 'store').sort()
 
 /** Creates a stand-in for ldb that wraps the real one. During the first `times` checkpoints, it makes the store flush. */
@@ -61,7 +61,7 @@ describe('a RocksDB checkpoint', () => {
 
   it('fails with SOURCE_LOCKED and suggests checkpoint.command if the store flushes during every attempt', async () => {
     const driver = store.driver({ programs: { ldb: await flushingLdb(join(store.dir, 'count'), 1e9) } }, 2_000)
-    await expect(driver.snapshot?.(contextFor(), nextRequest())).rejects.toMatchObject({
+    await expect(driver.snapshots?.create(contextFor(), nextRequest())).rejects.toMatchObject({
       code: 'SOURCE_LOCKED',
       retryable: true,
       next: expect.stringContaining('checkpoint.command'),
@@ -125,7 +125,8 @@ describe('a RocksDB checkpoint', () => {
     await writeFile(join(store.path, manifest), 'nonsense')
     await expect(make()).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: store.path })
     const made = await make({ ...nextRequest(), kind: 'pre_restore' })
-    expect(made).toMatchObject({ asItIs: true })
+    expect(made).toMatchObject({ isRawCopy: true })
+    expect(await make({ ...made.request, attempt: 2 }), 'a retry').toMatchObject({ isRawCopy: true })
     expect(await readFile(join(made.folder, manifest), 'utf8')).toBe('nonsense')
     expect(await readdir(made.folder)).not.toContain('LOCK')
     await remove(made)

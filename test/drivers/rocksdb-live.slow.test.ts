@@ -2,7 +2,8 @@ import { chown, mkdir, readdir, readFile, rename, rm, stat, writeFile } from 'no
 import { basename, join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
-import type { InPlaceRestore } from '../../src/drivers/legacy.ts'
+import { bindInPlaceSteps, type InPlaceSteps } from '../support/in-place-steps.ts'
+import type { StagedDirectory } from '../../src/drivers/kit/directory-swap.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { holdOpen, ldb, makeStore, type Store } from '../support/rocksdb.ts'
@@ -10,11 +11,10 @@ import { holdOpen, ldb, makeStore, type Store } from '../support/rocksdb.ts'
 let repository: Repository
 let store: Store
 let manifest: Manifest
-let live: InPlaceRestore
+let live: InPlaceSteps
 let before: string
-const source = (signal?: AbortSignal) =>
-  createArtifactSource({ store: repository.store, identityFile: repository.identity.file, ...(signal ? { signal } : {}) })
-const liveOf = async (more: object = {}) => store.driver(more).inPlace as InPlaceRestore
+const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
+const liveOf = async (more: object = {}) => bindInPlaceSteps(store.driver(more), source(), join(repository.dir, 'in-place'))
 const listSiblings = async () => (await readdir(store.dir)).filter((name) => name !== 'store').sort()
 
 beforeAll(async () => {
@@ -42,7 +42,7 @@ describe('a RocksDB restore in place', () => {
       next: expect.stringContaining(`holdfast restore orders ${manifest.id} --in-place --confirm ${fingerprint}`),
     }
     await expect(live.check(manifest, '')).rejects.toMatchObject(refused)
-    await expect(live.commit(manifest, `${store.path}:1`, 'x/1')).rejects.toMatchObject(refused)
+    await expect(live.commit(manifest, `${store.path}:1`, { path: 'x', inode: '1' })).rejects.toMatchObject(refused)
     await live.check(manifest, fingerprint)
   })
 
@@ -57,13 +57,13 @@ describe('a RocksDB restore in place', () => {
     const fingerprint = await live.fingerprint()
     await expect(live.check(manifest, fingerprint)).rejects.toMatchObject({
       code: 'SOURCE_LOCKED',
-      message: expect.stringMatching(/ldb \(pid \d+\) has it open$/),
+      message: expect.stringMatching(/in use by ldb \(pid \d+\)$/),
     })
-    const { stagedId } = await live.stage(contextFor(), manifest, source())
+    const { staged } = await live.stage(manifest)
     const opened = await store.contents()
     await close()
     const again = await holdOpen(store.path)
-    await expect(live.commit(manifest, fingerprint, stagedId)).rejects.toMatchObject({ code: 'SOURCE_LOCKED' })
+    await expect(live.commit(manifest, fingerprint, staged)).rejects.toMatchObject({ code: 'SOURCE_LOCKED' })
     await again()
     expect(await store.contents()).toBe(opened)
   })
@@ -78,10 +78,10 @@ describe('a RocksDB restore in place', () => {
   it('stages the restore, commits it idempotently with mode 0700, and keeps the old store', async () => {
     const confirm = await live.fingerprint()
     const changed = await store.contents()
-    const { stagedId, bytes } = await live.stage(contextFor(), manifest, source())
+    const { staged, bytes } = await live.stage(manifest)
     expect(bytes).toBe(manifest.sizeBytes)
     expect(await store.contents()).toBe(changed)
-    const { keptAs = '', notes } = await live.commit(manifest, confirm, stagedId)
+    const { keptAs = '', notes } = await live.commit(manifest, confirm, staged)
     expect(keptAs).toMatch(/store_pre_restore_\d{8}_\d{6}$/)
     expect(notes?.join()).toContain(`rm -r ${keptAs}`)
     expect(await store.contents()).toBe(before)
@@ -89,7 +89,7 @@ describe('a RocksDB restore in place', () => {
     expect((await stat(store.path)).mode & 0o777).toBe(0o700)
     await store.put('after', 'the restore')
 
-    expect(await live.commit(manifest, confirm, stagedId)).toMatchObject({ keptAs })
+    expect(await live.commit(manifest, confirm, staged)).toMatchObject({ keptAs })
     await live.rollback(manifest)
     expect(await ldb(store.path, 'get', 'after')).toContain('the restore')
     expect(await listSiblings()).toEqual([basename(keptAs)])
@@ -98,9 +98,17 @@ describe('a RocksDB restore in place', () => {
   it.runIf(process.getuid?.() === 0)('preserves the owner of the old store', async () => {
     for (const name of ['.', ...(await readdir(store.path))]) await chown(join(store.path, name), 65534, 65534)
     const confirm = await live.fingerprint()
-    const { stagedId } = await live.stage(contextFor(), manifest, source())
-    await live.commit(manifest, confirm, stagedId)
-    for (const name of ['.', 'CURRENT']) expect(await stat(join(store.path, name))).toMatchObject({ uid: 65534, gid: 65534 })
+    await mkdir(join(store.path, 'nested'))
+    await writeFile(join(store.path, 'nested', 'file'), 'x')
+    const nested = await takePoint(
+      store.driver({ checkpoint: { command: ['cp', '-r', '{path}', '{checkpoint}'] } }),
+      repository,
+      nextRequest(),
+    )
+    const { staged } = await live.stage(nested)
+    await live.commit(nested, confirm, staged)
+    for (const name of ['.', 'CURRENT', 'nested', 'nested/file'])
+      expect(await stat(join(store.path, name))).toMatchObject({ uid: 65534, gid: 65534 })
   })
 
   it('recreates a deleted store', async () => {
@@ -108,8 +116,8 @@ describe('a RocksDB restore in place', () => {
     const confirm = await live.fingerprint()
     expect(confirm).toBe(`${store.path}:absent`)
     await live.check(manifest, confirm)
-    const { stagedId } = await live.stage(contextFor(), manifest, source())
-    expect(await live.commit(manifest, confirm, stagedId)).not.toHaveProperty('keptAs')
+    const { staged } = await live.stage(manifest)
+    expect((await live.commit(manifest, confirm, staged)).keptAs).toBeUndefined()
     expect(await store.contents()).toBe(before)
     expect(await listSiblings()).toEqual([])
   })
@@ -117,7 +125,7 @@ describe('a RocksDB restore in place', () => {
   it('fails with a checksum mismatch and removes the staged files if they differ from the manifest', async () => {
     const altered = structuredClone(manifest)
     Object.assign(altered.inventory?.['folder'] ?? {}, { checksum: '0'.repeat(64) })
-    await expect(live.stage(contextFor(), altered, source())).rejects.toMatchObject({
+    await expect(live.stage(altered)).rejects.toMatchObject({
       code: 'VERIFY_FAILED',
       message: expect.stringMatching(new RegExp(`Checksum mismatch for backup ${manifest.id}: expected 0{64}, got [0-9a-f]{64}`)),
     })
@@ -126,36 +134,47 @@ describe('a RocksDB restore in place', () => {
 
   it('leaves no staging directory if it is cancelled', async () => {
     const context = contextFor((_, count) => count === 3)
-    await expect(live.stage(context, manifest, source(context.signal))).rejects.toMatchObject({ code: 'CANCELLED' })
+    await expect(live.stage(manifest, {}, context)).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await listSiblings()).toEqual([])
   })
 
   it('does not commit the staging directory of a stale attempt', async () => {
     const confirm = await live.fingerprint()
-    const first = await live.stage(contextFor(), manifest, source())
-    const second = await live.stage(contextFor(), manifest, source())
-    await expect(live.commit(manifest, confirm, first.stagedId)).rejects.toMatchObject({ code: 'NOT_FOUND' })
-    await live.commit(manifest, confirm, second.stagedId)
+    const first = await live.stage(manifest)
+    const second = await live.stage(manifest)
+    await expect(live.commit(manifest, confirm, first.staged)).rejects.toMatchObject({ code: 'NOT_FOUND' })
+    await live.commit(manifest, confirm, second.staged)
     expect(await store.contents()).toBe(before)
   })
 })
 
 describe('a commit that was killed between its two renames', () => {
   let confirm: string
-  let stagedId: string
+  let staged: StagedDirectory
   let kept: string
   beforeEach(async () => {
     confirm = await live.fingerprint()
-    stagedId = (await live.stage(contextFor(), manifest, source())).stagedId ?? ''
+    staged = (await live.stage(manifest)).staged
     kept = `${store.path}_pre_restore_20260101_000000`
-    await writeFile(`${store.path}.restore-under-way`, JSON.stringify({ kept }))
+    await writeFile(`${store.path}.restore-under-way`, JSON.stringify({ staged, kept }))
     await rename(store.path, kept)
   })
 
   it('is completed by the next attempt', async () => {
-    expect(await live.commit(manifest, confirm, stagedId)).toMatchObject({ keptAs: kept })
+    expect(await live.commit(manifest, confirm, staged)).toMatchObject({ keptAs: kept })
     expect(await store.contents()).toBe(before)
     expect(await listSiblings()).toEqual([basename(kept)])
+  })
+
+  it('keeps the fingerprint of the old store, so that the same command can resume', async () => {
+    expect(await live.fingerprint()).toBe(confirm)
+  })
+
+  it('does not block a new restore if the service cannot start on the old store', async () => {
+    const failing = await liveOf({ service: { stop: ['true'], start: ['false'] } })
+    await expect(failing.rollback(manifest)).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
+    await failing.commit(manifest, confirm, (await failing.stage(manifest)).staged)
+    expect(await store.contents()).toBe(before)
   })
 
   it('can be rolled back to the old store', async () => {
@@ -168,7 +187,7 @@ describe('a commit that was killed between its two renames', () => {
   it('is refused if a new store was created meanwhile, and keeps both stores', async () => {
     await mkdir(store.path)
     await writeFile(join(store.path, 'CURRENT'), 'new')
-    await expect(live.commit(manifest, confirm, stagedId)).rejects.toMatchObject({
+    await expect(live.commit(manifest, confirm, staged)).rejects.toMatchObject({
       code: 'STORE_CONFLICT',
       message: expect.stringContaining(kept),
     })
@@ -185,8 +204,8 @@ describe('a RocksDB restore in place with service commands', () => {
     const own = await liveOf({ service })
     const confirm = await own.fingerprint()
     await own.check(manifest, confirm)
-    const { stagedId } = await own.stage(contextFor(), manifest, source())
-    return own.commit(manifest, confirm, stagedId)
+    const { staged } = await own.stage(manifest)
+    return own.commit(manifest, confirm, staged)
   }
 
   it('stops the service, replaces the store and starts the service', async () => {

@@ -167,7 +167,7 @@ describe('RocksDB verification', () => {
 describe('a RocksDB restore to a new path', () => {
   const into = () => join(store.dir, 'other', 'restored')
   const restoreInto = async (manifest: Manifest, context = contextFor()) =>
-    store.driver().restore(context, manifest, source(context.signal), { dir: join(scratch, 'restore-1'), choice: { into: into() } })
+    store.driver().restore(context, manifest, source(context.signal), { dir: join(scratch, 'restore-1'), options: { into: into() } })
 
   it('creates the store with mode 0700, leaves the live store unchanged, and survives scratch cleanup', async () => {
     const before = await store.contents()

@@ -7,11 +7,11 @@ import { join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
 import { findProgram, lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { rocksdbSource } from '../../src/drivers/rocksdb/config.ts'
-import { createRocksdbDriver } from '../../src/drivers/rocksdb/driver.ts'
+import { driver as rocksdbDriver } from '../../src/drivers/rocksdb/driver.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
-import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { contextFor, failures, nextRequest, openRepository, openTestSource, type Repository, takePoint } from '../conformance/driver.ts'
 
 describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with %s', (name) => {
   const program = findProgram(name)
@@ -21,7 +21,7 @@ describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with 
   const ldb = async (db: string, ...args: string[]) => (await run({ program, args: [`--db=${db}`, ...args] })).stdout
   const driver = (more: object = {}) => {
     const config = rocksdbSource.parse({ driver: 'rocksdb', host: 'here', repository: 'hot', path, programs: { ldb: program }, ...more })
-    return createRocksdbDriver({ config, source: 'orders', steadyMs: 60_000 })
+    return openTestSource(rocksdbDriver, config)
   }
   beforeAll(async () => {
     repository = await openRepository()
@@ -82,12 +82,16 @@ describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with 
     expect(await readdir(walDir)).toEqual(logs)
 
     const refusal = { code: 'SOURCE_UNFIT', message: expect.stringContaining(walDir) }
-    await expect(driver().inPlace?.check(manifest, '')).rejects.toMatchObject(refusal)
+    await expect(
+      driver().inPlace?.check({ context: contextFor(), manifest, artifacts: createArtifactSource(repository) }, ''),
+    ).rejects.toMatchObject(refusal)
     for (const file of await readdir(path)) if (file.endsWith('.log')) await rm(join(path, file))
     await rename(walDir, `${walDir}-unmounted`)
     await expect(takePoint(driver(), repository, nextRequest())).rejects.toMatchObject(refusal)
     await rm(path, { recursive: true })
-    await expect(driver().inPlace?.check(manifest, '')).rejects.toMatchObject(refusal)
+    await expect(
+      driver().inPlace?.check({ context: contextFor(), manifest, artifacts: createArtifactSource(repository) }, ''),
+    ).rejects.toMatchObject(refusal)
   })
 
   it('fails if the checkpoint from checkpoint.command lacks unflushed writes', async () => {

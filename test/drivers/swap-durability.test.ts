@@ -5,7 +5,10 @@ import { tmpdir } from 'node:os'
 import { join, relative } from 'node:path'
 import { afterEach, beforeEach, expect, it, vi } from 'vitest'
 import { openSwapJournal } from '../../src/drivers/files/staging.ts'
-import { swapStore } from '../../src/drivers/rocksdb/in-place.ts'
+import type { ConfirmedJob } from '../../src/drivers/driver.ts'
+import type { RocksdbSourceConfig } from '../../src/drivers/rocksdb/config.ts'
+import { inPlace } from '../../src/drivers/rocksdb/in-place.ts'
+import { createSilentContext } from '../../src/core/progress.ts'
 import { openScratchJournal } from '../../src/drivers/vault/scratch.ts'
 
 let dir: string
@@ -27,9 +30,10 @@ afterEach(async () => {
 })
 
 it('syncs the journal of a RocksDB swap before the first rename, and each rename before the next step', async () => {
-  for (const name of ['store', 'staged']) await mkdir(join(dir, name))
-  const made = `staged/${(await stat(join(dir, 'staged'))).ino}`
-  await swapStore({ path: join(dir, 'store') }, { confirm: '', made, confirmed: async () => {} })
+  for (const name of ['store', 'staged']) await mkdir(join(dir, name, 'contents'), { recursive: true })
+  const staged = { path: join(dir, 'staged'), inode: String((await stat(join(dir, 'staged'))).ino) }
+  const job = { ...createSilentContext(), config: { path: join(dir, 'store') }, manifest: { id: 'p' }, requireConfirmed: async () => {} }
+  await inPlace.commit(job as ConfirmedJob<RocksdbSourceConfig>, staged)
   expect(syncs).toEqual(['store.restore-under-way.new [store,staged]', '. [store,staged]', '. [staged]', '. [store]', '. [store]'])
 })
 

@@ -5,10 +5,11 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { fillStore, storeContents } from '../../scripts/sources/rocksdb.ts'
 import { findProgram } from '../../scripts/toolbox/find.ts'
-import type { SourceDriver } from '../../src/drivers/legacy.ts'
+import type { Source } from '../../src/drivers/source.ts'
+import { openTestSource } from '../conformance/driver.ts'
 import { rocksdbSource, type RocksdbSourceConfig } from '../../src/drivers/rocksdb/config.ts'
 import { findLockHolders } from '../../src/drivers/rocksdb/store-directory.ts'
-import { createRocksdbDriver } from '../../src/drivers/rocksdb/driver.ts'
+import { driver } from '../../src/drivers/rocksdb/driver.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 
@@ -21,7 +22,7 @@ export interface Store {
   dir: string
   path: string
   config(more?: object): RocksdbSourceConfig
-  driver(more?: object, steadyMs?: number): SourceDriver
+  driver(more?: object, checkpointTimeoutMs?: number): Source
   put(...pairs: string[]): Promise<void>
   /** Returns every key and value of every column family. */
   contents(path?: string): Promise<string>
@@ -54,7 +55,7 @@ export async function makeStore(): Promise<Store> {
     dir,
     path,
     config,
-    driver: (more, steadyMs = 60_000) => createRocksdbDriver({ config: config(more), source: 'orders', steadyMs }),
+    driver: (more, checkpointTimeoutMs) => openTestSource(driver, { ...config(more), checkpointTimeoutMs }),
     put: async (...pairs) => void (await ldb(path, 'batchput', ...pairs)),
     contents: (of = path) => storeContents(of),
     remove: () => rm(dir, { recursive: true, force: true, maxRetries: 10 }),

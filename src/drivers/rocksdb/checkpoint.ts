@@ -1,114 +1,107 @@
-/**
- * Creates a consistent checkpoint of a running RocksDB store, with the application's command or with `ldb`, and makes sure that it includes
- * the WAL.
- */
-import { mkdir, readFile, rename, rm, stat } from 'node:fs/promises'
-import { join } from 'node:path'
-import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
+/** Creates a consistent checkpoint of a running RocksDB store, including its WAL, with the application's command or with `ldb`. */
+import { mkdir, readFile, rename, rm, rmdir, stat } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
+import { errors, hasErrorCode } from '../../core/errors.ts'
 import type { PointKind } from '../../core/ids.ts'
 import { run } from '../../process/run.ts'
-import { until } from '../../process/wait.ts'
-import type { BackupRequest, SnapshotHandle } from '../job.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import type { RocksdbSourceConfig } from './config.ts'
-import {
-  cloneStoreFiles,
-  exists,
-  findLockHolders,
-  getCheckpointDir,
-  listStoreFiles,
-  missingDirectoryError,
-  statIfExists,
-} from './store-directory.ts'
-import { type LdbTarget, listColumnFamilies, readNumericProperty, runLdb, summarizeOutput } from './ldb.ts'
+import { becomesTrue } from '../../process/wait.ts'
+import { writeDurably } from '../../repository/stores/durable-files.ts'
+import { pathExists } from '../../repository/stores/missing-files.ts'
+import type { Snapshots } from '../capabilities.ts'
+import type { RocksdbJob, RocksdbSourceConfig } from './config.ts'
+import { listColumnFamilies, readNumericProperty, runLdb, summarizeOutput } from './ldb.ts'
+import { cloneStoreFiles, findLockHolders, missingDirectoryError, statIfExists } from './store-directory.ts'
 import { copyOptions, copyWal, requireWalDir, separateWalDir } from './wal.ts'
 
-export interface RocksdbDriverOptions {
-  config: RocksdbSourceConfig
-  /** The name of the source. */
-  source: string
-  /** How long to keep retrying until a checkpoint completes without a concurrent flush or compaction. */
-  steadyMs: number
+/** The snapshot handle of this driver. */
+export type Checkpoint = {
+  /** The directory of the checkpoint. */
+  checkpoint: string
+  at: string
+  /** The separate `wal_dir` of the store, if it has one. */
+  walDir?: string
+  /** True if no checkpoint could be created, and the files of the closed store were copied instead. */
+  isRawCopy?: true
+  /** True if the unflushed writes of the checkpoint could not be compared with the source. */
+  isUncompared?: true
+}
+
+/** All attempts use the same directory, so a retry finds earlier work. */
+const getCheckpointDir = ({ config, source }: RocksdbJob, id: string): string =>
+  join(config.checkpointDir ?? `${config.path}.checkpoints`, `${source}-${id}`)
+
+export const snapshots: Snapshots<RocksdbSourceConfig> = {
+  /** Reuses the checkpoint of an earlier attempt. The directory is renamed to its final path only when it is complete. */
+  async create(job, { id, kind, attempt }) {
+    job.onProgress({ phase: 'checkpoint' })
+    const folder = getCheckpointDir(job, id)
+    const checkpoint = join(folder, 'complete')
+    // The handle is stored under the inode of its directory, so it stays with the checkpoint whose rename succeeded.
+    const findHandleFile = async (dir: string) => join(folder, `${(await stat(dir)).ino}.json`)
+    if (!(await pathExists(checkpoint))) {
+      const attemptDir = join(folder, `making-${attempt}`)
+      await rm(attemptDir, { recursive: true, force: true })
+      await mkdir(folder, { recursive: true, mode: 0o700 })
+      const handle = { checkpoint, at: new Date().toISOString(), walDir: await separateWalDir(job.config.path) }
+      const flags = await writeCheckpoint(job, attemptDir, kind)
+      await writeDurably(await findHandleFile(attemptDir), JSON.stringify({ ...handle, ...flags } satisfies Checkpoint))
+      // A stale attempt may have finished first. Its checkpoint is also consistent, so keep it.
+      await rename(attemptDir, checkpoint).catch((error: NodeJS.ErrnoException) => {
+        if (error.code !== 'ENOTEMPTY' && error.code !== 'EEXIST') throw error
+      })
+    }
+    return JSON.parse(await readFile(await findHandleFile(checkpoint), 'utf8'))
+  },
+
+  /** Also removes the parent directory if that is the default location and is empty. */
+  async remove(job, id) {
+    const folder = getCheckpointDir(job, id)
+    await rm(folder, { recursive: true, force: true, maxRetries: 5 })
+    if (job.config.checkpointDir === undefined) await rmdir(dirname(folder)).catch(() => {})
+  },
+}
+
+/** The lock file and info logs, which belong to the process that opens the store and are not copied. */
+const RUNTIME_FILES = /^(LOCK|LOG(\.old\..*)?)$/
+
+async function writeCheckpoint(job: RocksdbJob, into: string, kind: PointKind): Promise<Pick<Checkpoint, 'isRawCopy' | 'isUncompared'>> {
+  const { path, checkpoint } = job.config
+  try {
+    if (!checkpoint) return await checkpointWithLdb(job, into)
+    await checkpointWithCommand(job, checkpoint.command, into)
+    return {}
+  } catch (error) {
+    // A safety backup must also work for a corrupt store, so fall back to copying its files, provided that no process has it open.
+    if (kind !== 'pre_restore' || job.signal.aborted || (await findLockHolders(path)).length > 0) throw error
+    await cloneStoreFiles(path, into, RUNTIME_FILES)
+    await copyWal(path, into)
+    await copyOptions(path, into)
+    return { isRawCopy: true }
+  }
+}
+
+async function checkpointWithCommand(job: RocksdbJob, command: readonly string[], into: string): Promise<void> {
+  const { path } = job.config
+  const baseline = await readBaseline(job)
+  const [program = '', ...args] = command.map((word) => word.replaceAll('{path}', path).replaceAll('{checkpoint}', into))
+  await run({ program, args }, { signal: job.signal })
+  if (!(await pathExists(join(into, 'CURRENT')))) throw missingDirectoryError(into)
+  await copyOptions(into, into)
+  // The store's own checkpoint usually flushes, which changes the MANIFEST and moves the counted writes into SST files.
+  if (baseline && baseline.manifest === (await readManifestState(path))) await requireUnflushed(job, into, baseline.writes)
 }
 
 /**
- * Creates the checkpoint for a recovery point, or reuses the checkpoint of an earlier attempt. The directory is renamed to its final path
- * only when it is complete.
+ * Reads the state of the source before a checkpoint. The counts are valid as long as `manifest` equals the result of `readManifestState`.
+ * Returns undefined if `ldb` cannot read the source: it has its own comparator, or a compaction deleted a file while it was opened.
  */
-export async function makeCheckpoint(
-  options: RocksdbDriverOptions,
-  context: DriverContext,
-  { id, kind, attempt }: BackupRequest,
-): Promise<SnapshotHandle> {
-  context.onProgress({ phase: 'checkpoint' })
-  const folder = getCheckpointDir(options.config, options.source, id)
-  const finalDir = join(folder, 'whole')
-  const walDir = await separateWalDir(options.config.path)
-  const snapshot = { checkpoint: finalDir, ...(walDir !== undefined && { walDir }) }
-  if (!(await exists(finalDir))) {
-    const attemptDir = join(folder, `making-${attempt}`)
-    await rm(attemptDir, { recursive: true, force: true })
-    await mkdir(folder, { recursive: true, mode: 0o700 })
-    const at = await writeCheckpoint(options, context, attemptDir, kind)
-    // A stale attempt may have finished first. Its checkpoint is also consistent, so keep it.
-    await rename(attemptDir, finalDir).catch((error: NodeJS.ErrnoException) => {
-      if (error.code !== 'ENOTEMPTY' && error.code !== 'EEXIST') throw error
-    })
-    return { ...snapshot, ...at }
-  }
-  return { ...snapshot, at: (await stat(finalDir)).mtime.toISOString() }
-}
-
-async function writeCheckpoint(
-  options: RocksdbDriverOptions,
-  context: DriverContext,
-  into: string,
-  kind: PointKind,
-): Promise<{ at: string; asItIs?: true; uncompared?: true }> {
-  const { config } = options
-  const at = new Date().toISOString()
-  try {
-    if (!config.checkpoint) return (await checkpointWithLdb(options, context, into)).compared ? { at } : { at, uncompared: true }
-    await checkpointWithCommand(config.checkpoint.command, config, context, into)
-    return { at }
-  } catch (error) {
-    // A safety backup must also work for a corrupt store, so fall back to copying its files, provided that no process has it open.
-    if (kind !== 'pre_restore' || context.signal.aborted || (await findLockHolders(config.path)).length > 0) throw error
-    await copyRawFiles(config.path, into)
-    return { at, asItIs: true }
-  }
-}
-
-async function checkpointWithCommand(
-  command: readonly string[],
-  config: RocksdbSourceConfig,
-  { signal }: DriverContext,
-  into: string,
-): Promise<void> {
-  const { path } = config
-  const baseline = await readBaseline(config, signal)
-  const [program = '', ...args] = command.map((word) => word.replaceAll('{path}', path).replaceAll('{checkpoint}', into))
-  await run({ program, args }, { signal })
-  if (!(await exists(join(into, 'CURRENT')))) throw missingDirectoryError(into)
-  await copyOptions(into, into)
-  // The store's own checkpoint usually flushes, which changes the MANIFEST and moves the counted writes into SST files.
-  if (baseline && baseline.manifest === (await readManifestState(path)))
-    await requireUnflushed({ program: config.programs.ldb, db: into, signal }, path, baseline.writes)
-}
-
-/** The state of the source before a checkpoint. The counts are valid as long as `manifest` equals the result of `readManifestState`. */
-interface Baseline {
-  manifest: string | undefined
-  writes: UnflushedWrites
-}
-
-/** Undefined if `ldb` cannot read the source: it has its own comparator, or a compaction deleted a file while it was opened. */
-async function readBaseline({ path, programs, openCheck }: RocksdbSourceConfig, signal: AbortSignal): Promise<Baseline | undefined> {
+async function readBaseline(job: RocksdbJob) {
+  const { path, openCheck } = job.config
   if (openCheck !== 'ldb') return undefined
   try {
-    return { manifest: await readManifestState(path), writes: await countUnflushed({ program: programs.ldb, db: path, signal }) }
+    return { manifest: await readManifestState(path), writes: await countUnflushed(job, path) }
   } catch (error) {
-    if (error instanceof HoldfastError && ['INTEGRITY', 'SOURCE_UNFIT'].includes(error.code)) return undefined
+    if (hasErrorCode(error, 'INTEGRITY', 'SOURCE_UNFIT')) return undefined
     throw error
   }
 }
@@ -123,60 +116,40 @@ const COMPARISON_ATTEMPTS = 3
  * whose data is now in an SST file that `ldb` does not know about. The checkpoint would then lack data and still open without an error.
  * RocksDB records every flush and compaction in the MANIFEST before it deletes files, so an unchanged MANIFEST rules this out.
  */
-async function checkpointWithLdb(
-  { config, steadyMs }: RocksdbDriverOptions,
-  { signal }: DriverContext,
-  into: string,
-): Promise<{ compared: boolean }> {
-  const { path, programs } = config
+async function checkpointWithLdb(job: RocksdbJob, into: string): Promise<Pick<Checkpoint, 'isUncompared'>> {
+  const { path, openCheck, checkpointTimeoutMs: timeoutMs = 60_000 } = job.config
   await requireWalDir(path)
-  let compared = false
+  let isCompared = false
   let attempts = 0
   const secondary = `${into}-secondary`
   const attemptCheckpoint = async (): Promise<boolean> => {
     await Promise.all([into, `${into}.tmp`, secondary].map((folder) => rm(folder, { recursive: true, force: true })))
-    const baseline = await readBaseline(config, signal)
+    const baseline = await readBaseline(job)
     const before = await readManifestState(path)
-    const result = await runLdb({ program: programs.ldb, db: path, signal }, [
-      `--secondary_path=${secondary}`,
-      'checkpoint',
-      `--checkpoint_dir=${into}`,
-    ])
+    const result = await runLdb(job, path, [`--secondary_path=${secondary}`, 'checkpoint', `--checkpoint_dir=${into}`])
     if (result.exitCode === 0) {
       // A checkpoint from a secondary instance has no OPTIONS file, and in RocksDB 9 no WAL either.
       await copyWal(path, into)
       await copyOptions(path, into)
     }
-    const isUnchanged = before !== undefined && before === (await readManifestState(path))
-    if (isUnchanged && result.exitCode !== 0)
+    if (before === undefined || before !== (await readManifestState(path))) return false
+    if (result.exitCode !== 0)
       throw errors.sourceUnfit(`Cannot back up ${path}: ldb made no checkpoint: ${summarizeOutput(result)}`, {
         object: path,
         next: 'run holdfast doctor, which checks the version of ldb. For a custom comparator or merge operator, set checkpoint.command',
       })
-    if (!isUnchanged) return false
-    if (!baseline || baseline.manifest !== before) return config.openCheck !== 'ldb' || ++attempts >= COMPARISON_ATTEMPTS
-    await requireUnflushed({ program: programs.ldb, db: into, signal }, path, baseline.writes)
-    compared = true
+    if (!baseline || baseline.manifest !== before) return openCheck !== 'ldb' || ++attempts >= COMPARISON_ATTEMPTS
+    await requireUnflushed(job, into, baseline.writes)
+    isCompared = true
     return true
   }
-  try {
-    await until(attemptCheckpoint, {
-      timeoutMs: steadyMs,
-      everyMs: 200,
-      what: `a moment in which ${path} neither flushes nor compacts`,
-      signal,
-    })
-    return { compared }
-  } catch (error) {
-    if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_TIMEOUT') throw error
-    throw errors.sourceLocked(`Cannot back up ${path}: it was flushed or compacted during every checkpoint: ${messageOf(error)}`, {
-      object: path,
-      next: "set checkpoint.command to the store's own command, or back up at a quieter time",
-      cause: error,
-    })
-  } finally {
-    await rm(secondary, { recursive: true, force: true })
-  }
+  const waiting = { timeoutMs, everyMs: 200, what: `a moment in which ${path} neither flushes nor compacts`, signal: job.signal }
+  if (await becomesTrue(attemptCheckpoint, waiting).finally(() => rm(secondary, { recursive: true, force: true })))
+    return isCompared ? {} : { isUncompared: true }
+  throw errors.sourceLocked(`Cannot back up ${path}: it was flushed or compacted during every checkpoint for ${timeoutMs / 1000} s`, {
+    object: path,
+    next: "set checkpoint.command to the store's own command, or back up at a quieter time",
+  })
 }
 
 /** Returns the name and size of the current MANIFEST, or undefined if it was just replaced. */
@@ -188,36 +161,22 @@ async function readManifestState(path: string): Promise<string | undefined> {
   return size === undefined ? undefined : `${name} ${size}`
 }
 
-/** The lock file and info logs, which belong to the process that opens the store and are not copied. */
-const RUNTIME_FILES = /^(LOCK|LOG(\.old\..*)?)$/
-
-async function copyRawFiles(path: string, into: string): Promise<void> {
-  await rm(into, { recursive: true, force: true })
-  const names = (await listStoreFiles(path)).map(({ name }) => name).filter((name) => !RUNTIME_FILES.test(name))
-  await cloneStoreFiles(names, path, into)
-  await copyWal(path, into)
-  await copyOptions(path, into)
-}
-
 /**
- * Number of writes (puts, deletes and merges) that exist only in the WAL, by column family.
+ * Counts the writes (puts, deletes and merges) that exist only in the WAL, by column family. Throws INTEGRITY if `ldb` cannot open `db`.
  *
  * While the MANIFEST is unchanged, a checkpoint and its source have the same SST files and can differ only in these writes. Counting them
- * is cheap, and works while a writer is running.
+ * is cheap, and works while a writer is running: a read-only open replays the WAL into memtables.
  */
-export type UnflushedWrites = ReadonlyMap<string, number>
-
-/** Opens the database read-only, which replays its WAL into memtables. Throws INTEGRITY if `ldb` cannot open it. */
-async function countUnflushed(target: LdbTarget): Promise<UnflushedWrites> {
+async function countUnflushed(job: RocksdbJob, db: string): Promise<Map<string, number>> {
   const counts = new Map<string, number>()
-  for (const family of await listColumnFamilies(target))
-    counts.set(family, await readNumericProperty(target, family, 'num-entries-active-mem-table'))
+  for (const family of await listColumnFamilies(job, db))
+    counts.set(family, await readNumericProperty(job, db, family, 'num-entries-active-mem-table'))
   return counts
 }
 
-/** Throws INTEGRITY unless `checkpoint` has at least the writes that were counted in the source `path` before it was taken. */
-async function requireUnflushed(checkpoint: LdbTarget, path: string, expected: UnflushedWrites): Promise<void> {
-  const found = await countUnflushed(checkpoint)
+/** Throws INTEGRITY unless `checkpoint` has at least the writes that were counted in the source before it was taken. */
+async function requireUnflushed(job: RocksdbJob, checkpoint: string, expected: Map<string, number>): Promise<void> {
+  const found = await countUnflushed(job, checkpoint)
   const missing = [...expected]
     .filter(([family, writes]) => (found.get(family) ?? -1) < writes)
     .map(
@@ -225,8 +184,8 @@ async function requireUnflushed(checkpoint: LdbTarget, path: string, expected: U
         `column family ${family} has ${writes} writes since its last flush, and the checkpoint has ${found.get(family) ?? 0}`,
     )
   if (missing.length === 0) return
-  throw errors.integrity(`Cannot back up ${path}: the checkpoint is incomplete: ${missing.join('; ')}`, {
-    object: path,
+  throw errors.integrity(`Cannot back up ${job.config.path}: the checkpoint is incomplete: ${missing.join('; ')}`, {
+    object: job.config.path,
     retryable: true,
     next: 'set checkpoint.command to a command that flushes the store or includes its WAL files, like Checkpoint::CreateCheckpoint',
   })

@@ -3,6 +3,7 @@ import { z } from 'zod'
 import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
 import { retention, getDefaultRetention } from '../../config/schema/retention.ts'
 import { command, duration, taskHost } from '../../config/schema/values.ts'
+import type { Job } from '../job.ts'
 
 const keyCheck = z.strictObject({
   name: checkNameSchema,
@@ -12,7 +13,7 @@ const keyCheck = z.strictObject({
 })
 const commandCheck = z.strictObject({
   name: checkNameSchema,
-  run: command.describe('command with exit code 0 if all is well; {path} is a copy that it may change'),
+  run: command.describe('command with exit code 0 if the check passes; {path} is a clone of the store, which it may change'),
 })
 
 /** Schema of a source with `driver: rocksdb`, which backs up a RocksDB directory through checkpoints. */
@@ -58,14 +59,18 @@ export const rocksdbSource = z.strictObject({
   openCheck: z
     .union([z.literal('ldb'), command])
     .default('ldb')
-    .describe('how to test a copy: ldb, or a command with {path} if the store has its own comparator or merge operator'),
+    .describe('how to test a restored store: ldb, or a command with {path} if the store has its own comparator or merge operator'),
   columnFamilies: z.array(z.string()).default([]).describe('column families that must exist; all are backed up in any case'),
   service: z
     .strictObject({
-      stop: command.describe('stops the program that uses the store; does nothing if it does not run'),
-      start: command.describe('starts that program; does nothing if it runs'),
+      stop: command.describe('stops the program that uses the store; does nothing if it is not running'),
+      start: command.describe('starts that program; does nothing if it is running'),
     })
     .optional()
     .describe('how a restore in place stops and starts the program that uses the store. Without it, you do that by hand'),
 })
-export type RocksdbSourceConfig = z.infer<typeof rocksdbSource>
+export type RocksdbSourceConfig = z.infer<typeof rocksdbSource> & {
+  /** For tests: how long to retry until a checkpoint completes without a concurrent flush or compaction. */
+  checkpointTimeoutMs?: number
+}
+export type RocksdbJob = Job<RocksdbSourceConfig>

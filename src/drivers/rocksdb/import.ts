@@ -3,18 +3,16 @@ import { readdir, readFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { z } from 'zod'
-import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { POINT_KINDS } from '../../core/ids.ts'
 import { readChunks } from '../../process/watchdog.ts'
 import { isSystemCallError, requireAbsolutePaths, statImportPath } from '../kit/import-files.ts'
-import type { BackupImporter } from '../legacy.ts'
-import type { ImportableBackup, ImportScanResult } from '../capabilities.ts'
-import type { BackupOutput } from '../job.ts'
+import type { ImportableBackup, Importer, ImportScanResult } from '../capabilities.ts'
+import { pathExists } from '../../repository/stores/missing-files.ts'
 import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import { backUpCheckpoint } from './backup.ts'
-import type { RocksdbSourceConfig } from './config.ts'
-import { computeDirectoryDigest, exists, type HashedRocksdbFile, listStoreFiles, sumFileSizes } from './store-directory.ts'
+import { backup } from './backup.ts'
+import type { RocksdbJob, RocksdbSourceConfig } from './config.ts'
+import { computeDirectoryDigest, type RocksdbFile, listStoreFiles, sumFileSizes } from './store-directory.ts'
 import { listColumnFamilies, getLdbVersion } from './ldb.ts'
 
 const METADATA_FILE = 'metadata.json'
@@ -31,40 +29,26 @@ const metadataSchema = z.looseObject({
 })
 type Metadata = z.infer<typeof metadataSchema>
 
-export function createImporter(config: RocksdbSourceConfig): BackupImporter {
-  return {
-    scan: (context, from, known) => scanBackups(config, context, from, known),
-    import: (context, backup, id, sink) => importBackup(config, context, backup, { id, sink }),
-  }
-}
+export const importer: Importer<RocksdbSourceConfig> = { scan, import: importBackup }
 
-async function scanBackups(
-  config: RocksdbSourceConfig,
-  context: DriverContext,
-  from: readonly string[],
-  known: ReadonlySet<string>,
-): Promise<ImportScanResult> {
+async function scan(job: RocksdbJob, from: readonly string[], known: ReadonlySet<string>): Promise<ImportScanResult> {
   const found: ImportScanResult = { backups: [], already: 0, left: [] }
   const seen = new Set(known)
   for (const folder of await listBackupDirs(from)) {
     try {
-      const backup = await inspectBackup(config, context, folder)
-      if (seen.has(backup.origin)) found.already += 1
-      else found.backups.push(backup)
-      seen.add(backup.origin)
+      const candidate = await inspectBackup(job, folder)
+      if (seen.has(candidate.origin)) found.already += 1
+      else found.backups.push(candidate)
+      seen.add(candidate.origin)
     } catch (error) {
-      found.left.push(toSkippedBackup(error, folder, context))
+      // Cancellations and problems of the worker, such as a missing tool, end the scan.
+      const isFolderProblem = isSystemCallError(error) || (error instanceof HoldfastError && error.code !== 'TOOL_MISSING')
+      if (job.signal.aborted || !isFolderProblem) throw error
+      found.left.push({ from: folder, why: messageOf(error), broken: !hasErrorCode(error, 'INPUT_INVALID') })
     }
   }
   found.backups.sort((a, b) => Date.parse(a.createdAt) - Date.parse(b.createdAt))
   return found
-}
-
-/** Records why a directory was skipped. Rethrows cancellations and worker problems, such as a missing tool, which end the scan. */
-function toSkippedBackup(error: unknown, folder: string, { signal }: DriverContext): ImportScanResult['left'][number] {
-  const isFolderProblem = isSystemCallError(error) || (error instanceof HoldfastError && error.code !== 'TOOL_MISSING')
-  if (signal.aborted || !isFolderProblem) throw error
-  return { from: folder, why: messageOf(error), broken: !(error instanceof HoldfastError) || error.code !== 'INPUT_INVALID' }
 }
 
 /** Returns the candidate backup directories. Each path is either a backup or a directory of backups. */
@@ -72,20 +56,20 @@ async function listBackupDirs(paths: readonly string[]): Promise<string[]> {
   const found = new Set<string>()
   for (const path of requireAbsolutePaths(paths)) {
     await statImportPath(path)
-    const inside = (await exists(join(path, METADATA_FILE))) ? [path] : (await readdir(path)).sort().map((name) => join(path, name))
+    const inside = (await pathExists(join(path, METADATA_FILE))) ? [path] : (await readdir(path)).sort().map((name) => join(path, name))
     for (const folder of inside) found.add(folder)
   }
   return [...found]
 }
 
-async function inspectBackup(config: RocksdbSourceConfig, context: DriverContext, folder: string): Promise<ImportableBackup> {
-  context.onProgress({ phase: `check ${basename(folder)}` })
+async function inspectBackup(job: RocksdbJob, folder: string): Promise<ImportableBackup> {
+  job.onProgress({ phase: `check ${basename(folder)}` })
   const metadata = await readMetadata(folder)
   if (Date.parse(metadata.created_at) > Date.now())
     throw errors.sourceUnfit(`its created_at, ${metadata.created_at}, is in the future`, { object: folder })
   const data = join(folder, 'data')
-  const { files, concatenated } = await hashBackupFiles(data, context)
-  if (config.openCheck === 'ldb') await listColumnFamilies({ program: config.programs.ldb, db: data, signal: context.signal })
+  const { files, concatenated } = await hashBackupFiles(job, data)
+  if (job.config.openCheck === 'ldb') await listColumnFamilies(job, data)
   const { id, backup_type, description, schema_version, tags } = metadata
   const createdAt = new Date(metadata.created_at).toISOString()
   return {
@@ -97,7 +81,7 @@ async function inspectBackup(config: RocksdbSourceConfig, context: DriverContext
     completedAt: createdAt,
     description: [description, `imported from ${folder}`].filter(Boolean).join('; '),
     tags: [...new Set(['imported', ...(tags ?? [])])],
-    ...(schema_version != null && { schemaVersion: schema_version }),
+    schemaVersion: schema_version ?? undefined,
     sizeBytes: sumFileSizes(files),
     warnings: compareWithMetadata(metadata, files, concatenated),
   }
@@ -112,34 +96,34 @@ const getImportKey = (id: string, digest: string): string => `${id} ${digest}`
  */
 async function readMetadata(folder: string): Promise<Metadata> {
   const path = join(folder, METADATA_FILE)
-  const hasData = await exists(join(folder, 'data')).catch(() => false)
+  const hasData = await pathExists(join(folder, 'data')).catch(() => false)
   const text = await readFile(path, 'utf8').catch((error: NodeJS.ErrnoException) => {
-    const why = error.code === 'ENOENT' ? `it has no ${METADATA_FILE}` : `its ${METADATA_FILE} cannot be read: ${error.code}`
-    throw new HoldfastError(hasData ? 'SOURCE_UNFIT' : 'INPUT_INVALID', why, { object: path })
+    const reason = error.code === 'ENOENT' ? `it has no ${METADATA_FILE}` : `its ${METADATA_FILE} cannot be read: ${error.code}`
+    throw new HoldfastError(hasData ? 'SOURCE_UNFIT' : 'INPUT_INVALID', reason, { object: path })
   })
   try {
     return metadataSchema.parse(JSON.parse(text))
   } catch (error) {
-    const why = error instanceof z.ZodError ? z.prettifyError(error).replaceAll('\n', ' ') : messageOf(error)
-    throw errors.sourceUnfit(`its ${METADATA_FILE} does not describe a backup: ${why}`, { object: path, cause: error })
+    const reason = error instanceof z.ZodError ? z.prettifyError(error).replaceAll('\n', ' ') : messageOf(error)
+    throw errors.sourceUnfit(`its ${METADATA_FILE} does not describe a backup: ${reason}`, { object: path, cause: error })
   }
 }
 
 /** Hashes each file, and the concatenation of all files, in one pass. */
 async function hashBackupFiles(
+  { signal, onProgress }: RocksdbJob,
   folder: string,
-  { signal, onProgress }: DriverContext,
-): Promise<{ files: HashedRocksdbFile[]; concatenated: string }> {
+): Promise<{ files: RocksdbFile[]; concatenated: string }> {
   const all = new Blake3Hasher()
-  const files: HashedRocksdbFile[] = []
-  for (const file of await listStoreFiles(folder)) {
-    const own = new Blake3Hasher()
+  const files = await listStoreFiles(folder)
+  for (const [index, file] of files.entries()) {
+    const single = new Blake3Hasher()
     for await (const chunk of readChunks(join(folder, file.name), signal)) {
-      own.update(chunk)
+      single.update(chunk)
       all.update(chunk)
     }
-    files.push({ ...file, blake3: own.digest('hex') })
-    onProgress({ phase: 'look', parts: files.length })
+    file.blake3 = single.digest('hex')
+    onProgress({ phase: 'scan', parts: index + 1 })
   }
   return { files, concatenated: all.digest('hex') }
 }
@@ -150,40 +134,37 @@ async function hashBackupFiles(
  */
 function compareWithMetadata(
   { checksum, size_bytes, file_count }: Metadata,
-  files: readonly HashedRocksdbFile[],
+  files: readonly RocksdbFile[],
   concatenated: string,
 ): string[] {
   const bytes = sumFileSizes(files)
-  const counted =
-    (size_bytes ?? bytes) === bytes && (file_count ?? files.length) === files.length
-      ? []
-      : [
-          `its ${METADATA_FILE} says ${file_count ?? 'nothing of'} files and ${size_bytes ?? 'nothing of'} bytes, and there are ${files.length} of ${bytes} bytes`,
-        ]
-  if (checksum == null) return [...counted, `its ${METADATA_FILE} has no checksum, so changes to its files cannot be noticed`]
-  if ([concatenated, computeDirectoryDigest(files)].includes(checksum.replace(/^blake3:/, '').toLowerCase())) return counted
-  return [
-    ...counted,
-    `its checksum ${checksum} could not be checked: it is neither the BLAKE3 of its files in order nor that of their list`,
-  ]
+  const warnings: string[] = []
+  if ((size_bytes ?? bytes) !== bytes || (file_count ?? files.length) !== files.length) {
+    const recorded = `${file_count ?? 'an unknown number of'} files and ${size_bytes ?? 'an unknown number of'} bytes`
+    warnings.push(`its ${METADATA_FILE} says ${recorded}, and there are ${files.length} of ${bytes} bytes`)
+  }
+  if (checksum == null) warnings.push(`its ${METADATA_FILE} has no checksum, so changes to its files cannot be noticed`)
+  else if (![concatenated, computeDirectoryDigest(files)].includes(checksum.replace(/^blake3:/, '').toLowerCase()))
+    warnings.push(`its checksum ${checksum} could not be checked: it is neither the BLAKE3 of its files in order nor that of their list`)
+  return warnings
 }
 
 async function importBackup(
-  config: RocksdbSourceConfig,
-  context: DriverContext,
+  job: RocksdbJob,
   { from, origin, kind, createdAt, warnings }: ImportableBackup,
-  { id, sink }: { id: string; sink: ArtifactSink },
-): Promise<BackupOutput & { versions: Record<string, string> }> {
+  id: string,
+  sink: ArtifactSink,
+) {
   const metadata = await readMetadata(from)
   const snapshot = { checkpoint: join(from, 'data'), at: createdAt }
-  const captured = await backUpCheckpoint(config, context, { id, kind, attempt: 1, snapshot }, sink)
-  if (getImportKey(metadata.id, String(captured.inventory?.['folder']?.['checksum'])) !== origin)
+  const output = await backup({ ...job, sink, request: { id, kind, attempt: 1, snapshot } })
+  if (getImportKey(metadata.id, String(output.inventory?.['folder']?.['checksum'])) !== origin)
     throw errors.integrity(`Cannot import ${from}: it changed while it was read`, {
       object: from,
-      next: 'wait until nobody writes to it, then start the import again',
+      next: 'wait until no program writes to it, then start the import again',
     })
-  const ldb = await getLdbVersion({ program: config.programs.ldb, signal: context.signal })
-  return { ...captured, warnings: [...warnings, ...captured.warnings], versions: { ...getRecordedVersions(metadata), ldb } }
+  const versions = { ...getRecordedVersions(metadata), ldb: await getLdbVersion(job) }
+  return { ...output, warnings: [...warnings, ...output.warnings], versions }
 }
 
 /** Collects the `*_version` fields, such as `meridian_version`, except `schema_version`. */

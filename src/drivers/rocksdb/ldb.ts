@@ -4,57 +4,52 @@
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { startChain } from '../../process/chain.ts'
 import { type RunResult, run } from '../../process/run.ts'
+import type { RocksdbJob } from './config.ts'
 
-export interface LdbTarget {
-  program: string
-  /** The folder of the database. */
-  db: string
-  signal?: AbortSignal
-}
-
-/** Runs `ldb`. Exit code 1 does not throw, because `ldb` uses it for all kinds of outcomes. The caller must interpret it. */
-export function runLdb({ program, db, signal }: LdbTarget, args: readonly string[]): Promise<RunResult> {
-  return run({ program, args: [`--db=${db}`, ...args] }, { accept: [0, 1], ...(signal && { signal }) })
+/** Runs `ldb` on the directory `db`. Exit code 1 does not throw, because `ldb` uses it for many outcomes. The caller must interpret it. */
+export function runLdb({ config, signal }: RocksdbJob, db: string, args: readonly string[]): Promise<RunResult> {
+  return run({ program: config.programs.ldb, args: [`--db=${db}`, ...args] }, { accept: [0, 1], signal })
 }
 
 /** Returns the RocksDB version that `ldb` was built with, such as `7.8.3`. */
-export async function getLdbVersion({ program, signal }: Omit<LdbTarget, 'db'>): Promise<string> {
-  const { stdout, stderr } = await run({ program, args: ['--version'] }, { ...(signal && { signal }) })
+export async function getLdbVersion({ config, signal }: RocksdbJob): Promise<string> {
+  const program = config.programs.ldb
+  const { stdout, stderr } = await run({ program, args: ['--version'] }, { signal })
   const found = /(\d+\.\d+(?:\.\d+)*)/.exec(stdout + stderr)?.[1]
   if (found) return found
   throw errors.versionUnfit(`Cannot read the version of ${program}: it printed ${stdout.trim()}`, { object: program })
 }
 
-export async function listColumnFamilies(target: LdbTarget): Promise<string[]> {
-  const result = await runLdb(target, ['list_column_families'])
+export async function listColumnFamilies(job: RocksdbJob, db: string): Promise<string[]> {
+  const result = await runLdb(job, db, ['list_column_families'])
   const names = /^\{(.*)\}$/m.exec(result.stdout)?.[1]
   if (result.exitCode === 0 && names !== undefined) return names.split(', ')
-  throw openFailedError(target, result)
+  throw openFailedError(db, result)
 }
 
 /**
  * Returns RocksDB's estimate of the key count, which is affected by overwritten and deleted keys. The same files always give the same
  * estimate.
  */
-export const estimateKeyCount = (target: LdbTarget, columnFamily: string): Promise<number> =>
-  readNumericProperty(target, columnFamily, 'estimate-num-keys')
+export const estimateKeyCount = (job: RocksdbJob, db: string, columnFamily: string): Promise<number> =>
+  readNumericProperty(job, db, columnFamily, 'estimate-num-keys')
 
 /** Reads the property `rocksdb.<name>` in read-only mode. Throws INTEGRITY if `ldb` cannot open the database. */
-export async function readNumericProperty(target: LdbTarget, columnFamily: string, name: string): Promise<number> {
-  const result = await runLdb(target, [`--column_family=${columnFamily}`, 'get_property', `rocksdb.${name}`])
+export async function readNumericProperty(job: RocksdbJob, db: string, columnFamily: string, name: string): Promise<number> {
+  const result = await runLdb(job, db, [`--column_family=${columnFamily}`, 'get_property', `rocksdb.${name}`])
   const found = /: (\d+)\s*$/.exec(result.stdout)?.[1]
   if (result.exitCode === 0 && found !== undefined) return Number(found)
-  throw openFailedError(target, result)
+  throw openFailedError(db, result)
 }
 
 /**
  * Scans all keys, which reads every block and blob. This is the only `ldb` command whose exit code reveals a flipped bit. Standard error is
  * also checked for reports of corruption.
  */
-export async function scanAllKeys(target: LdbTarget, columnFamily: string): Promise<{ keys: number; problem?: string }> {
+export async function scanAllKeys(job: RocksdbJob, db: string, columnFamily: string): Promise<{ keys: number; problem?: string }> {
   // Print keys in hexadecimal, because lines are counted and a key may contain newlines.
-  const args = [`--db=${target.db}`, `--column_family=${columnFamily}`, '--key_hex', 'scan', '--no_value']
-  const chain = startChain([{ program: target.program, args }], { accept: [0, 1], ...(target.signal && { signal: target.signal }) })
+  const args = [`--db=${db}`, `--column_family=${columnFamily}`, '--key_hex', 'scan', '--no_value']
+  const chain = startChain([{ program: job.config.programs.ldb, args }], { accept: [0, 1], signal: job.signal })
   let keys = 0
   for await (const chunk of chain.stdout as AsyncIterable<Buffer>)
     for (let at = chunk.indexOf(10); at >= 0; at = chunk.indexOf(10, at + 1)) keys += 1
@@ -62,26 +57,26 @@ export async function scanAllKeys(target: LdbTarget, columnFamily: string): Prom
   const [end] = chain.ended()
   const stderr = end?.stderr ?? ''
   const isIntact = end?.exitCode === 0 && !/corrupt/i.test(stderr)
-  return { keys, ...(!isIntact && { problem: summarizeOutput({ stdout: '', stderr }) }) }
+  return { keys, problem: isIntact ? undefined : summarizeOutput({ stdout: '', stderr }) }
 }
 
 /** Returns the value in hexadecimal, or undefined if the key does not exist. */
-export async function getValueHex(target: LdbTarget, columnFamily: string, keyHex: string): Promise<string | undefined> {
-  const result = await runLdb(target, [`--column_family=${columnFamily}`, '--hex', 'get', `0x${keyHex}`])
+export async function getValueHex(job: RocksdbJob, db: string, columnFamily: string, keyHex: string): Promise<string | undefined> {
+  const result = await runLdb(job, db, [`--column_family=${columnFamily}`, '--hex', 'get', `0x${keyHex}`])
   if (result.exitCode === 0) return result.stdout.trim().replace(/^0x/i, '').toLowerCase()
   if (/NotFound/.test(result.stderr)) return undefined
-  throw openFailedError(target, result)
+  throw openFailedError(db, result)
 }
 
 export const CUSTOM_COMPARATOR_HINT =
   "if the store has its own comparator or merge operator, set openCheck and checkpoint.command to the store's own commands"
 
-export function openFailedError({ db }: Pick<LdbTarget, 'db'>, result: Pick<RunResult, 'stdout' | 'stderr'>): HoldfastError {
-  const said = summarizeOutput(result)
-  return errors.integrity(`Failed to open backup database at ${db}: ${said}`, {
+function openFailedError(db: string, result: RunResult): HoldfastError {
+  const output = summarizeOutput(result)
+  return errors.integrity(`Failed to open backup database at ${db}: ${output}`, {
     object: db,
     next: CUSTOM_COMPARATOR_HINT,
-    details: { said },
+    details: { output },
   })
 }
 

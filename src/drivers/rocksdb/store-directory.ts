@@ -1,21 +1,19 @@
-/** File system operations on RocksDB directories (live, checkpoint and scratch): paths, listing, checksums, cloning and lock detection. */
+/** File system operations on RocksDB directories: listing, checksums, cloning and lock detection. */
 import type { Stats } from 'node:fs'
-import { link, lstat, mkdir, readdir, readFile, readlink, realpath, rm, rmdir, stat, writeFile } from 'node:fs/promises'
+import { link, mkdir, readdir, readFile, readlink, realpath, rm, stat } from 'node:fs/promises'
 import { dirname, join, relative } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { DENIED, listPids, readProc } from '../../process/proc.ts'
 import { copyLargeFile } from '../../process/watchdog.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
-import type { RocksdbSourceConfig } from './config.ts'
 
 export interface RocksdbFile {
   /** Path relative to the directory. */
   name: string
   bytes: number
-}
-export interface HashedRocksdbFile extends RocksdbFile {
-  blake3: string
+  /** Set once the file has been hashed. */
+  blake3?: string
 }
 
 /**
@@ -47,7 +45,7 @@ export function missingDirectoryError(folder: string): HoldfastError {
 const compareByName = (a: RocksdbFile, b: RocksdbFile) => Buffer.compare(Buffer.from(a.name), Buffer.from(b.name))
 
 /** Returns the BLAKE3 hash of the `b3sum` output for the files, in the given order. It can be reproduced with `b3sum * | b3sum`. */
-export function computeDirectoryDigest(files: readonly Pick<HashedRocksdbFile, 'name' | 'blake3'>[]): string {
+export function computeDirectoryDigest(files: readonly Pick<RocksdbFile, 'name' | 'blake3'>[]): string {
   const hasher = new Blake3Hasher()
   for (const { name, blake3 } of files) hasher.update(Buffer.from(`${blake3}  ${name}\n`))
   return hasher.digest('hex')
@@ -55,35 +53,22 @@ export function computeDirectoryDigest(files: readonly Pick<HashedRocksdbFile, '
 
 export const sumFileSizes = (files: readonly RocksdbFile[]): number => files.reduce((sum, { bytes }) => sum + bytes, 0)
 
-export interface RocksdbLockHolder {
-  pid: number
-  name: string
-}
-
 /**
  * Returns the processes that have the store open. RocksDB holds a lock on the file `LOCK` while it can write. The search uses `/proc/locks`
  * and open file descriptors, so it misses processes in other containers.
  */
-export async function findLockHolders(path: string): Promise<RocksdbLockHolder[]> {
+export async function findLockHolders(path: string): Promise<{ pid: number; name: string }[]> {
   const lock = join(path, 'LOCK')
   const inode = (await statIfExists(lock))?.ino
   if (inode === undefined) return []
   const lockPath = await realpath(lock)
   const locking = await listLockingPids(inode)
-  const found: RocksdbLockHolder[] = []
+  const found: { pid: number; name: string }[] = []
   // The list of locks also names processes that /proc hides.
   for (const pid of new Set([...(await listPids()), ...locking])) {
     if (await isLockHolder(pid, lockPath, locking)) found.push({ pid, name: await getProcessName(pid) })
   }
   return found
-}
-
-/** Throws SOURCE_LOCKED, naming the processes, if the store is open. */
-export async function requireClosed(path: string, next: string): Promise<void> {
-  const holders = await findLockHolders(path)
-  if (holders.length === 0) return
-  const who = holders.map(({ pid, name }) => `${name} (pid ${pid})`).join(', ')
-  throw errors.sourceLocked(`Cannot use ${path}: ${who} has it open`, { object: path, next, retryable: false })
 }
 
 /** Parses `/proc/locks`, whose lines have the form `1: POSIX  ADVISORY  WRITE 818 fe:00:10495465 0 EOF`. */
@@ -114,69 +99,17 @@ async function getProcessName(pid: number): Promise<string> {
   return typeof name === 'string' ? name.trim() : 'a hidden process'
 }
 
-/** Returns the directory for the checkpoint of one recovery point. All attempts use the same path, so a retry finds earlier work. */
-export function getCheckpointDir(
-  { path, checkpointDir }: Pick<RocksdbSourceConfig, 'path' | 'checkpointDir'>,
-  source: string,
-  id: string,
-): string {
-  return join(checkpointDir ?? `${path}.checkpoints`, `${source}-${id}`)
-}
-
-/** Removes the checkpoint directory. Also removes its parent if that is the default location and is empty. */
-export async function removeCheckpointDir(
-  config: Pick<RocksdbSourceConfig, 'path' | 'checkpointDir'>,
-  source: string,
-  id: string,
-): Promise<void> {
-  const folder = getCheckpointDir(config, source, id)
-  await rm(folder, { recursive: true, force: true, maxRetries: 5 })
-  if (config.checkpointDir === undefined) await rmdir(dirname(folder)).catch(() => {})
-}
-
-const SCRATCH_MARKER_FILE = '.holdfast-scratch'
-
-/** Returns the path of the restored store inside a scratch directory. */
-export const getScratchStorePath = (dir: string): string => join(dir, 'data')
-
-/** Creates an empty, private scratch directory with a marker file. Throws SOURCE_UNFIT if `dir` has files but no marker. */
-export async function makeScratch(dir: string): Promise<void> {
-  await removeScratch(dir)
-  await mkdir(dir, { recursive: true, mode: 0o700 })
-  await writeFile(join(dir, SCRATCH_MARKER_FILE), 'Holdfast restored this copy, and deletes the folder with everything in it.\n')
-}
-
-/** Removes a scratch directory if it exists. Throws SOURCE_UNFIT if it has files but no marker. */
-export async function removeScratch(dir: string): Promise<void> {
-  const found = await lstat(dir).catch(ifMissing(undefined))
-  if (!found) return
-  const entries = found.isDirectory() ? await readdir(dir) : [dir]
-  if (entries.length > 0 && !entries.includes(SCRATCH_MARKER_FILE))
-    throw errors.sourceUnfit(`Cannot use ${dir}: it has files that Holdfast did not write`, {
-      object: dir,
-      next: 'choose another scratchDir, or delete the folder if nobody needs it',
-    })
-  await rm(dir, { recursive: true, force: true, maxRetries: 5 })
-}
-
-export async function exists(path: string): Promise<boolean> {
-  return (await statIfExists(path)) !== undefined
-}
-
-/** Returns undefined if the path does not exist. */
-export async function statIfExists(path: string): Promise<Stats | undefined> {
-  return stat(path).catch((error: NodeJS.ErrnoException) => {
-    if (error.code === 'ENOENT') return undefined
-    throw error
-  })
-}
+/** Follows symbolic links. Returns undefined if the path does not exist. */
+export const statIfExists = (path: string): Promise<Stats | undefined> => stat(path).catch(ifMissing(undefined))
 
 /** Files that RocksDB never modifies after it has written them. */
 const IMMUTABLE_FILE = /\.(sst|blob)$/
 
-/** Creates a copy of a store that is safe to write to. Immutable files are hard-linked if possible, and all others are copied. */
-export async function cloneStoreFiles(names: readonly string[], from: string, to: string): Promise<void> {
-  for (const name of names) {
+/** Replaces `to` with a clone of a store that is safe to write to. Immutable files are hard-linked if possible, and all others are copied. */
+export async function cloneStoreFiles(from: string, to: string, exclude?: RegExp): Promise<void> {
+  await rm(to, { recursive: true, force: true })
+  for (const { name } of await listStoreFiles(from)) {
+    if (exclude?.test(name)) continue
     await mkdir(dirname(join(to, name)), { recursive: true, mode: 0o700 })
     await (IMMUTABLE_FILE.test(name) ? linkOrCopy : copyLargeFile)(join(from, name), join(to, name))
   }

@@ -3,30 +3,24 @@ import { readdir, readFile, realpath, rm, writeFile } from 'node:fs/promises'
 import { isAbsolute, join } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import { copyLargeFile } from '../../process/watchdog.ts'
-import { exists } from './store-directory.ts'
+import { ifMissing } from '../../repository/stores/missing-files.ts'
+import { statIfExists } from './store-directory.ts'
 
 const WAL_FILE = /^(\d+)\.log$/
 const OPTIONS_FILE = /^OPTIONS-(\d+)$/
 
 /** Names of the files in `folder` that match `pattern`, highest file number first. Empty if the folder does not exist. */
 async function listNewestFirst(folder: string, pattern: RegExp): Promise<string[]> {
-  const names = (await unlessMissing(readdir(folder))) ?? []
+  const names = await readdir(folder).catch(ifMissing<string[]>([]))
   const number = (name: string) => Number(pattern.exec(name)?.[1])
   return names.filter((name) => pattern.test(name)).sort((a, b) => number(b) - number(a))
-}
-
-function unlessMissing<T>(operation: Promise<T>): Promise<T | undefined> {
-  return operation.catch((error: NodeJS.ErrnoException) => {
-    if (error.code === 'ENOENT') return undefined
-    throw error
-  })
 }
 
 /** The current OPTIONS file of the database in `folder`, or undefined if it has none. */
 async function readOptions(folder: string): Promise<{ name: string; text: string } | undefined> {
   const [name] = await listNewestFirst(folder, OPTIONS_FILE)
   if (name === undefined) return undefined
-  const text = await unlessMissing(readFile(join(folder, name), 'latin1'))
+  const text = await readFile(join(folder, name), 'latin1').catch(ifMissing(undefined))
   // RocksDB deletes old OPTIONS files after it writes a new one.
   if (text === undefined && (await listNewestFirst(folder, OPTIONS_FILE))[0] !== name) return readOptions(folder)
   return text === undefined ? undefined : { name, text }
@@ -43,7 +37,7 @@ export async function readOption(folder: string, name: 'rocksdb_version' | 'wal_
 export async function separateWalDir(path: string): Promise<string | undefined> {
   const walDir = await readOption(path, 'wal_dir')
   if (walDir === undefined) return undefined
-  if (isAbsolute(walDir) && (await exists(walDir))) return (await realpath(walDir)) === (await realpath(path)) ? undefined : walDir
+  if (isAbsolute(walDir) && (await statIfExists(walDir))) return (await realpath(walDir)) === (await realpath(path)) ? undefined : walDir
   // Old versions record the database folder itself, under the name that the application used, for example inside a container.
   return (await listNewestFirst(path, WAL_FILE)).length > 0 ? undefined : walDir
 }
@@ -51,7 +45,7 @@ export async function separateWalDir(path: string): Promise<string | undefined> 
 /** Throws SOURCE_UNFIT if the database has a separate `wal_dir` that this worker cannot find. */
 export async function requireWalDir(path: string): Promise<void> {
   const walDir = await separateWalDir(path)
-  if (walDir === undefined || (isAbsolute(walDir) && (await exists(walDir)))) return
+  if (walDir === undefined || (isAbsolute(walDir) && (await statIfExists(walDir)))) return
   throw errors.sourceUnfit(`Cannot back up ${path}: this worker cannot find its wal_dir ${walDir}, which has the newest writes`, {
     object: path,
     next: "make wal_dir available to the worker under the same absolute path, or set checkpoint.command to the store's own command",
@@ -66,7 +60,7 @@ export async function copyWal(path: string, checkpoint: string): Promise<void> {
     // An existing file may be a hard link to the source's file, and must not be overwritten in place.
     await rm(join(checkpoint, name), { force: true })
     // A file can only disappear after a flush, which the caller detects in the MANIFEST.
-    await unlessMissing(copyLargeFile(join(walDir, name), join(checkpoint, name)))
+    await copyLargeFile(join(walDir, name), join(checkpoint, name)).catch(ifMissing(undefined))
   }
 }
 
