@@ -1,97 +1,43 @@
-/** Small maintenance workflows: delete a recovery point, hold or release one, and switch the WAL segment. */
-import { proxyActivities } from '@temporalio/workflow'
-import type { BackupActivities } from '../activities/backup/backup.ts'
-import type { RetentionActivities } from '../activities/retention/retention.ts'
-import type { DeleteInput } from '../src/contract/inputs.ts'
-import type { RunCompletion } from '../src/contract/messages.ts'
-import type { RetentionReport, WorkflowResult } from '../src/contract/results.ts'
-import { workflowFailure, parseInput } from './lib/failure.ts'
+/** The workflows that delete one recovery point, and place or release a hold on it. */
+import { control, findRepositoryWorker } from './lib/activities.ts'
+import { defineWorkflow } from './lib/define-workflow.ts'
+import { workflowFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/activities.ts'
-import { withAuditRecord } from './lib/audit.ts'
-import { createProgressReporter, withFailureOutcome } from './lib/run.ts'
-
-const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
-const controlActivities = proxyActivities<RetentionActivities>(CONTROL_OPTIONS)
 
 /**
- * Deletes one recovery point.
+ * Deletes one recovery point. The outcome is degraded if it still exists because it turned out to be locked, held or needed.
  *
  * @throws CONFIRM_MISMATCH if `confirm` is not its id.
  * @throws POINT_PROTECTED if it is on hold, another recovery point depends on it, or it is the last verified one.
  */
-export async function deleteRecoveryPoint(given: DeleteInput): Promise<RetentionReport & RunCompletion> {
-  const { source, recoveryPoint, repository, confirm, requestedBy } = parseInput('deleteRecoveryPoint', given)
-  const place = repository === undefined ? {} : { repository }
-  const view = createProgressReporter({ source, kind: 'delete' })
-  return withAuditRecord(
-    view,
-    { workflow: 'deleteRecoveryPoint', source, requestedBy },
-    async () => {
-      if (confirm !== recoveryPoint)
-        throw workflowFailure('CONFIRM_MISMATCH', `Cannot delete "${recoveryPoint}": it was confirmed as "${confirm}"`, {
-          object: recoveryPoint,
-          next: `holdfast point delete ${source} ${recoveryPoint} --confirm ${recoveryPoint}${repository === undefined ? '' : ` --repository ${repository}`}`,
-          details: { fingerprint: recoveryPoint },
-        })
-      return withLocks([`points/${source}`], { work: 'retention', wait: false, what: `delete ${recoveryPoint}` }, async () => {
-        const { label } = await controlActivities.checkDeletable({ source, id: recoveryPoint, ...place })
-        const { host } = await resolveSource({ source, repositoryOnly: true })
-        return proxyActivities<RetentionActivities>(dataOptions(host, 'retention')).deletePoints.executeWithOptions(
-          { summary: recoveryPoint },
-          [
-            {
-              source,
-              ...place,
-              keep: [],
-              delete: [{ id: recoveryPoint, reason: `requested by ${requestedBy}`, ...(label !== undefined && { label }) }],
-              locked: [],
-              held: [],
-            },
-          ],
-        )
+export const deleteRecoveryPoint = defineWorkflow('deleteRecoveryPoint', {
+  kind: 'delete',
+  async execute({ source, recoveryPoint: id, repository, confirm, requestedBy }, run) {
+    if (confirm !== id)
+      throw workflowFailure('CONFIRM_MISMATCH', `Cannot delete "${id}": it was confirmed as "${confirm}"`, {
+        object: id,
+        next: `holdfast point delete ${source} ${id} --confirm ${id}${repository === undefined ? '' : ` --repository ${repository}`}`,
+        details: { fingerprint: id },
       })
-    },
-    getDeletionOutcome,
-  )
-}
-
-/** Degraded if the recovery point still exists because it turned out to be locked, held or needed. */
-const getDeletionOutcome = ({ locked, held, needed }: RetentionReport) =>
-  locked.length + held.length > 0 || needed ? 'degraded' : 'success'
+    return withLocks(run, { resources: [`points/${source}`], work: 'retention', what: `delete ${id}` }, async () => {
+      const { label } = await control.checkDeletable({ source, id, repository })
+      const { worker } = await findRepositoryWorker(source, 'retention')
+      const point = { id, reason: `requested by ${requestedBy}`, label }
+      const report = await worker.deletePoints({ source, repository, keep: [], delete: [point], locked: [], held: [] }, id)
+      run.degradeIf(report.locked.length + report.held.length > 0 || report.needed !== undefined)
+      return report
+    })
+  },
+})
 
 /** Places or releases a hold, which protects a recovery point from deletion. With `acceptShrink`, accepts the shrink that caused a hold. */
-export async function holdRecoveryPoint(given: unknown): Promise<WorkflowResult<'holdRecoveryPoint'>> {
-  const { source, recoveryPoint, repository, acceptShrink, actor, reason, ...input } = parseInput('holdRecoveryPoint', given)
-  const held = input.held && !acceptShrink
-  const place = repository === undefined ? {} : { repository }
-  const view = createProgressReporter({ source, kind: 'hold' })
-  return withFailureOutcome(view, async () => {
-    await withLocks([`points/${source}`], { work: 'verify', wait: true, what: `hold ${recoveryPoint}`, view }, () =>
-      controlActivities.holdPoint({
-        source,
-        id: recoveryPoint,
-        ...place,
-        held,
-        ...(acceptShrink && { acceptShrink }),
-        actor,
-        reason,
-        at: new Date(Date.now()).toISOString(),
-      }),
-    )
-    view.outcome('success')
-    return { source, recoveryPoint, held }
-  })
-}
-
-/** Archives the current WAL segment, which bounds the data loss of a mostly idle source. */
-export async function walSwitch(given: { source: string }): Promise<WorkflowResult<'walSwitch'>> {
-  const { source } = parseInput('walSwitch', given)
-  const view = createProgressReporter({ source, kind: 'wal-switch' })
-  return withFailureOutcome(view, async () => {
-    const { host } = await resolveSource({ source })
-    const result = await proxyActivities<BackupActivities>(dataOptions(host, 'backup')).switchWal({ source })
-    view.outcome('success')
-    return result
-  })
-}
+export const holdRecoveryPoint = defineWorkflow('holdRecoveryPoint', {
+  kind: 'hold',
+  isAudited: false,
+  lock: ({ source, recoveryPoint }) => ({ resources: [`points/${source}`], work: 'verify', wait: true, what: `hold ${recoveryPoint}` }),
+  async execute({ recoveryPoint, acceptShrink, ...input }) {
+    const held = input.held && !acceptShrink
+    await control.holdPoint({ ...input, id: recoveryPoint, held, acceptShrink: acceptShrink || undefined, at: new Date().toISOString() })
+    return { source: input.source, recoveryPoint, held }
+  },
+})

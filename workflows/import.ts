@@ -1,19 +1,10 @@
 /** The workflow that imports backups taken without Holdfast. */
-import { proxyActivities, workflowInfo } from '@temporalio/workflow'
-import type { ImportActivities, ImportScan } from '../activities/backup/import.ts'
-import type { BackupActivities } from '../activities/backup/backup.ts'
-import type { ImportInput } from '../src/contract/inputs.ts'
-import type { RunCompletion } from '../src/contract/messages.ts'
-import type { ImportResult, ImportedBackup } from '../src/contract/results.ts'
-import { parseInput } from './lib/failure.ts'
-import { withLocks } from './lib/lock.ts'
-import { withCleanupDeadline, ROLLBACK_OPTIONS, CONTROL_OPTIONS, dataOptions } from './lib/activities.ts'
-import { withAuditRecord } from './lib/audit.ts'
-import { createSaga, withRollback } from './lib/saga.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/run.ts'
-
-const controlActivities = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
-const cleanupActivities = proxyActivities<BackupActivities>(withCleanupDeadline(ROLLBACK_OPTIONS))
+import { workflowInfo } from '@temporalio/workflow'
+import type { ImportScan } from '../activities/backup/import.ts'
+import type { ImportedBackup } from '../src/contract/results.ts'
+import { control, controlCleanup, type DataWorker, findRepositoryWorker } from './lib/activities.ts'
+import { defineWorkflow } from './lib/define-workflow.ts'
+import type { Run } from './lib/run.ts'
 
 /**
  * Imports existing backups as recovery points with their original timestamps. The originals are not changed. The outcome is degraded if
@@ -21,58 +12,38 @@ const cleanupActivities = proxyActivities<BackupActivities>(withCleanupDeadline(
  *
  * @throws BUSY if another run holds the source.
  */
-export async function importBackups(given: ImportInput): Promise<ImportResult & RunCompletion> {
-  const input = parseInput('importBackups', given)
-  const { source, requestedBy } = input
-  const view = createProgressReporter({ source, kind: 'import' })
-  const lock = { work: 'backup', wait: false, what: `import into ${source}` } as const
-  return withAuditRecord(
-    view,
-    { workflow: 'importBackups', source, requestedBy },
-    () => withLocks([`source/${source}`], lock, () => scanAndImport(input, view)),
-    ({ more, brokenCount }) => (more + brokenCount > 0 ? 'degraded' : 'success'),
-  )
-}
+export const importBackups = defineWorkflow('importBackups', {
+  kind: 'import',
+  lock: ({ source }) => ({ resources: [`source/${source}`], work: 'backup', what: `import into ${source}` }),
+  async execute({ source, from, dryRun }, run) {
+    run.phase('scan')
+    const { worker } = await findRepositoryWorker(source, 'copy')
+    const { backups, ...scan } = await run.step('scan', () => worker.findBackups({ source, from }, from.join(', ') || source), {
+      describe: ({ backups, already, skippedCount }) => `${backups.length} to import, ${already} imported before, ${skippedCount} skipped`,
+    })
 
-async function scanAndImport(
-  { source, from, dryRun }: ReturnType<typeof parseInput<'importBackups'>>,
-  view: ProgressReporter,
-): Promise<ImportResult> {
-  view.phase('look')
-  view.step('look', 'running')
-  const { host } = await controlActivities.resolveSource({ source, repositoryOnly: true })
-  const heavy = proxyActivities<ImportActivities>(dataOptions(host, 'copy'))
-  const { backups, ...found } = await heavy.findBackups.executeWithOptions({ summary: from.join(', ') || source }, [{ source, from }])
-  view.step('look', 'done', `${backups.length} to import, ${found.already} imported before, ${found.skippedCount} skipped`)
-  const imported: ImportedBackup[] = []
-  if (!dryRun) view.phase('import')
-  for (const backup of backups) {
-    const { from: place, kind, createdAt, sizeBytes, warnings } = backup
-    const id = dryRun ? undefined : await importBackup({ source, backup, heavy }, view)
-    imported.push({ ...(id !== undefined && { id }), from: place, kind, createdAt, sizeBytes, warnings })
+    if (!dryRun) run.phase('import')
+    const imported: ImportedBackup[] = []
+    for (const backup of backups) {
+      const { kind, createdAt, sizeBytes, warnings } = backup
+      const id = dryRun ? undefined : await run.withRollback(() => importBackup(run, worker, source, backup))
+      imported.push({ id, from: backup.from, kind, createdAt, sizeBytes, warnings })
+    }
+    run.degradeIf(scan.more + scan.brokenCount > 0)
+    return { source, dryRun, imported, ...scan }
+  },
+})
+
+async function importBackup(run: Run, worker: DataWorker, source: string, backup: ImportScan['backups'][number]): Promise<string> {
+  const { kind, createdAt, tags, description, schemaVersion, from } = backup
+  const { workflowId, runId } = workflowInfo()
+  const { id } = await control.reserveId({ source, kind, at: createdAt })
+  run.onRollback('discard', () => controlCleanup.discard({ source, id }))
+  const storeAndPublish = async () => {
+    const { attempt, digest } = await worker.importBackup({ source, id, backup })
+    await control.checksum({ source, id, attempt, digest })
+    await control.publish({ source, id, kind, attempt, digest, workflowId, runId, tags, description, schemaVersion })
   }
-  return { source, dryRun, imported, ...found }
-}
-
-interface ImportJob {
-  source: string
-  backup: ImportScan['backups'][number]
-  heavy: Pick<ImportActivities, 'importBackup'>
-}
-
-async function importBackup({ source, backup, heavy }: ImportJob, view: ProgressReporter): Promise<string> {
-  const { kind, createdAt, tags, description, schemaVersion } = backup
-  const saga = createSaga((name) => view.step(name, 'undone'))
-  return withRollback(saga, async () => {
-    const { id } = await controlActivities.reserveId({ source, kind, at: createdAt })
-    view.step(id, 'running', backup.from)
-    saga.undoBy('discard', () => cleanupActivities.discard({ source, id }))
-    const { attempt, digest } = await heavy.importBackup({ source, id, backup })
-    await controlActivities.checksum({ source, id, attempt, digest })
-    const { workflowId, runId } = workflowInfo()
-    const metadata = { tags, description, ...(schemaVersion !== undefined && { schemaVersion }) }
-    await controlActivities.publish({ source, id, kind, attempt, digest, workflowId, runId, ...metadata })
-    view.step(id, 'done', backup.from)
-    return id
-  })
+  await run.step(id, storeAndPublish, { detail: from, describe: () => from })
+  return id
 }

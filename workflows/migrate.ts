@@ -1,20 +1,13 @@
 /** The workflow that runs a schema migration with a backup and an automatic rollback. */
-import { CancellationScope, isCancellation, proxyActivities } from '@temporalio/workflow'
+import { CancellationScope, isCancellation } from '@temporalio/workflow'
+import type { ParsedInput } from '../src/contract/inputs.ts'
 import { omissionWarnings } from '../src/core/omissions.ts'
-import type { BackupActivities } from '../activities/backup/backup.ts'
-import type { MigrateActivities } from '../activities/restore/migrate.ts'
-import type { MigrateInput } from '../src/contract/inputs.ts'
-import type { RunCompletion } from '../src/contract/messages.ts'
-import type { BackupResult, MigrationResult } from '../src/contract/results.ts'
 import { formatInPlaceCommand } from '../src/core/shell.ts'
+import { control, type DataWorker, dataWorker } from './lib/activities.ts'
 import { runChild } from './lib/child.ts'
-import { workflowFailure, parseInput, unwrapFailure, rootFailure } from './lib/failure.ts'
-import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/activities.ts'
-import { withAuditRecord } from './lib/audit.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/run.ts'
-
-const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
+import { defineWorkflow } from './lib/define-workflow.ts'
+import { rootFailure, workflowFailure } from './lib/failure.ts'
+import type { Run } from './lib/run.ts'
 
 /**
  * Takes a backup, then runs the migration and its check. If either fails, restores the backup in place.
@@ -23,134 +16,83 @@ const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
  * @throws MIGRATION_FAILED if the migration or its check fails. `details.restored` tells whether the rollback succeeded.
  * @throws PREEMPTED if a failover interrupts the migration. The source is not restored.
  */
-export async function migrate(given: MigrateInput): Promise<MigrationResult & RunCompletion> {
-  const input = parseInput('migrate', given)
-  const { source, run, schemaVersion, requestedBy } = input
-  const view = createProgressReporter({ source, kind: 'migrate' })
-  const workflowScope = CancellationScope.current()
-  const what = `migration ${run} of ${source} to ${schemaVersion}`
-  return withAuditRecord(
-    view,
-    { workflow: 'migrate', source, requestedBy },
-    () => withLocks([`source/${source}`], { work: 'migrate', wait: false, what }, () => migrateWithRollback(input, view, workflowScope)),
-    ({ warnings }) => (warnings.length > 0 ? 'degraded' : 'success'),
-  )
-}
+export const migrate = defineWorkflow('migrate', {
+  kind: 'migrate',
+  lock: ({ source, run, schemaVersion }) => ({
+    resources: [`source/${source}`],
+    work: 'migrate',
+    what: `migration ${run} of ${source} to ${schemaVersion}`,
+  }),
+  async execute(input, run) {
+    const { source, run: name, schemaVersion, from, description = `Pre-migration to v${schemaVersion}` } = input
+    const migration = { source, run: name, schemaVersion }
+    const { host } = await control.resolveSource({ source })
+    const worker = dataWorker(host, 'migrate')
+    const withAttempts = (maximumAttempts: number) => dataWorker(host, 'migrate', { retry: { maximumAttempts } })
+    const { checked } = await worker.planMigration(migration, name)
 
-type ParsedMigrateInput = ReturnType<typeof parseInput<'migrate'>>
-
-async function migrateWithRollback(
-  input: ParsedMigrateInput,
-  view: ProgressReporter,
-  workflowScope: CancellationScope,
-): Promise<MigrationResult> {
-  const { source, run, schemaVersion } = input
-  const started = Date.now()
-  const migration = { source, run, schemaVersion }
-  const { host } = await resolveSource({ source })
-  const options = dataOptions(host, 'migrate')
-  const heavy = proxyActivities<MigrateActivities>(options)
-  const withoutRetry = proxyActivities<MigrateActivities>({ ...options, retry: { maximumAttempts: 1 } })
-  const withOneRetry = proxyActivities<MigrateActivities>({ ...options, retry: { maximumAttempts: 2 } })
-  const { checked } = await heavy.planMigration.executeWithOptions({ summary: run }, [migration])
-  view.phase('backup')
-  const point = await takePreMigrationBackup(input)
-  if (point.verification?.ok === false)
-    throw workflowFailure(
-      'VERIFY_FAILED',
-      `Cannot migrate ${source}: the verification of ${point.id} failed, so a failed migration could not be undone`,
-      {
-        object: point.id,
-      },
-    )
-  view.phase('migration')
-  try {
-    view.step('runMigration', 'running', run)
-    const { output } = await withoutRetry.runMigration.executeWithOptions({ summary: run }, [migration])
-    view.step('runMigration', 'done')
-    if (checked) {
-      view.step('checkMigration', 'running')
-      await withOneRetry.checkMigration.executeWithOptions({ summary: run }, [migration])
-      view.step('checkMigration', 'done')
+    run.phase('backup')
+    const backup = await runChild('backup', 'backup', { source, kind: 'pre_migration', description, schemaVersion: from })
+    const { id: recoveryPoint, verification } = backup
+    if (verification?.ok === false) {
+      const message = `Cannot migrate ${source}: the verification of ${recoveryPoint} failed, so a failed migration could not be undone`
+      throw workflowFailure('VERIFY_FAILED', message, { object: recoveryPoint })
     }
-    const { id: recoveryPoint, verification } = point
-    const warnings = [...point.warnings, ...omissionWarnings(point.omissions)]
-    return { ...migration, recoveryPoint, ...(verification && { verification }), output, seconds: (Date.now() - started) / 1000, warnings }
-  } catch (error) {
-    view.step('migration', 'failed', rootFailure(error).message)
-    // Only the lock's scope was cancelled, so a failover has preempted this run. The failover cannot wait for a restore.
-    if (isCancellation(error) && !workflowScope.consideredCancelled) throw preemptedError(input, point.id)
-    await CancellationScope.nonCancellable(() => rollBackMigration(input, view, { id: point.id, heavy, error }))
-    throw isCancellation(error) ? error : rolledBackError(input, point.id, error)
-  }
-}
+    run.warn(...backup.warnings, ...omissionWarnings(backup.omissions))
 
-function takePreMigrationBackup({ source, schemaVersion, from, description }: ParsedMigrateInput): Promise<BackupResult> {
-  const about = description ?? `Pre-migration to v${schemaVersion}`
-  return runChild('backup', 'backup', {
-    source,
-    kind: 'pre_migration',
-    description: about,
-    ...(from !== undefined && { schemaVersion: from }),
-  })
-}
+    run.phase('migration')
+    try {
+      const { output } = await run.step('runMigration', () => withAttempts(1).runMigration(migration, name), { detail: name })
+      if (checked) await run.step('checkMigration', () => withAttempts(2).checkMigration(migration, name))
+      return { ...migration, recoveryPoint, verification, output, seconds: run.seconds, warnings: run.warnings }
+    } catch (error) {
+      throw await CancellationScope.nonCancellable(() => rollBackMigration(run, worker, { ...input, recoveryPoint }, error))
+    }
+  },
+})
 
-interface RollbackContext {
-  id: string
-  heavy: Pick<MigrateActivities, 'endMigration' | 'liveFingerprint'>
-  error: unknown
-}
-
+/** Restores the backup after a failed or cancelled migration. Returns the error with which the run ends. */
 async function rollBackMigration(
-  { source, requestedBy }: ParsedMigrateInput,
-  view: ProgressReporter,
-  { id, heavy, error }: RollbackContext,
-): Promise<void> {
-  view.phase('restore')
-  view.step('restore', 'running', id)
-  try {
-    await heavy.endMigration()
-    const { fingerprint } = await heavy.liveFingerprint({ source })
-    // No safety backup: a half-migrated database may not even open, and some drivers keep the replaced data anyway.
-    const input = { source, recoveryPoint: id, target: 'in-place', confirm: fingerprint, requestedBy, safetyBackup: false } as const
-    await runChild('restore', 'restore', input)
-    view.step('restore', 'done', id)
-  } catch (restoreError) {
-    view.step('restore', 'failed', rootFailure(restoreError).message)
-    throw workflowFailure(
-      'MIGRATION_FAILED',
-      `${describeMigrationError(error)}. Restoring ${source} from ${id} FAILED, too: ${getBareMessage(restoreError)}`,
+  run: Run,
+  worker: DataWorker,
+  { source, run: name, requestedBy, recoveryPoint }: ParsedInput<'migrate'> & { recoveryPoint: string },
+  error: unknown,
+): Promise<unknown> {
+  const manualRestore = formatInPlaceCommand({ source, recoveryPoint, safetyBackup: false })
+  // Only the lock's scope was cancelled, so a failover has preempted this run. The failover cannot wait for a restore.
+  if (isCancellation(error) && !run.isCancelled)
+    return workflowFailure(
+      'PREEMPTED',
+      `the migration ${name} of ${source} was stopped half-way by a failover, and ${source} was NOT restored`,
       {
         object: source,
-        next: manualRestoreCommand(source, id),
-        details: { recoveryPoint: id, restored: false },
+        next: `run the migration again, or restore the backup: ${manualRestore}`,
+        details: { recoveryPoint, restored: false },
       },
     )
+
+  const problem = `the migration failed: ${rootFailure(error).reason}`
+  const restore = async () => {
+    await worker.endMigration()
+    const { fingerprint: confirm } = await worker.liveFingerprint({ source })
+    // No safety backup: a half-migrated database may not even open, and some drivers keep the replaced data anyway.
+    await runChild('restore', 'restore', { source, recoveryPoint, target: 'in-place', confirm, requestedBy, safetyBackup: false })
   }
-}
-
-/** Returns the message without its next step, which does not apply to the combined failure. */
-const getBareMessage = (error: unknown): string => unwrapFailure(error).message
-const describeMigrationError = (error: unknown): string => `the migration failed: ${getBareMessage(error)}`
-const manualRestoreCommand = (source: string, id: string): string =>
-  formatInPlaceCommand({ source, recoveryPoint: id, safetyBackup: false })
-
-function rolledBackError({ source, run }: ParsedMigrateInput, id: string, error: unknown) {
-  return workflowFailure('MIGRATION_FAILED', `${describeMigrationError(error)}. ${source} was restored from ${id}`, {
-    object: run,
-    next: 'read what the migration printed; the source is as it was before',
-    details: { recoveryPoint: id, restored: true },
-  })
-}
-
-function preemptedError({ source, run }: ParsedMigrateInput, id: string) {
-  return workflowFailure(
-    'PREEMPTED',
-    `the migration ${run} of ${source} was stopped half-way by a failover, and ${source} was NOT restored`,
-    {
+  run.phase('restore')
+  try {
+    await run.step('restore', restore, { detail: recoveryPoint, describe: () => recoveryPoint })
+  } catch (restoreError) {
+    const message = `${problem}. Restoring ${source} from ${recoveryPoint} FAILED, too: ${rootFailure(restoreError).reason}`
+    return workflowFailure('MIGRATION_FAILED', message, {
       object: source,
-      next: `run the migration again, or restore the backup: ${manualRestoreCommand(source, id)}`,
-      details: { recoveryPoint: id, restored: false },
-    },
-  )
+      next: manualRestore,
+      details: { recoveryPoint, restored: false },
+    })
+  }
+  if (isCancellation(error)) return error
+  return workflowFailure('MIGRATION_FAILED', `${problem}. ${source} was restored from ${recoveryPoint}`, {
+    object: name,
+    next: 'read what the migration printed; the source is as it was before',
+    details: { recoveryPoint, restored: true },
+  })
 }

@@ -1,17 +1,12 @@
 /** The workflow that sends notifications about incidents. A schedule starts it every minute. */
-import { isCancellation, proxyActivities, workflowInfo } from '@temporalio/workflow'
-import type { NotifyActivities } from '../activities/runtime/notify.ts'
-import type { NotifyInput } from '../src/contract/inputs.ts'
-import type { NotificationMessage, BackupPing, DeliveryFailure, NotifyState } from '../src/contract/notify.ts'
-import type { WorkflowResult } from '../src/contract/results.ts'
-import { parseInput, unwrapFailure } from './lib/failure.ts'
-import { CONTROL_OPTIONS } from './lib/activities.ts'
-import { createProgressReporter, withFailureOutcome } from './lib/run.ts'
+import { workflowInfo } from '@temporalio/workflow'
+import type { BackupPing, DeliveryFailure, NotificationMessage, NotifyState } from '../src/contract/notify.ts'
+import { control, controlWith } from './lib/activities.ts'
+import { defineWorkflow } from './lib/define-workflow.ts'
+import { tolerate } from './lib/failure.ts'
 
-const { detectIncidents } = proxyActivities<NotifyActivities>(CONTROL_OPTIONS)
 /** The timeouts keep a run under a minute. The next run retries undelivered messages. */
-const { sendMessage, ping } = proxyActivities<NotifyActivities>({
-  ...CONTROL_OPTIONS,
+const { sendMessage, ping } = controlWith({
   startToCloseTimeout: '15s',
   scheduleToCloseTimeout: '40s',
   retry: { initialInterval: '2s', backoffCoefficient: 2, maximumAttempts: 3 },
@@ -20,24 +15,24 @@ const { sendMessage, ping } = proxyActivities<NotifyActivities>({
 const SEND_BUDGET_MS = 30_000
 
 /** Sends the messages and pings that are due. The result is the state from which the next run continues. */
-export async function notify(given: NotifyInput): Promise<WorkflowResult<'notify'>> {
-  parseInput('notify', given)
-  const view = createProgressReporter({ kind: 'notify' })
-  return withFailureOutcome(view, async () => {
-    const before = (workflowInfo().lastResult as NotifyState | undefined) ?? null
-    const { watch, messages, pings, heartbeat } = await detectIncidents(before)
-    const byChannel = [...Map.groupBy(messages, ({ channel }) => channel)]
-    const unsent = (
-      await Promise.all([...byChannel.map(([, own]) => sendToChannel(watch, own)), ...pings.map((one) => sendSourcePing(watch, one))])
-    ).flat()
-    for (const { to, about, why } of unsent) view.step(`${to}: ${about}`, 'failed', why)
-    // The heartbeat reports undelivered messages, so that an external monitor notices when notifications fail.
-    if (heartbeat) unsent.push(...(await sendHeartbeatPing(unsent.length > 0 ? 'fail' : 'success')))
-    const outcome = unsent.length > 0 ? 'degraded' : 'success'
-    view.outcome(outcome)
-    return { ...watch, unsent, outcome }
-  })
-}
+export const notify = defineWorkflow('notify', {
+  kind: 'notify',
+  isAudited: false,
+  async execute(_, run) {
+    const { watch, messages, pings, heartbeat } = await control.detectIncidents((workflowInfo().lastResult as NotifyState) ?? null)
+    const channels = [...Map.groupBy(messages, ({ channel }) => channel).values()]
+    const deliveries = [...channels.map((queue) => sendToChannel(watch, queue)), ...pings.map((due) => sendSourcePing(watch, due))]
+    const unsent = (await Promise.all(deliveries)).flat()
+    for (const { to, about, why } of unsent) run.setStep(`${to}: ${about}`, 'failed', why)
+    if (heartbeat) {
+      // The heartbeat reports undelivered messages, so that an external monitor notices when notifications fail.
+      const signal = unsent.length > 0 ? 'fail' : 'success'
+      unsent.push(...(await tryDelivery('heartbeat', signal, () => ping({ signal }, `heartbeat: ${signal}`))))
+    }
+    run.degradeIf(unsent.length > 0)
+    return { ...watch, unsent, outcome: run.outcome }
+  },
+})
 
 /** Sends the messages of one channel in order, because later messages refer to earlier ones. Stops if the channel does not respond. */
 async function sendToChannel(watch: NotifyState, messages: readonly NotificationMessage[]): Promise<DeliveryFailure[]> {
@@ -51,39 +46,27 @@ async function sendToChannel(watch: NotifyState, messages: readonly Notification
     delivered[channel] ??= ''
     if (!isAnswering || Date.now() - started > SEND_BUDGET_MS) continue
     const failures = await tryDelivery(channel, title, async () => {
-      const { lacking } = await sendMessage.executeWithOptions({ summary: `${channel}: ${title}`.slice(0, 100) }, [message])
+      const { problem } = await sendMessage(message, `${channel}: ${title}`.slice(0, 100))
       delivered[channel] = state
-      return lacking
+      if (problem !== undefined) unsent.push({ to: channel, about: title, why: problem })
     })
     unsent.push(...failures)
     // A rejected message does not block the following messages.
-    isAnswering = failures.every(({ code }) => code === undefined || code === 'MESSAGE_REFUSED')
+    isAnswering = failures.every(({ code }) => code === 'MESSAGE_REFUSED')
   }
   return unsent
 }
 
-const sendHeartbeatPing = (signal: BackupPing['signal']): Promise<DeliveryFailure[]> =>
-  tryDelivery('heartbeat', signal, async () => {
-    await ping.executeWithOptions({ summary: `heartbeat: ${signal}` }, [{ signal }])
-    return undefined
-  })
-
 function sendSourcePing(watch: NotifyState, { source, signal, state }: BackupPing): Promise<DeliveryFailure[]> {
   return tryDelivery(`ping of ${source}`, signal, async () => {
-    await ping.executeWithOptions({ summary: `${source}: ${signal}` }, [{ source, signal }])
+    await ping({ source, signal }, `${source}: ${signal}`)
     watch.pinged[source] = state
-    return undefined
   })
 }
 
-/** Runs one delivery. Returns its problem as a list with one entry, or an empty list on success. */
-async function tryDelivery(to: string, about: string, act: () => Promise<string | undefined>): Promise<DeliveryFailure[]> {
-  try {
-    const lacking = await act()
-    return lacking === undefined ? [] : [{ to, about, why: lacking }]
-  } catch (error) {
-    if (isCancellation(error)) throw error
-    const { code, message } = unwrapFailure(error)
-    return [{ to, about, why: message, code }]
-  }
+/** Runs one delivery. Returns its failure as a list with one entry, or an empty list on success. */
+function tryDelivery(to: string, about: string, deliver: () => Promise<void>): Promise<DeliveryFailure[]> {
+  return deliver()
+    .then(() => [])
+    .catch(tolerate(({ code, reason }) => [{ to, about, why: reason, code }]))
 }

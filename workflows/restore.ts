@@ -1,28 +1,28 @@
 /** The workflow that restores a recovery point to a new instance or in place. */
-import { type ActivityInterfaceFor, isCancellation, proxyActivities, workflowInfo } from '@temporalio/workflow'
-import type { BackupActivities, ResolvedSource } from '../activities/backup/backup.ts'
-import type { VerifyActivities } from '../activities/verify/verify.ts'
-import type { PitrActivities } from '../activities/restore/point-in-time.ts'
-import type { RestoreActivities } from '../activities/restore/restore.ts'
-import type { RestoreInputOptions, RestoreInput } from '../src/contract/inputs.ts'
-import type { RunCompletion } from '../src/contract/messages.ts'
+import { workflowInfo } from '@temporalio/workflow'
+import type { ResolvedSource } from '../activities/backup/backup.ts'
+import type { ParsedInput, RestoreInputOptions } from '../src/contract/inputs.ts'
 import type { RestoreReport } from '../src/contract/results.ts'
 import { formatInPlaceCommand } from '../src/core/shell.ts'
-import { ERRORS, type ErrorCode } from '../src/core/errors.ts'
-import { runChild } from './lib/child.ts'
-import { addConfirmCommand, workflowFailure, parseInput, unwrapFailure } from './lib/failure.ts'
-import { withLocks } from './lib/lock.ts'
-import { withCleanupDeadline, CONTROL_OPTIONS, dataOptions, rollbackOptions } from './lib/activities.ts'
-import { type RepositorySelection, withReplicaFallback } from './lib/replica-fallback.ts'
-import { withAuditRecord, warnIfNotRecorded } from './lib/audit.ts'
 import { prepareStandbyForRestore } from './failover-steps/standby-during-restore.ts'
-import { createSaga, type Saga, withRollback } from './lib/saga.ts'
-import { runPostRestoreChecks, rebuildProjections, stopApplications } from './lib/applications.ts'
-import { requireReadable, withRetrieval } from './lib/retrieve.ts'
-import { createProgressReporter, type ProgressReporter } from './lib/run.ts'
+import { cleanupWorker, control, dataWorker } from './lib/activities.ts'
+import { runStepAfterCommit, stopApplications } from './lib/applications.ts'
+import { describeMissingRecord } from './lib/audit.ts'
+import { runChild } from './lib/child.ts'
+import { defineWorkflow } from './lib/define-workflow.ts'
+import { rootFailure, toErrorCode, tolerate, workflowFailure } from './lib/failure.ts'
+import { withLocks } from './lib/lock.ts'
+import { type PointLocation, withReplicaFallback } from './lib/replica-fallback.ts'
+import { requireReadable, withLocksAndRetrieval } from './lib/retrieve.ts'
+import { type Run, unlessEmpty } from './lib/run.ts'
 
-const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
-const { resolvePoint } = proxyActivities<VerifyActivities>(CONTROL_OPTIONS)
+type RestoreInput = ParsedInput<'restore'>
+
+interface RestoreJob extends ResolvedSource {
+  run: Run
+  input: RestoreInput
+  options?: RestoreInputOptions
+}
 
 /**
  * Checks a recovery point and restores it. A restore in place stops the dependent applications, takes a safety backup, stages the data and
@@ -31,236 +31,153 @@ const { resolvePoint } = proxyActivities<VerifyActivities>(CONTROL_OPTIONS)
  * @throws CONFIRM_MISMATCH if a restore in place is not confirmed with the fingerprint of the live system.
  * @throws INTEGRITY if no repository has the recovery point intact.
  */
-export async function restore(given: RestoreInput): Promise<RestoreReport & RunCompletion> {
-  const input = parseInput('restore', given)
-  const { source, target, requestedBy } = input
-  const view = createProgressReporter({ source, kind: `restore ${target}` })
-  // A restore in place also locks the source, which blocks concurrent backups.
-  const resources = [`points/${source}`, ...(target === 'in-place' ? [`source/${source}`] : [])]
-  const locking = { work: 'restore', wait: true, what: `restore of ${source}`, view } as const
-  const saga = createSaga((name) => view.step(name, 'undone'))
-  return withAuditRecord(
-    view,
-    { workflow: 'restore', source, requestedBy },
-    () =>
-      withRetrieval(view, (pinned) =>
-        withLocks(resources, locking, async () => {
-          const resolved = await resolveSource({
-            source,
-            repositoryOnly: target === 'new-instance',
-            ...(target === 'in-place' && { inPlace: true }),
-          })
-          const act = () =>
-            withRollback(saga, () => runRestore(pinned ? { ...input, recoveryPoint: pinned.id } : input, resolved, view, saga)).catch(
-              (error) => {
-                throw addConfirmCommand(error, (asked) => formatInPlaceCommand({ ...input, ...asked }))
-              },
-            )
-          return resolved.pair === undefined ? act() : withLocks([`group/${resolved.pair}`], locking, act)
-        }),
-      ),
-    ({ warnings }) => (warnings === undefined ? 'success' : 'degraded'),
-  )
+export const restore = defineWorkflow('restore', {
+  kind: ({ target }) => `restore ${target}`,
+  async execute(input, run) {
+    const { source } = input
+    const inPlace = input.target === 'in-place'
+    const lock = { work: 'restore', wait: true, what: `restore of ${source}` } as const
+    // A restore in place also locks the source, which blocks concurrent backups.
+    const resources = inPlace ? [`points/${source}`, `source/${source}`] : [`points/${source}`]
+    const report = await withLocksAndRetrieval(run, { ...lock, resources }, async (recoveryPoint = input.recoveryPoint) => {
+      const resolved = await control.resolveSource({ source, repositoryOnly: !inPlace, inPlace })
+      const job = { ...resolved, run, input: { ...input, recoveryPoint }, options: collectRestoreOptions(input) }
+      if (!inPlace) return restoreToNewInstance(job)
+      if (job.group === undefined) return restoreInPlace(job)
+      return withLocks(run, { ...lock, resources: [`group/${job.group}`] }, () => restoreInPlace(job))
+    }).catch((error: unknown) => {
+      throw addConfirmCommand(error, input)
+    })
+    return { ...report, notes: unlessEmpty(run.notes), warnings: unlessEmpty(run.warnings) }
+  },
+})
+
+async function restoreToNewInstance(job: RestoreJob): Promise<RestoreReport> {
+  const { point } = await selectAndCheckPoint(job)
+  const { report } = await stageRestore(job, point)
+  return report
 }
 
-async function runRestore(
-  input: ReturnType<typeof parseInput<'restore'>>,
-  { host, pair }: ResolvedSource,
-  view: ProgressReporter,
-  saga: Saga,
-): Promise<RestoreReport> {
-  const { source, target, confirm } = input
-  const choice = collectRestoreOptions(input)
-  const heavy = proxyActivities<RestoreActivities & VerifyActivities>(dataOptions(host, 'restore'))
-  const undo = proxyActivities<RestoreActivities & PitrActivities>(withCleanupDeadline(rollbackOptions(host)))
-  const { id, location: first, ready, warnings } = await selectAndCheckPoint(input, heavy, view)
-  const standbySite = pair === undefined ? undefined : await prepareStandbyForRestore({ group: pair, host, view, saga })
-  const dependents = ready.dependents ?? { applications: [], projections: [] }
+async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
+  const { run, input, options, host, group } = job
+  const { source, confirm = '' } = input
+  const worker = dataWorker(host, 'restore')
+  const { point, fingerprint, dependents, postChecks = [] } = await selectAndCheckPoint(job)
+  const standby = group === undefined ? undefined : await prepareStandbyForRestore(run, group, host)
+
   // Applications stop before the safety backup, so that it contains their last writes.
-  const applications = await stopApplications(dependents, saga, view)
-  const safety = target === 'in-place' && input.safetyBackup ? await takeSafetyBackup(input, id, view) : undefined
-  view.phase('restore')
-  const wanted = { source, id, target, ...choice }
-  const {
-    result: { staged, ...result },
-    location,
-    instance,
-    fallbackWarnings,
-  } = await stageRestore(wanted, first, input.repository !== undefined, {
-    heavy,
-    undo,
-    saga,
-  })
-  warnings.push(...fallbackWarnings, ...(result.warnings ?? []))
-  const restored = { ...result, ...location, ...(warnings.length > 0 && { warnings }) }
-  if (target === 'new-instance') return restored
-  await standbySite?.fence()
-  view.phase('commit')
-  const swapped = await heavy.commitRestore.executeWithOptions({ summary: ready.fingerprint }, [
-    {
-      source,
-      id,
-      instance,
-      confirm: confirm ?? '',
-      staged,
-      ...location,
-      ...choice,
-    },
-  ])
-  standbySite?.swapped()
-  if (ready.dependents) view.phase('applications')
-  const restartWarnings = [...(await applications.start()), ...(await rebuildProjections(dependents, view))]
-  const checkWarnings = await runPostRestoreChecks(ready.postChecks ?? [], view, (name) =>
-    heavy.runPostCheck.executeWithOptions({ summary: name }, [{ source, name }]),
-  )
-  const standby = (await standbySite?.follow(input.requestedBy)) ?? { notes: [], warnings: [] }
-  const allWarnings = [...warnings, ...(swapped.warnings ?? []), ...restartWarnings, ...checkWarnings, ...standby.warnings]
-  const notes = [...(swapped.notes ?? []), ...standby.notes]
-  return {
-    ...restored,
-    ...swapped,
-    ...(notes.length > 0 && { notes }),
-    ...(allWarnings.length > 0 && { warnings: allWarnings }),
-    ...(safety !== undefined && { safetyBackup: safety }),
+  const restartApplications = dependents && (await stopApplications(run, dependents))
+  const safetyBackup = input.safetyBackup ? await takeSafetyBackup(job, point.id) : undefined
+  const { report, staged, instance } = await stageRestore(job, point)
+
+  await standby?.fence()
+  run.phase('commit')
+  const commit = { source, id: point.id, repository: report.repository, instance, options, confirm, staged }
+  const committed = await worker.commitRestore(commit, fingerprint)
+  standby?.markCommitted()
+  run.warn(...(committed.warnings ?? []))
+  run.notes.push(...(committed.notes ?? []))
+
+  if (restartApplications) {
+    run.phase('applications')
+    await restartApplications()
   }
+  for (const name of postChecks) await runStepAfterCommit(run, name, () => worker.runPostCheck({ source, name }, name))
+  await standby?.rebuild(input.requestedBy)
+  return { ...report, ...committed, safetyBackup }
 }
 
-interface StageRequest {
-  source: string
-  id: string
-  target: RestoreInput['target']
-  choice?: RestoreInputOptions
-}
+/** Selects the recovery point and a repository in which the restore's checks pass and all objects have the right size and checksum. */
+async function selectAndCheckPoint({ run, input, options, host }: RestoreJob) {
+  const { source, recoveryPoint, target, confirm } = input
+  const { workflowId, runId } = workflowInfo()
+  const worker = dataWorker(host, 'restore')
+  const selected = await control.resolvePoint({ source, recoveryPoint, usable: true, repository: input.repository })
+  await requireReadable({ source, ...selected })
+  run.warn(selected.instead, ...(selected.warnings ?? []))
+  const { id } = selected
+  const point = { source, id, isFixed: input.repository !== undefined }
 
-interface StageContext {
-  heavy: ActivityInterfaceFor<Pick<RestoreActivities, 'stageRestore'>>
-  undo: ActivityInterfaceFor<Pick<RestoreActivities, 'rollBackRestore'> & Pick<PitrActivities, 'discardInstance'>>
-  saga: Saga
+  run.phase('check')
+  const checked = await withReplicaFallback(run, { ...point, repository: selected.repository }, (repository) =>
+    worker.checkRestore({ source, id, repository, target, confirm, options }, id),
+  )
+
+  run.phase('verify')
+  const { result: verification, repository } = await withReplicaFallback(
+    run,
+    { ...point, repository: checked.repository },
+    (repository) => worker.verifyPoint({ source, id, repository, depth: 'list', keep: false, workflowId, runId }, `${id} list`),
+    ({ ok, failures }) => (ok ? undefined : failures.join('; ')),
+  )
+  const { ok, failures, notRecorded } = verification
+  if (!ok) throw workflowFailure('INTEGRITY', `Cannot restore ${id}: ${failures.join('; ')}`, { object: id })
+  run.warn(describeMissingRecord(verification))
+  // The safety backup goes to the same repository as that record. Refusing here keeps the dependent applications running.
+  if (notRecorded && repository === undefined && target === 'in-place' && input.safetyBackup)
+    throw safetyBackupError(input, id, { code: notRecorded.code, reason: notRecorded.message })
+  return { ...checked.result, point: { ...point, repository } }
 }
 
 /**
  * Restores to a new instance or a staging area, from the first repository that has the recovery point intact. This reads all data and
  * compares its digests, so damage is found before live data is replaced.
  */
-async function stageRestore(request: StageRequest, first: RepositorySelection, fixed: boolean, { heavy, undo, saga }: StageContext) {
-  const { source, id, target, choice } = request
+async function stageRestore({ run, input: { source, target }, options, host }: RestoreJob, point: PointLocation) {
+  const { id } = point
   const name = `restore-${workflowInfo().runId.slice(-12)}`
-  let staged: RepositorySelection & { instance: string } = { ...first, instance: name }
-  const remove = () =>
-    target === 'in-place'
-      ? undo.rollBackRestore({ source, id, ...staged, ...(choice && { choice }) })
-      : undo.discardInstance({ source, instance: staged.instance })
-  saga.undoBy(target === 'in-place' ? 'rollBackRestore' : 'discardInstance', remove)
+  const step = { source, id, options, repository: point.repository, instance: name }
+  const cleanup = target === 'in-place' ? 'rollBackRestore' : 'discardInstance'
+  run.phase('restore')
+  run.onRollback(cleanup, () => cleanupWorker(host)[cleanup](step))
   let attempts = 0
-  const { result, location, warnings } = await withReplicaFallback({ source, id, location: first, fixed }, async (at) => {
-    if (attempts > 0) {
-      // Cleans up through the new repository, because the failed one may be unable to provide the manifest.
-      staged = { ...at, instance: staged.instance }
-      await remove()
-    }
+  const { result, repository } = await withReplicaFallback(run, point, async (repository) => {
+    // Cleans up through the new repository, because the failed one may be unable to provide the manifest.
+    step.repository = repository
+    if (attempts > 0) await cleanupWorker(host)[cleanup](step)
     // Uses a new instance name per repository, so that a stale attempt cannot delete the new instance.
-    staged = { ...at, instance: `${name}${attempts++ || ''}` }
-    return heavy.stageRestore.executeWithOptions({ summary: `${id} ${target}` }, [{ ...request, ...staged }])
+    step.instance = `${name}${attempts++ || ''}`
+    return dataWorker(host, 'restore').stageRestore({ ...step, target }, `${id} ${target}`)
   })
-  return { result, location, instance: staged.instance, fallbackWarnings: warnings }
+  const { staged, warnings = [], notes = [], ...report } = result
+  run.warn(...warnings)
+  run.notes.push(...notes)
+  return { report: { ...report, repository }, staged, instance: step.instance }
 }
 
-type PreRestoreActivities = Pick<RestoreActivities, 'checkRestore'> & Pick<VerifyActivities, 'verifyPoint'>
-
-interface CheckedPoint {
-  id: string
-  location: RepositorySelection
-  ready: Awaited<ReturnType<PreRestoreActivities['checkRestore']>>
-  warnings: string[]
-}
-
-/** Selects the recovery point and a repository in which the restore's checks pass and all objects have the right size and checksum. */
-async function selectAndCheckPoint(
-  input: ReturnType<typeof parseInput<'restore'>>,
-  dataActivities: ActivityInterfaceFor<PreRestoreActivities>,
-  view: ProgressReporter,
-): Promise<CheckedPoint> {
-  const { source, target, confirm } = input
-  const named: RepositorySelection = input.repository === undefined ? {} : { repository: input.repository }
-  const {
-    id,
-    warnings = [],
-    repository,
-    instead,
-    archived,
-  } = await resolvePoint({ source, recoveryPoint: input.recoveryPoint, usable: true, ...named })
-  if (archived !== undefined) await requireReadable({ source, id, ...(repository !== undefined && { repository }), archived }, true)
-  const { workflowId, runId } = workflowInfo()
-  const at = { source, id, fixed: input.repository !== undefined }
-  view.phase('check')
-  const checked = await withReplicaFallback({ ...at, location: repository === undefined ? {} : { repository } }, (location) =>
-    dataActivities.checkRestore.executeWithOptions({ summary: id }, [
-      { source, id, target, ...(confirm !== undefined && { confirm }), ...location, ...collectRestoreOptions(input) },
-    ]),
-  )
-  view.phase('verify')
-  const listed = await withReplicaFallback(
-    { ...at, location: checked.location },
-    (location) =>
-      dataActivities.verifyPoint.executeWithOptions({ summary: `${id} list` }, [
-        { source, id, depth: 'list', keep: false, workflowId, runId, ...location },
-      ]),
-    ({ ok, failures }) => (ok ? undefined : failures.join('; ')),
-  )
-  if (!listed.result.ok) throw workflowFailure('INTEGRITY', `Cannot restore ${id}: ${listed.result.failures.join('; ')}`, { object: id })
-  const allWarnings = [
-    ...(instead === undefined ? [] : [instead]),
-    ...warnings,
-    ...checked.warnings,
-    ...listed.warnings,
-    ...warnIfNotRecorded(listed.result),
-  ]
-  const { notRecorded } = listed.result
-  // The safety backup goes to the same repository as that record. Refusing here keeps the dependent applications running.
-  if (notRecorded && listed.location.repository === undefined && target === 'in-place' && input.safetyBackup)
-    throw safetyBackupError(input, id, notRecorded)
-  return { id, location: listed.location, ready: checked.result, warnings: allWarnings }
-}
-
-/** Collects the restore options from the input. Omits `choice` if none is set. */
-function collectRestoreOptions({ parts, tables, into, mode, to, toSequence }: RestoreInput): { choice?: RestoreInputOptions } {
-  const choice = {
-    ...(parts && { parts }),
-    ...(tables && { tables }),
-    ...(into !== undefined && { into }),
-    ...(mode && { mode }),
-    ...(to !== undefined && { to }),
-    ...(toSequence !== undefined && { toSequence }),
-  }
-  return Object.keys(choice).length > 0 ? { choice } : {}
+/** Returns the restore options of the input, or undefined if none is set. */
+function collectRestoreOptions({ parts, tables, into, mode, to, toSequence }: RestoreInput): RestoreInputOptions | undefined {
+  const options = { parts, tables, into, mode, to, toSequence }
+  return Object.values(options).some((value) => value !== undefined) ? options : undefined
 }
 
 /** Backs up the live data that is about to be replaced, and returns the id of that recovery point. */
-async function takeSafetyBackup(input: ReturnType<typeof parseInput<'restore'>>, id: string, view: ProgressReporter): Promise<string> {
-  const { source, requestedBy } = input
-  view.phase('safety backup')
-  try {
-    const description = `before the restore of ${id} by ${requestedBy}`
-    return (await runChild('backup', 'safety', { source, kind: 'pre_restore', description })).id
-  } catch (error) {
-    throw isCancellation(error) ? error : safetyBackupError(input, id, unwrapFailure(error))
-  }
+async function takeSafetyBackup({ run, input }: RestoreJob, id: string): Promise<string> {
+  run.phase('safety backup')
+  const description = `before the restore of ${id} by ${input.requestedBy}`
+  const backup = await runChild('backup', 'safety', { source: input.source, kind: 'pre_restore', description }).catch(
+    tolerate((failure) => {
+      throw safetyBackupError(input, id, failure)
+    }),
+  )
+  return backup.id
 }
 
 /** Keeps the code of the cause, and offers the same restore without a safety backup. */
-function safetyBackupError(
-  input: ReturnType<typeof parseInput<'restore'>>,
-  id: string,
-  cause: { code: string; message: string; next?: string | undefined },
-): Error {
-  const code = cause.code in ERRORS ? (cause.code as ErrorCode) : 'PROCESS_FAILED'
+function safetyBackupError(input: RestoreInput, id: string, cause: { code: string; reason: string; next?: string }): Error {
+  const message = `Cannot restore ${input.source} in place, and nothing was replaced: the safety backup cannot be taken: ${cause.reason}`
   const command = formatInPlaceCommand({ ...input, recoveryPoint: id, safetyBackup: false })
-  return workflowFailure(
-    code,
-    `Cannot restore ${input.source} in place, and nothing was replaced: the safety backup cannot be taken: ${cause.message}`,
-    {
-      object: input.source,
-      next: `${cause.next ?? 'fix that, then start the restore again'}. To restore without a backup of the live data: ${command}`,
-    },
-  )
+  return workflowFailure(toErrorCode(cause.code, 'PROCESS_FAILED'), message, {
+    object: input.source,
+    next: `${cause.next ?? 'fix that, then start the restore again'}. To restore without a backup of the live data: ${command}`,
+  })
+}
+
+/** Adds the confirming command to an error that asks for a confirmation. Returns other errors unchanged. */
+function addConfirmCommand(error: unknown, input: RestoreInput): unknown {
+  const { reason, details } = rootFailure(error)
+  const { fingerprint, confirms } = details
+  if (fingerprint === undefined || !confirms) return error
+  const command = formatInPlaceCommand({ ...input, recoveryPoint: confirms.recoveryPoint, confirm: fingerprint })
+  return workflowFailure('CONFIRM_MISMATCH', reason, { next: `if ${confirms.meaning}: ${command}`, details })
 }

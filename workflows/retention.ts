@@ -1,194 +1,133 @@
 /** The workflow that prunes recovery points, host snapshots and WAL, and moves recovery points to other storage classes. */
-import { type ActivityInterfaceFor, isCancellation, proxyActivities } from '@temporalio/workflow'
-import type { BackupActivities } from '../activities/backup/backup.ts'
-import type { RetentionActivities } from '../activities/retention/retention.ts'
-import type { RetentionInput } from '../src/contract/inputs.ts'
+import { isCancellation } from '@temporalio/workflow'
+import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { PruneSummary, RetentionReport } from '../src/contract/results.ts'
 import type { LogPrunePlan } from '../src/core/log-segments.ts'
 import { isRetentionDegraded } from '../src/core/retention.ts'
-import { workflowFailure, parseInput, rootFailure } from './lib/failure.ts'
-import { withLocks } from './lib/lock.ts'
-import { CONTROL_OPTIONS, dataOptions } from './lib/activities.ts'
+import { control, findRepositoryWorker } from './lib/activities.ts'
 import { writeAuditRecord } from './lib/audit.ts'
-import { createProgressReporter, withFailureOutcome, type ProgressReporter } from './lib/run.ts'
-
-const { listSources, planRetention } = proxyActivities<RetentionActivities>(CONTROL_OPTIONS)
-const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
+import { defineWorkflow } from './lib/define-workflow.ts'
+import { workflowFailure } from './lib/failure.ts'
+import { withLocks } from './lib/lock.ts'
+import { type Run, unlessEmpty } from './lib/run.ts'
 
 /**
  * Applies the retention rules to one or all sources. Builds a plan first, and deletes no recovery point that the plan does not list.
- * Returns one report per source.
+ * Returns one report per source. Writes an audit record for each deletion instead of one for the run.
  */
-export async function retention(given: RetentionInput): Promise<RetentionReport[]> {
-  const input = parseInput('retention', given)
-  const view = createProgressReporter({ ...(input.source && { source: input.source }) })
-  return withFailureOutcome(view, async () => {
+export const retention = defineWorkflow('retention', {
+  isAudited: false,
+  async execute(input, run) {
     const reports: RetentionReport[] = []
     const failures: unknown[] = []
-    for (const source of input.source ? [input.source] : await listSources()) {
-      view.step(source, 'running')
+    for (const source of input.source ? [input.source] : await control.listSources()) {
+      const prune = () =>
+        withLocks(run, { resources: [`points/${source}`], work: 'retention', what: `retention of ${source}` }, () =>
+          pruneSource(run, source, input),
+        )
       try {
-        const report = await pruneSource(view, source, input)
-        const left = report.locked.length + report.held.length + (report.needed?.length ?? 0)
-        const deletedText = `${report.delete.length - left} ${input.dryRun ? 'would go' : 'deleted'}`
-        const keptText = left > 0 ? `, ${left} kept: locked, on hold or needed` : ''
-        const more = [describeMoves(report), describePrunedWal(report, input.dryRun), describePrunedArchives(report, input.dryRun)].join('')
-        view.step(source, 'done', `${deletedText}, ${report.keep.length} kept${keptText}${more}`)
-        reports.push(report)
+        reports.push(await run.step(source, prune, { describe: (report) => describeReport(report, input.dryRun) }))
       } catch (error) {
-        view.step(source, 'failed', rootFailure(error).message)
         if (isCancellation(error)) throw error
         failures.push(error)
       }
     }
     // A busy or broken source does not stop the other sources, but the run still fails.
     if (failures.length > 0) throw failures[0]
-    view.outcome(reports.some(isRetentionDegraded) ? 'degraded' : 'success')
+    run.degradeIf(reports.some(isRetentionDegraded))
     return reports
-  })
-}
+  },
+})
 
-function describeMoves({ move = [], moved }: RetentionReport): string {
-  if (move.length === 0) return ''
-  const locked = moved && moved.locked > 0 ? `, ${moved.locked} objects still locked` : ''
-  const unlike = moved?.unlike ? `, ${moved.unlike.objects} objects not moved: ${moved.unlike.first}` : ''
-  return `; ${move.length} ${moved ? `moved (${moved.objects} objects)` : 'would move'} to another storage class${locked}${unlike}`
-}
+/** Executes the plan of one source. Each step writes its audit record before the next step starts. */
+async function pruneSource(run: Run, source: string, input: ParsedInput<'retention'>): Promise<RetentionReport> {
+  const { dryRun } = input
+  const plan = await control.planRetention({ source, repository: input.repository })
+  const { repository, pitrWindow, keepSnapshots, keepLogs = [], move = [] } = plan
+  const prunesEngineData = pitrWindow !== undefined || keepSnapshots !== undefined || keepLogs.length > 0
+  if (!prunesEngineData && (dryRun || plan.delete.length + move.length === 0)) return plan
+  const { worker } = await findRepositoryWorker(source, 'retention')
+  const record = async (report: object) => {
+    const problem = await writeAuditRecord(run, { workflow: 'retention', source }, 'success', report)
+    if (problem !== undefined)
+      throw workflowFailure('STORE_UNREACHABLE', `Cannot record what was deleted from ${source}: ${problem}`, { object: source })
+  }
 
-function describePrunedWal({ archive }: RetentionReport, dryRun: boolean): string {
-  if (!archive) return ''
-  if (archive.left !== undefined) return `; no WAL: ${archive.left}`
-  return `; ${archive.segments} WAL segments ${dryRun ? 'would be deleted' : 'deleted'}`
-}
+  let report = plan
+  if (!dryRun && plan.delete.length > 0) {
+    report = await worker.deletePoints(plan, `${plan.delete.length} recovery points of ${source}`)
+    await record(report)
+  }
 
-function pruneSource(view: ProgressReporter, source: string, { repository, dryRun }: RetentionInput): Promise<RetentionReport> {
-  return withLocks([`points/${source}`], { work: 'retention', wait: false, what: `retention of ${source}` }, async () => {
-    const plan = await planRetention({ source, ...(repository !== undefined && { repository }) })
-    if (!hasWork(plan, dryRun)) return plan
-    const { host } = await resolveSource({ source, repositoryOnly: true })
-    const remember = async (report: object) => {
-      const missing = await writeAuditRecord(view, { workflow: 'retention', source }, 'success', report)
-      if (missing !== undefined)
-        throw workflowFailure('STORE_UNREACHABLE', `Cannot record what was deleted from ${source}: ${missing}`, { object: source })
-    }
-    const at = { source, ...(plan.repository !== undefined && { repository: plan.repository }) }
-    const pruning: PruneContext = {
-      at,
-      dryRun,
-      plan,
-      activities: proxyActivities<RetentionActivities>(dataOptions(host, 'retention')),
-      remember,
-    }
-    const report = await deletePlanned(pruning)
-    const moved = await movePlanned(pruning)
-    const snapshots = await expireSnapshots(pruning)
-    // WAL is pruned last, so that only the remaining recovery points protect it.
-    const survivorIds = [...report.locked, ...report.held, ...(report.needed ?? []).map(({ id }) => id)]
-    const prunedIds = report.delete.map(({ id }) => id).filter((id) => !survivorIds.includes(id))
-    const logs = await pruneWalArchives(pruning, dryRun ? prunedIds : [])
-    return { ...report, ...moved, ...snapshots, ...logs, ...(await expireArchive(pruning, prunedIds)) }
-  })
-}
+  if (!dryRun && move.length > 0) {
+    report.moved = await worker.movePoints(
+      { source, repository, move },
+      `${move.length} recovery points of ${source} to other storage classes`,
+    )
+    if (report.moved.objects > 0) await record({ source, repository, move, moved: report.moved })
+  }
 
-function hasWork({ pitrWindow, keepSnapshots, keepLogs = [], move = [], delete: gone }: RetentionReport, dryRun: boolean): boolean {
-  return pitrWindow !== undefined || keepSnapshots !== undefined || keepLogs.length > 0 || (!dryRun && gone.length + move.length > 0)
-}
+  if (keepSnapshots !== undefined) {
+    const summary = `snapshots on the nodes of ${source}, older than ${keepSnapshots}`
+    report.snapshots = await worker.expireSnapshots({ source, keep: keepSnapshots, dryRun }, summary)
+    if (!dryRun && report.snapshots.removed > 0) await record({ source, snapshots: report.snapshots })
+  }
 
-async function deletePlanned({ at: { source }, dryRun, plan, activities, remember }: PruneContext): Promise<RetentionReport> {
-  if (dryRun || plan.delete.length === 0) return plan
-  const report = await activities.deletePoints.executeWithOptions({ summary: `${plan.delete.length} recovery points of ${source}` }, [plan])
-  await remember(report)
-  return report
-}
-
-async function movePlanned({
-  at,
-  dryRun,
-  plan: { move = [] },
-  activities,
-  remember,
-}: PruneContext): Promise<Pick<RetentionReport, 'moved'>> {
-  if (dryRun || move.length === 0) return {}
-  const summary = `${move.length} recovery points of ${at.source} to other storage classes`
-  const moved = await activities.movePoints.executeWithOptions({ summary }, [{ ...at, move }])
-  if (moved.objects > 0) await remember({ ...at, move, moved })
-  return { moved }
-}
-
-async function expireSnapshots(pruning: PruneContext): Promise<Pick<RetentionReport, 'snapshots'>> {
-  const { at, dryRun, plan, activities, remember } = pruning
-  const { source } = at
-  const { keepSnapshots: keep } = plan
-  if (keep === undefined) return {}
-  const summary = `snapshots on the nodes of ${source}, older than ${keep}`
-  const snapshots = await activities.expireSnapshots.executeWithOptions({ summary }, [{ source, keep, dryRun }])
-  if (!dryRun && snapshots.removed > 0) await remember({ source, snapshots })
-  return { snapshots }
-}
-
-async function expireArchive(pruning: PruneContext, leaving: string[]): Promise<Pick<RetentionReport, 'archive'>> {
-  const { at, dryRun, plan, activities, remember } = pruning
-  const { source } = at
-  if (plan.pitrWindow === undefined) return {}
-  const summary = `WAL of ${source} before the last ${plan.pitrWindow}`
-  const archive = await activities.expireArchive.executeWithOptions({ summary }, [{ source, leaving, dryRun }])
-  if (!dryRun && archive.segments > 0) await remember({ source, archive })
-  return { archive }
-}
-
-/** The context for pruning one source. Each step writes its audit record with `remember` before the next step starts. */
-export interface PruneContext {
-  /** With `repository`, that replica repository is pruned. */
-  at: { source: string; repository?: string }
-  dryRun: boolean
-  plan: RetentionReport
-  activities: ActivityInterfaceFor<RetentionActivities>
-  remember(report: object): Promise<void>
-}
-
-/**
- * Prunes each `holdfast wal push` archive. Planning is a separate activity, so the recorded numbers are unaffected by retries of the
- * deletion.
- */
-async function pruneWalArchives(
-  { at, dryRun, plan, activities, remember }: PruneContext,
-  prunedIds: string[],
-): Promise<Pick<RetentionReport, 'logs'>> {
-  const { keepLogs = [] } = plan
+  // WAL is pruned last, so that only the remaining recovery points protect it.
+  const prunedIds = listDeleted(report).map(({ id }) => id)
   const logs: LogPrunePlan[] = []
   for (const { archive, keep } of keepLogs) {
-    const request = { ...at, archive, keep }
-    const summary = `log ${archive} of before the last ${keep}`
-    let log = await activities.planLog.executeWithOptions({ summary }, [{ ...request, leaving: prunedIds }])
+    const request = { source, repository, archive, keep }
+    // Planning is a separate activity, so the recorded numbers are unaffected by retries of the deletion.
+    const log = await worker.planLog({ ...request, leaving: dryRun ? prunedIds : [] }, `log ${archive} of before the last ${keep}`)
     if (!dryRun && log.last !== undefined) {
-      const { segments, last } = log
-      const left = await activities.removeLog.executeWithOptions({ summary: `${segments} segments of ${archive}` }, [{ ...request, last }])
-      log = { ...log, ...left }
-      await remember({ ...at, log })
+      Object.assign(log, await worker.removeLog({ ...request, last: log.last }, `${log.segments} segments of ${archive}`))
+      await record({ source, repository, log })
     }
     logs.push(log)
   }
-  return keepLogs.length > 0 ? { logs } : {}
+
+  if (pitrWindow !== undefined) {
+    report.archive = await worker.expireArchive({ source, leaving: prunedIds, dryRun }, `WAL of ${source} before the last ${pitrWindow}`)
+    if (!dryRun && report.archive.segments > 0) await record({ source, archive: report.archive })
+  }
+  return { ...report, logs: unlessEmpty(logs) }
 }
 
-/** Summarizes the pruned archives for the progress display. */
-function describePrunedArchives({ logs = [] }: RetentionReport, dryRun: boolean): string {
-  return logs
-    .map(({ archive, segments, left, locked }) => {
-      if (left !== undefined) return `; none of ${archive}: ${left}`
-      if (locked !== undefined) return `; ${archive} only up to ${locked}, which is locked`
-      return `; ${segments} segments of ${archive} ${dryRun ? 'would be deleted' : 'deleted'}`
-    })
-    .join('')
+/** Excludes planned recovery points that turned out to be locked, held or needed. */
+function listDeleted({ delete: planned, locked, held, needed = [] }: RetentionReport): RetentionReport['delete'] {
+  const kept = new Set([...locked, ...held, ...needed.map(({ id }) => id)])
+  return planned.filter(({ id }) => !kept.has(id))
 }
 
-/** Summarizes retention reports for a parent workflow. Excludes planned recovery points that turned out to be locked, held or needed. */
+/** Summarizes the report of one source for the progress display. */
+function describeReport(report: RetentionReport, dryRun: boolean): string {
+  const { keep, move = [], moved, archive, logs = [] } = report
+  const deleted = dryRun ? 'would be deleted' : 'deleted'
+  const count = listDeleted(report).length
+  const spared = report.delete.length - count
+  const parts = [`${count} ${deleted}, ${keep.length} kept${spared > 0 ? `, ${spared} kept: locked, on hold or needed` : ''}`]
+  if (move.length > 0) {
+    const locked = moved?.locked ? `, ${moved.locked} objects still locked` : ''
+    const mismatched = moved?.unlike ? `, ${moved.unlike.objects} objects not moved: ${moved.unlike.first}` : ''
+    parts.push(`${move.length} ${moved ? `moved (${moved.objects} objects)` : 'would move'} to another storage class${locked}${mismatched}`)
+  }
+  if (archive) parts.push(archive.left === undefined ? `${archive.segments} WAL segments ${deleted}` : `no WAL: ${archive.left}`)
+  for (const log of logs) {
+    if (log.left !== undefined) parts.push(`none of ${log.archive}: ${log.left}`)
+    else if (log.locked !== undefined) parts.push(`${log.archive} only up to ${log.locked}, which is locked`)
+    else parts.push(`${log.segments} segments of ${log.archive} ${deleted}`)
+  }
+  return parts.join('; ')
+}
+
+/** Summarizes retention reports for a parent workflow. */
 export function listPruned(reports: readonly RetentionReport[]): PruneSummary[] {
-  return reports.flatMap(({ repository, delete: planned, locked, held, needed = [], archive, logs = [] }) => {
-    const kept = new Set([...locked, ...held, ...needed.map(({ id }) => id)])
-    const recoveryPoints = planned.filter(({ id }) => !kept.has(id)).map(({ id, reason }) => ({ id, reason }))
+  return reports.flatMap((report) => {
+    const { repository, archive, logs = [] } = report
+    const recoveryPoints = listDeleted(report).map(({ id, reason }) => ({ id, reason }))
     // If an object lock stopped the deletion of WAL, the number of deleted segments is unknown.
     const segments = logs.reduce((sum, log) => sum + (log.locked === undefined ? log.segments : 0), archive?.segments ?? 0)
-    return recoveryPoints.length + segments > 0 ? [{ ...(repository !== undefined && { repository }), recoveryPoints, segments }] : []
+    return recoveryPoints.length + segments > 0 ? [{ repository, recoveryPoints, segments }] : []
   })
 }

@@ -36,7 +36,7 @@ export interface ResolvedSource {
   driver: string
   host?: string
   /** The failover group that the source belongs to. Set only for a restore in place. */
-  pair?: string
+  group?: string
   /** True if the driver first writes a snapshot, which a separate activity uploads. */
   staged?: boolean
   autoVerify?: boolean
@@ -73,7 +73,7 @@ export function createBackupActivities(services: Services) {
       const configured = getSourceConfig(config, source)
       const { driver, autoVerify } = configured
       if (repositoryOnly) return { driver, host: await resolveRepositoryHost(config, source) }
-      if (inPlace) return { driver, host: await resolveRestoreHost(config, source), pair: findGroupOfPhysicalSource(config, source)?.[0] }
+      if (inPlace) return { driver, host: await resolveRestoreHost(config, source), group: findGroupOfPhysicalSource(config, source)?.[0] }
       const replicas = listReplicaTargets(configured).flatMap(({ to, schedule }) => (schedule ? [] : [to]))
       return { driver, host: await resolveLiveHost(config, source), staged: isStaged(driver), autoVerify, replicas }
     },
@@ -84,7 +84,7 @@ export function createBackupActivities(services: Services) {
      *
      * @throws WINDOW_CLOSED if no window opens within eight days.
      */
-    async windowOf({ source, at }: { source: string; at: string }): Promise<{ opensAt?: string; closesAt?: string }> {
+    async checkBackupWindow({ source, at }: { source: string; at: string }): Promise<{ opensAt?: string; closesAt?: string }> {
       const { windows } = getSourceConfig(config, source)
       if (!windows) return {}
       const { open, closed, timezone, finish } = windows
@@ -140,7 +140,7 @@ export function createBackupActivities(services: Services) {
 }
 
 /**
- * Checks the source and the quota. `warnings` and `crowded` make the outcome degraded; `notes` do not.
+ * Checks the source and the quota. `warnings` and `quotaWarning` make the outcome degraded; `notes` do not.
  *
  * @throws SOURCE_UNFIT if a required check fails.
  * @throws REPOSITORY_FULL if the backup would exceed the quota.
@@ -160,8 +160,8 @@ async function runPreflight(
     })
   const describe = (report?: 'note') =>
     failed.filter((check) => check.report === report).map(({ name, detail, next }) => `${name}: ${detail}${next ? `. Next: ${next}` : ''}`)
-  const crowded = await checkQuota(services, { source, kind, estimateBytes })
-  return { estimateBytes, versions, warnings: describe(), notes: describe('note'), crowded }
+  const quotaWarning = await checkQuota(services, { source, kind, estimateBytes })
+  return { estimateBytes, versions, warnings: describe(), notes: describe('note'), quotaWarning }
 }
 
 /**

@@ -30,8 +30,8 @@ export interface SetPlan {
 /** The result of one member's backup: its position at the barrier, and a recovery point id or a problem. */
 export type SetMemberBackup = Pick<SetMember, 'source' | 'barrier' | 'id' | 'problem'>
 
-/** `unread` has a warning for each unreadable repository, which may contain a newer set. */
-export type SetLookupResult = SetRecord & { unread?: string[] }
+/** `warnings` has an entry for each unreadable repository, which may contain a newer set. */
+export type SetLookupResult = SetRecord & { warnings?: string[] }
 
 /** Creates the activities that back up and recover sets. */
 export function createSetActivities(services: Services) {
@@ -98,7 +98,7 @@ export function createSetActivities(services: Services) {
     },
 
     /** Returns the fingerprint of the live system that a restore would replace, or a fixed marker if the driver cannot restore in place. */
-    async fingerprintOf({ source }: { source: string }): Promise<string> {
+    async readTargetFingerprint({ source }: { source: string }): Promise<string> {
       return withProgress(
         async (context) => (await services.driver(source, context.host)).inPlace?.fingerprint(context) ?? NEW_INSTANCE_FINGERPRINT,
       )
@@ -138,7 +138,7 @@ export function createSetActivities(services: Services) {
         if (named) return named
       }
       const newest = records.filter(({ complete }) => complete).sort((a, b) => Date.parse(b.createdAt) - Date.parse(a.createdAt))[0]
-      if (recoverySet === undefined && newest) return { ...newest, ...(unread.length > 0 && { unread }) }
+      if (recoverySet === undefined && newest) return { ...newest, ...(unread.length > 0 && { warnings: unread }) }
       if (failures.length > 0) throw failures[0]
       throw errors.notFound(
         recoverySet === undefined ? `${set} has no complete recovery set` : `${set} has no recovery set ${recoverySet}`,

@@ -32,7 +32,7 @@ interface RebuildSiteInput extends SiteRef {
   primary: string
   epoch: number
   /** True if all data of the site came from the primary, so it need not be preserved. */
-  worthless?: boolean
+  isDisposable?: boolean
 }
 
 interface RebuildSiteResult {
@@ -70,7 +70,7 @@ export function createRebuildActivities(services: Pick<Services, 'config' | 'sto
         const { site, primary, epoch, archive, onProgress } = await resolveRebuildSites(config, input, context)
         if ((await inspectSite(site)).role === 'standby') return { method: 'none', ...(await findOldDataDir(site)) }
         const fork = await tryFindDivergence(site, primary)
-        await rewind({ site, primary, fork, epoch, restoreCommand: archive?.restoreCommand, onProgress, worthless: input.worthless })
+        await rewind({ site, primary, fork, epoch, restoreCommand: archive?.restoreCommand, onProgress, worthless: input.isDisposable })
         return { method: 'rewind', ...(await findOldDataDir(site)) }
       })
     },
@@ -79,7 +79,7 @@ export function createRebuildActivities(services: Pick<Services, 'config' | 'sto
       return withProgress(async (context) => {
         const { site, primary, epoch, onProgress } = await resolveRebuildSites(config, input, context)
         const fork = await tryFindDivergence(site, primary)
-        await reclone({ site, primary, fork, epoch, onProgress, worthless: input.worthless })
+        await reclone({ site, primary, fork, epoch, onProgress, worthless: input.isDisposable })
         return { method: 'reclone', ...(await findOldDataDir(site)) }
       })
     },
@@ -89,7 +89,7 @@ export function createRebuildActivities(services: Pick<Services, 'config' | 'sto
      *
      * @throws NOT_READY if the site accepts writes.
      */
-    async retireStandby(input: SiteRef & { epoch: number }): Promise<void> {
+    async fenceStandby(input: SiteRef & { epoch: number }): Promise<void> {
       await withProgress(async (context) => {
         const { group, site } = await resolveGroupAndSite(config, input, context.signal)
         if (!(await hasCluster(site))) return createDataDirectory(site)
@@ -108,18 +108,18 @@ export function createRebuildActivities(services: Pick<Services, 'config' | 'sto
     },
 
     /** Reports whether a stopped site has no data, the data of a standby, or data that the primary may lack. */
-    async lookAtRetired(input: SiteRef & { primary: string }): Promise<{ had: SiteDataKind }> {
+    async classifySiteData(input: SiteRef & { primary: string }): Promise<{ kind: SiteDataKind }> {
       return withProgress(async (context) => {
         const { group, site } = await resolveGroupAndSite(config, input, context.signal)
-        return { had: await classifySiteData(site, await resolveSite(group, input.primary, context.signal)) }
+        return { kind: await classifySiteData(site, await resolveSite(group, input.primary, context.signal)) }
       })
     },
 
     /** Checks whether the primary has diverged from this site, which happens when the primary is restored in place. */
-    async isApart(input: SiteRef & { primary: string }): Promise<{ apart: boolean }> {
+    async checkDivergence(input: SiteRef & { primary: string }): Promise<{ hasDiverged: boolean }> {
       return withProgress(async (context) => {
         const { group, site } = await resolveGroupAndSite(config, input, context.signal)
-        return { apart: await hasDiverged(site, await resolveSite(group, input.primary, context.signal)) }
+        return { hasDiverged: await hasDiverged(site, await resolveSite(group, input.primary, context.signal)) }
       })
     },
 
@@ -145,7 +145,7 @@ export function createRebuildActivities(services: Pick<Services, 'config' | 'sto
     },
 
     /** Deletes the old data of a site that streams again. Returns the directory if it is kept because the export was incomplete. */
-    async removeKept(input: SiteRef): Promise<{ kept?: string }> {
+    async removeOldData(input: SiteRef): Promise<{ kept?: string }> {
       return withProgress(async (context) => {
         const kept = await removeOldDataIfExported((await resolveGroupAndSite(config, input, context.signal)).site)
         return kept === undefined ? {} : { kept }

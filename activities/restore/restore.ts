@@ -19,7 +19,7 @@ interface RestorePointRef {
   id: string
   /** A replica repository. Defaults to the source's own repository. */
   repository?: string
-  choice?: DriverRestoreOptions
+  options?: DriverRestoreOptions
 }
 interface RestoreStepInput extends RestorePointRef {
   instance: string
@@ -47,23 +47,23 @@ export function createRestoreActivities(services: Services) {
     /** Validates the request before anything changes. For a restore in place, also checks the confirmation. */
     checkRestore: (input: RestorePointRef & { target: RestoreTarget; confirm?: string }) =>
       withProgress(async (context): Promise<RestorePreconditions> => {
-        const { source, target, confirm = '', choice = {} } = input
-        if (choice.tables) requireTableRestoreSupport(getSourceConfig(config, source), source, target)
+        const { source, target, confirm = '', options = {} } = input
+        if (options.tables) requireTableRestoreSupport(getSourceConfig(config, source), source, target)
         // Runs before the manifest is read, so that an unsupported restore is refused even if the repository is unreachable.
         const inPlace = target === 'in-place' ? await requireInPlaceSupport(services, source) : undefined
         const request = await openPoint(services, context, input)
         if (!inPlace) {
           const driver = await services.repositoryDriver(source)
-          driver.requireOptions(choice)
+          driver.requireOptions(options)
           return { fingerprint: '' }
         }
         // Without a WAL switch, a target from a few seconds ago would be refused as out of range.
-        if (choice.to !== undefined) await trySwitchWal(services, source)
+        if (options.to !== undefined) await trySwitchWal(services, source)
         await inPlace.check(request, confirm).catch((error: unknown) => {
           throw withOmissions(error, request.manifest)
         })
         const all = listSourceDependents(config, source)
-        const dependents = all && inPlace.restoresProjections(choice) ? { ...all, projections: [] } : all
+        const dependents = all && inPlace.restoresProjections(options) ? { ...all, projections: [] } : all
         return { fingerprint: confirm, dependents, postChecks: inPlace.postChecks.map(({ name }) => name) }
       }),
 
@@ -105,12 +105,12 @@ export function createRestoreActivities(services: Services) {
   }
 }
 
-async function openPoint(services: Services, context: AttemptContext, { source, id, repository, choice = {} }: RestorePointRef) {
+async function openPoint(services: Services, context: AttemptContext, { source, id, repository, options = {} }: RestorePointRef) {
   const { store, catalog } = await openSourceRepository(services, source, repository)
   const { manifest } = await catalog.readManifest(source, id)
   const { identityFile } = services.config.encryption
   const artifacts = createArtifactSource({ store, identityFile, headersOf: catalog.headers(), signal: context.signal })
-  return { context, manifest, artifacts, options: choice }
+  return { context, manifest, artifacts, options }
 }
 
 async function requireInPlaceSupport(services: Services, source: string) {

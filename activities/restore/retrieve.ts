@@ -16,10 +16,10 @@ export interface RetrievalStatus {
   /** Number of its objects in an archive storage class. */
   archived: number
   /** Number of those objects that are not readable yet. */
-  left: number
+  remaining: number
   tier: string
   /** Seconds to wait before polling again. */
-  lookSeconds: number
+  pollSeconds: number
 }
 
 interface RetrievalTarget {
@@ -37,11 +37,11 @@ export function createRetrievalActivities(services: Services) {
   }
   return {
     /**
-     * Reports how much of a recovery point is readable. With `ask`, also requests the remaining objects. Idempotent.
+     * Reports how much of a recovery point is readable. With `request`, also requests the remaining objects. Idempotent.
      *
      * @throws INTEGRITY if an object is missing.
      */
-    async retrievePoint({ source, id, repository, ask }: RetrievalTarget & { ask: boolean }): Promise<RetrievalStatus> {
+    async retrievePoint({ source, id, repository, request }: RetrievalTarget & { request: boolean }): Promise<RetrievalStatus> {
       return withProgress(async (context) => {
         const { tier, days, look: pollInterval } = getRetrievalSettings(resolveRepositoryName(config, source, repository))
         const { store, catalog } = await openSourceRepository(services, source, repository)
@@ -50,12 +50,12 @@ export function createRetrievalActivities(services: Services) {
           context.signal.throwIfAborted()
           const info = await store.head(key)
           if (!info) throw errors.integrity(`${key} is missing from the repository`, { object: key })
-          if (ask && info.retrieve === 'none') await store.classes?.retrieve(key, { tier, days })
+          if (request && info.retrieve === 'none') await store.classes?.retrieve(key, { tier, days })
           return info.retrieve
         })
         const archived = states.filter((state) => state !== undefined)
-        const left = archived.filter((state) => state !== 'readable').length
-        return { archived: archived.length, left, tier, lookSeconds: parseDurationSeconds(pollInterval) }
+        const remaining = archived.filter((state) => state !== 'readable').length
+        return { archived: archived.length, remaining, tier, pollSeconds: parseDurationSeconds(pollInterval) }
       })
     },
   }

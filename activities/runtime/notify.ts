@@ -22,8 +22,8 @@ export interface NotifyActivities {
    * @throws TEMPORAL_UNREACHABLE if runs cannot be listed, because their incidents would wrongly appear resolved.
    */
   detectIncidents(before: NotifyState | null): Promise<PendingNotifications>
-  /** Sends one message. `lacking` describes a partial failure, such as email recipients that the server rejected. */
-  sendMessage(message: NotificationMessage): Promise<{ lacking?: string }>
+  /** Sends one message. `problem` describes a partial failure, such as email recipients that the server rejected. */
+  sendMessage(message: NotificationMessage): Promise<{ problem?: string }>
   /** Pings the monitor of a source, or the heartbeat monitor if no source is given. */
   ping(about: Partial<BackupPing>): Promise<void>
 }
@@ -41,8 +41,8 @@ export function createNotifyActivities(services: Services): NotifyActivities {
       return planNotifications({ overview, reasons }, config, before ?? (await readLastNotifyState(services.client)))
     },
     async sendMessage(message) {
-      const lacking = await send(config, message, Context.current().cancellationSignal)
-      return lacking === undefined ? {} : { lacking }
+      const problem = await send(config, message, Context.current().cancellationSignal)
+      return problem === undefined ? {} : { problem }
     },
     ping: (about) => sendPing(config, about),
   }

@@ -85,8 +85,8 @@ export const FAILOVER_PHASES = ['detect', 'approval', 'fence', 'drain', 'promote
 /** Duration of each phase, in seconds. */
 export type PhaseDurations = Record<(typeof FAILOVER_PHASES)[number], number>
 
-/** The report of a completed failover. */
-export interface FailoverReport {
+/** The result of moving the primary to the other site. */
+export interface SwitchReport {
   group: string
   mode: 'planned' | 'unplanned'
   from: string
@@ -105,6 +105,10 @@ export interface FailoverReport {
   firstGoodWrite: FirstWriteSummary
   /** Warnings from the approved plan that may need action now, such as replication slots to recreate. */
   notes?: string[]
+}
+
+/** The report of a completed failover. */
+export interface FailoverReport extends SwitchReport {
   approvals: string[]
   guaranteesLost: string[]
 }
@@ -133,7 +137,7 @@ export interface FailbackReport {
   lost: LostWrites
   /** The old data directory of the original primary, if it was kept because the export is incomplete. */
   kept?: string
-  switch: Omit<FailoverReport, 'approvals' | 'guaranteesLost'>
+  switch: SwitchReport
   streaming: boolean
   slot: string
   backup?: string

@@ -13,29 +13,34 @@ const repository = z
   .string()
   .min(1, 'use the name of a repository in holdfast.yaml, like dr')
   .optional()
-  .describe('the repository to read from; by default that of the source, or a copy if that is unavailable')
+  .describe('the repository to read from; by default that of the source, or a replica if that is unavailable')
 const pointRef = z.string().min(1, 'use the id of a recovery point, like 20251018_214530_manual, or latest')
+const set = z.string().min(1, 'use the name of a set in holdfast.yaml, like everything')
+const retrieve = z.boolean().default(false).describe('retrieve recovery points from an archive storage class first, which takes hours')
+const schemaVersion = z.union([z.string().min(1), z.number()])
 
+const TIME = 'write a time with its offset, like 2026-01-15T12:00:00+01:00'
 const TIMELINE = 'a timeline must be a whole number from 1, like 2'
-
 const SEQUENCE = 'a sequence must be the whole number of an event, like 12345'
+const time = z.iso.datetime({ offset: true, error: TIME })
+const sequence = z.number(SEQUENCE).int(SEQUENCE).nonnegative(SEQUENCE)
 
 /** The target of a point-in-time recovery. Exactly one field must be set, apart from the optional `timeline`. */
 export const pitrTarget = z
   .strictObject({
-    time: z.iso.datetime({ offset: true, error: 'write a time with its offset, like 2026-01-15T12:00:00+01:00' }).optional(),
+    time: time.optional(),
     lsn: z
       .string()
       .regex(/^[0-9A-F]+\/[0-9A-F]+$/i, 'an lsn must be a position in the WAL, like 16/B374D848')
       .optional(),
     xid: z.string().regex(/^\d+$/, 'an xid must be the number of a transaction, like 7431').optional(),
     name: z.string().optional(),
-    sequence: z.number(SEQUENCE).int(SEQUENCE).nonnegative(SEQUENCE).optional(),
+    sequence: sequence.optional(),
     latest: z.literal(true).optional(),
     timeline: z.number(TIMELINE).int(TIMELINE).positive(TIMELINE).optional(),
   })
   .refine(
-    ({ timeline: _, ...one }) => Object.values(one).filter((v) => v !== undefined).length === 1,
+    ({ timeline: _, ...targets }) => Object.values(targets).filter((value) => value !== undefined).length === 1,
     'give exactly one of time, lsn, xid, name, sequence, latest',
   )
 export type PitrTarget = z.infer<typeof pitrTarget>
@@ -43,189 +48,11 @@ export type PitrTarget = z.infer<typeof pitrTarget>
 /** The kinds that a backup can have. `imported` is reserved for imported backups. */
 const backupKind = z.enum(POINT_KINDS).exclude(['imported'])
 
-export const backupInput = z.strictObject({
-  source,
-  kind: backupKind.default('manual'),
-  tags: z.array(z.string()).default([]),
-  description: z.string().optional(),
-  schemaVersion: z.union([z.string(), z.number()]).optional(),
-  verify: z.enum(VERIFICATION_DEPTHS).optional().describe('verify it right away, to this depth'),
-})
-export const backupWhenDueInput = z.strictObject({ source, kind: backupKind.default('snapshot') })
-export const verifyRestoreInput = z.strictObject({
-  source,
-  recoveryPoint: pointRef.default('latest'),
-  depth: z.enum(VERIFICATION_DEPTHS).default('full'),
-  keep: z.boolean().default(false),
-  repository,
-  retrieve: z.boolean().default(false).describe('retrieve the recovery point from an archive storage class first, which takes hours'),
-})
-export const restoreInput = z.strictObject({
-  source,
-  recoveryPoint: pointRef,
-  requestedBy: person,
-  target: z.enum(['new-instance', 'in-place']).default('new-instance'),
-  repository,
-  confirm: z.string().optional().describe('restore in place: the fingerprint of the live system that is replaced'),
-  safetyBackup: z.boolean().default(true).describe('false: do not back up the live system before it is replaced'),
-  parts: z.array(z.string().min(1)).min(1).optional().describe('restore only these parts of the recovery point'),
-  tables: z.array(z.string().min(1)).min(1).optional().describe('PostgreSQL: restore these tables, and show what copyBack would change'),
-  into: z.string().min(1).optional().describe('restore to another place than that of the source'),
-  mode: z.enum(['empty', 'replace', 'upsert']).optional().describe('what happens to existing data'),
-  to: z
-    .union([z.literal('latest'), z.iso.datetime({ offset: true })], {
-      error: 'write a time with its offset, like 2026-01-15T12:00:00+01:00',
-    })
-    .optional()
-    .describe('also replay the log up to this moment, or latest; if the driver can'),
-  toSequence: z
-    .number(SEQUENCE)
-    .int(SEQUENCE)
-    .nonnegative(SEQUENCE)
-    .optional()
-    .describe('leave out the events after this one; if the driver can'),
-})
-export const pitrInput = z.strictObject({
-  source,
-  target: pitrTarget,
-  into: z.enum(['new-instance', 'scratch']).default('new-instance'),
-  tables: z.array(z.string()).default([]),
-  repository,
-})
-export const backupSetInput = z.strictObject({
-  set: z.string().min(1, 'use the name of a set in holdfast.yaml, like everything'),
-  kind: backupKind.default('manual'),
-})
-export const recoverSiteInput = z.strictObject({
-  set: z.string().min(1, 'use the name of a set in holdfast.yaml, like everything'),
-  recoverySet: z
-    .string()
-    .optional()
-    .describe('the id of a recovery set, like 20251018_214530_everything; by default the newest complete one'),
-  requestedBy: person,
-  confirm: z.string().optional().describe('the digest that a run without it shows'),
-})
-export const rebuildInput = z.strictObject({
-  projection: z.string().min(1, 'use the name of a projection in holdfast.yaml'),
-  parameters: z.record(z.string(), z.json()).default({}).describe('parameters that override the configured body, like from_sequence'),
-  requestedBy: person,
-})
-export const migrateInput = z.strictObject({
-  source,
-  schemaVersion: z.union([z.string().min(1), z.number()]).describe('the schema version to migrate to'),
-  run: z.string().min(1, 'use the name of a migration of the source, like default'),
-  from: z
-    .union([z.string().min(1), z.number()])
-    .optional()
-    .describe('the schema version before the migration, which is recorded with the backup'),
-  description: z.string().optional(),
-  requestedBy: person.default('unknown'),
-})
-export const discardInput = z.strictObject({
+const discardInput = z.strictObject({
   source,
   instance: z.string().min(1, 'use the name that the recovery printed, like pitr-20260115T120000000Z'),
   host: z.string().min(1).optional().describe('the host that has it; by default every host of the source is asked'),
 })
-export const copyBackInput = discardInput
-  .extend({
-    tables: z.array(z.string().min(1)).min(1, 'name a table, like public.orders'),
-    into: z.string().min(1).optional().describe('create a table of this name with all rows, and leave the live one alone'),
-    triggers: z.boolean().default(true).describe('false: fire no triggers and check no foreign keys; needs a superuser'),
-    requestedBy: person,
-  })
-  .refine(({ into, tables }) => into === undefined || tables.length === 1, {
-    error: 'a new table takes the rows of one table only',
-    path: ['into'],
-  })
-export const failoverInput = z.strictObject({
-  group,
-  mode: z.enum(['planned', 'unplanned']),
-  reason,
-  requestedBy: person,
-  failedAt: z.iso
-    .datetime({ offset: true, error: 'write a time with its offset, like 2026-01-15T12:00:00+01:00' })
-    .optional()
-    .describe('when the outage began; the report counts from then'),
-  acceptLoss: z.boolean().default(false).describe('continue although the standby lacks writes, or may lack them'),
-})
-export const failbackInput = z.strictObject({ group, reason, requestedBy: person })
-export const rebuildStandbyInput = z.strictObject({
-  group,
-  requestedBy: person,
-  streamed: z
-    .boolean()
-    .default(false)
-    .describe('set by a restore in place: the standby has no data of its own, so nothing is exported or kept'),
-})
-export const readinessInput = z.strictObject({ group })
-export const retentionInput = z
-  .strictObject({ source: source.optional(), repository, dryRun: z.boolean().default(false) })
-  .refine((input) => input.repository === undefined || input.source !== undefined, {
-    error: 'a repository needs a source: name the source, too',
-    path: ['source'],
-  })
-export const replicateInput = z.strictObject({
-  source,
-  to: z
-    .string()
-    .min(1, 'use the name of a repository in replicas of the source, like dr')
-    .optional()
-    .describe('by default all repositories that have replicas'),
-  retrieve: z.boolean().default(false).describe('retrieve recovery points from an archive storage class first, which takes hours'),
-})
-export const deleteInput = z.strictObject({
-  source,
-  recoveryPoint: pointRef,
-  repository,
-  confirm: z.string().describe('repeat the id of the recovery point'),
-  requestedBy: person.default('unknown'),
-})
-export const holdInput = z.strictObject({
-  source,
-  recoveryPoint: pointRef,
-  repository,
-  held: z.boolean().default(true),
-  acceptShrink: z.boolean().default(false).describe('accept the shrink that holds this recovery point; held is ignored'),
-  actor: person,
-  reason,
-})
-export const importInput = z.strictObject({
-  source,
-  from: z.array(z.string().min(1)).default([]).describe('files and folders on the host of the source; empty for postgres-physical'),
-  dryRun: z.boolean().default(false),
-  requestedBy: person,
-})
-export const rotateKeysInput = z.strictObject({
-  source: source.optional(),
-  dryRun: z.boolean().default(false),
-  retrieve: z.boolean().default(false).describe('retrieve recovery points from an archive storage class first, which takes hours'),
-})
-export const checkKeysInput = z.strictObject({ source: source.optional() })
-export const notifyInput = z.strictObject({})
-export const walSwitchInput = z.strictObject({ source })
-
-export type BackupInput = z.infer<typeof backupInput>
-export type RecoverSiteInput = z.input<typeof recoverSiteInput>
-export type RebuildInput = z.input<typeof rebuildInput>
-export type BackupSetInput = z.input<typeof backupSetInput>
-export type VerifyRestoreInput = z.infer<typeof verifyRestoreInput>
-export type RestoreInput = z.infer<typeof restoreInput>
-/** The restore options that are passed to the driver: which parts, the destination, the mode and the replay target. */
-export type RestoreInputOptions = Pick<RestoreInput, 'parts' | 'tables' | 'into' | 'mode' | 'to' | 'toSequence'>
-export type PitrInput = z.infer<typeof pitrInput>
-export type FailoverInput = z.infer<typeof failoverInput>
-export type FailbackInput = z.infer<typeof failbackInput>
-export type RebuildStandbyInput = z.input<typeof rebuildStandbyInput>
-export type MigrateInput = z.input<typeof migrateInput>
-export type DiscardInput = z.infer<typeof discardInput>
-export type CopyBackInput = z.infer<typeof copyBackInput>
-export type ReplicateInput = z.input<typeof replicateInput>
-export type RetentionInput = z.infer<typeof retentionInput>
-export type ImportInput = z.input<typeof importInput>
-export type DeleteInput = z.infer<typeof deleteInput>
-export type RotateKeysInput = z.input<typeof rotateKeysInput>
-export type NotifyInput = z.input<typeof notifyInput>
-export type CheckKeysInput = z.input<typeof checkKeysInput>
 
 /**
  * Every workflow type with its description, input schema and a valid example. Help and error messages show the example, and a test
@@ -234,52 +61,125 @@ export type CheckKeysInput = z.input<typeof checkKeysInput>
 export const WORKFLOWS = {
   backup: {
     description: 'Take one recovery point; verify, copy and prune where the configuration says so',
-    schema: backupInput,
+    schema: z.strictObject({
+      source,
+      kind: backupKind.default('manual'),
+      tags: z.array(z.string()).default([]),
+      description: z.string().optional(),
+      schemaVersion: z.union([z.string(), z.number()]).optional(),
+      verify: z.enum(VERIFICATION_DEPTHS).optional().describe('verify it right away, to this depth'),
+    }),
     example: { source: 'orders' },
   },
   backupWhenDue: {
     description: 'Take a recovery point once enough was written',
-    schema: backupWhenDueInput,
+    schema: z.strictObject({ source, kind: backupKind.default('snapshot') }),
     example: { source: 'orders', kind: 'snapshot' },
   },
   backupSet: {
     description: 'Back up several sources at one moment, and record them together',
-    schema: backupSetInput,
+    schema: z.strictObject({
+      set,
+      kind: backupKind.default('manual'),
+    }),
     example: { set: 'everything' },
   },
   verifyRestore: {
     description: 'Restore a recovery point to a private instance and compare it with the source',
-    schema: verifyRestoreInput,
+    schema: z.strictObject({
+      source,
+      recoveryPoint: pointRef.default('latest'),
+      depth: z.enum(VERIFICATION_DEPTHS).default('full'),
+      keep: z.boolean().default(false),
+      repository,
+      retrieve: z.boolean().default(false).describe('retrieve the recovery point from an archive storage class first, which takes hours'),
+    }),
     example: { source: 'orders', depth: 'full' },
   },
   restore: {
     description: 'Restore a recovery point to a new instance, or in place with confirm',
-    schema: restoreInput,
+    schema: z.strictObject({
+      source,
+      recoveryPoint: pointRef,
+      requestedBy: person,
+      target: z.enum(['new-instance', 'in-place']).default('new-instance'),
+      repository,
+      confirm: z.string().optional().describe('restore in place: the fingerprint of the live system that is replaced'),
+      safetyBackup: z.boolean().default(true).describe('false: do not back up the live system before it is replaced'),
+      parts: z.array(z.string().min(1)).min(1).optional().describe('restore only these parts of the recovery point'),
+      tables: z
+        .array(z.string().min(1))
+        .min(1)
+        .optional()
+        .describe('PostgreSQL: restore these tables, and show what copyBack would change'),
+      into: z.string().min(1).optional().describe('restore to another destination than that of the source'),
+      mode: z.enum(['empty', 'replace', 'upsert']).optional().describe('what happens to existing data'),
+      to: z
+        .union([z.literal('latest'), z.iso.datetime({ offset: true })], { error: TIME })
+        .optional()
+        .describe('also replay the log up to this moment, or latest; if the driver can'),
+      toSequence: sequence.optional().describe('leave out the events after this one; if the driver can'),
+    }),
     example: { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana' },
   },
   pointInTimeRecovery: {
     description: 'Restore a moment, a position or a named restore point to a new instance',
-    schema: pitrInput,
+    schema: z.strictObject({
+      source,
+      target: pitrTarget,
+      into: z.enum(['new-instance', 'scratch']).default('new-instance'),
+      tables: z.array(z.string()).default([]),
+      repository,
+    }),
     example: { source: 'orders', target: { time: '2026-01-15T12:00:00Z' } },
   },
   copyBack: {
     description: 'Copy dropped tables or missing rows from a restored instance into the live database',
-    schema: copyBackInput,
+    schema: discardInput
+      .extend({
+        tables: z.array(z.string().min(1)).min(1, 'name a table, like public.orders'),
+        into: z.string().min(1).optional().describe('create a table of this name with all rows, and leave the live one alone'),
+        triggers: z.boolean().default(true).describe('false: fire no triggers and check no foreign keys; needs a superuser'),
+        requestedBy: person,
+      })
+      .refine(({ into, tables }) => into === undefined || tables.length === 1, {
+        error: 'a new table takes the rows of one table only',
+        path: ['into'],
+      }),
     example: { source: 'orders', instance: 'restore-0a1b2c3d4e5f', tables: ['public.orders'], requestedBy: 'ana' },
   },
   recoverSite: {
     description: 'After a total loss: restore a whole set, in the order of its dependencies',
-    schema: recoverSiteInput,
+    schema: z.strictObject({
+      set,
+      recoverySet: z
+        .string()
+        .optional()
+        .describe('the id of a recovery set, like 20251018_214530_everything; by default the newest complete one'),
+      requestedBy: person,
+      confirm: z.string().optional().describe('the digest that a run without it shows'),
+    }),
     example: { set: 'everything', requestedBy: 'ana' },
   },
   rebuildProjection: {
     description: 'Rebuild a projection through the admin API of its application',
-    schema: rebuildInput,
+    schema: z.strictObject({
+      projection: z.string().min(1, 'use the name of a projection in holdfast.yaml'),
+      parameters: z.record(z.string(), z.json()).default({}).describe('parameters that override the configured body, like from_sequence'),
+      requestedBy: person,
+    }),
     example: { projection: 'causal-graph', parameters: { from_sequence: 0 }, requestedBy: 'ana' },
   },
   migrate: {
     description: 'Back up, migrate and check; restore the backup if one of them fails',
-    schema: migrateInput,
+    schema: z.strictObject({
+      source,
+      schemaVersion: schemaVersion.describe('the schema version to migrate to'),
+      run: z.string().min(1, 'use the name of a migration of the source, like default'),
+      from: schemaVersion.optional().describe('the schema version before the migration, which is recorded with the backup'),
+      description: z.string().optional(),
+      requestedBy: person.default('unknown'),
+    }),
     example: { source: 'orders', schemaVersion: 3, run: 'default' },
   },
   discardInstance: {
@@ -288,64 +188,114 @@ export const WORKFLOWS = {
     example: { source: 'orders', instance: 'pitr-20260115T120000000Z' },
   },
   failover: {
-    description: 'Move a failover group to its other site: checks, approval, fence, promotion, DNS, first good write',
-    schema: failoverInput,
+    description: 'Move a failover group to its other site: checks, approval, fence, promotion, DNS, first successful write',
+    schema: z.strictObject({
+      group,
+      mode: z.enum(['planned', 'unplanned']),
+      reason,
+      requestedBy: person,
+      failedAt: time.optional().describe('when the outage began; the report counts from then'),
+      acceptLoss: z.boolean().default(false).describe('continue although the standby lacks writes, or may lack them'),
+    }),
     example: { group: 'orders', mode: 'unplanned', reason: 'east is down', requestedBy: 'ana' },
   },
   failback: {
     description: 'Move a failover group back to the site that failed',
-    schema: failbackInput,
+    schema: z.strictObject({ group, reason, requestedBy: person }),
     example: { group: 'orders', reason: 'east is back', requestedBy: 'ana' },
   },
   rebuildStandby: {
     description: 'Rebuild the standby, whatever state it is in; the primary keeps serving',
-    schema: rebuildStandbyInput,
+    schema: z.strictObject({
+      group,
+      requestedBy: person,
+      streamed: z
+        .boolean()
+        .default(false)
+        .describe('set by a restore in place: the standby has no data of its own, so nothing is exported or kept'),
+    }),
     example: { group: 'orders', requestedBy: 'ana' },
   },
   evaluateReadiness: {
     description: 'Run every check of a failover without acting',
-    schema: readinessInput,
+    schema: z.strictObject({ group }),
     example: { group: 'orders' },
   },
   replicate: {
     description: 'Copy missing recovery points to the other repositories of a source',
-    schema: replicateInput,
+    schema: z.strictObject({
+      source,
+      to: z
+        .string()
+        .min(1, 'use the name of a repository in replicas of the source, like dr')
+        .optional()
+        .describe('by default all repositories that have replicas'),
+      retrieve,
+    }),
     example: { source: 'orders', to: 'dr' },
   },
   retention: {
     description: 'Delete the recovery points that the rules no longer keep',
-    schema: retentionInput,
+    schema: z
+      .strictObject({ source: source.optional(), repository, dryRun: z.boolean().default(false) })
+      .refine((input) => input.repository === undefined || input.source !== undefined, {
+        error: 'a repository needs a source: name the source, too',
+        path: ['source'],
+      }),
     example: { source: 'orders', dryRun: true },
   },
   deleteRecoveryPoint: {
     description: 'Delete one recovery point',
-    schema: deleteInput,
+    schema: z.strictObject({
+      source,
+      recoveryPoint: pointRef,
+      repository,
+      confirm: z.string().describe('repeat the id of the recovery point'),
+      requestedBy: person.default('unknown'),
+    }),
     example: { source: 'orders', recoveryPoint: '20251018_214530_manual', confirm: '20251018_214530_manual' },
   },
   holdRecoveryPoint: {
     description: 'Protect a recovery point from deletion, or release it',
-    schema: holdInput,
+    schema: z.strictObject({
+      source,
+      recoveryPoint: pointRef,
+      repository,
+      held: z.boolean().default(true),
+      acceptShrink: z.boolean().default(false).describe('accept the shrink that holds this recovery point; held is ignored'),
+      actor: person,
+      reason,
+    }),
     example: { source: 'orders', recoveryPoint: '20251018_214530_manual', actor: 'ana', reason: 'legal case' },
   },
   importBackups: {
     description: 'Import backups that were taken before Holdfast',
-    schema: importInput,
+    schema: z.strictObject({
+      source,
+      from: z.array(z.string().min(1)).default([]).describe('files and folders on the host of the source; empty for postgres-physical'),
+      dryRun: z.boolean().default(false),
+      requestedBy: person,
+    }),
     example: { source: 'orders', from: ['/var/backups/orders'], requestedBy: 'ana' },
   },
   rotateKeys: {
     description: "Make recovery points readable for today's recipients",
-    schema: rotateKeysInput,
+    schema: z.strictObject({
+      source: source.optional(),
+      dryRun: z.boolean().default(false),
+      retrieve,
+    }),
     example: { source: 'orders', dryRun: true },
   },
   checkKeys: {
     description: 'Check that the oldest recovery points can still be opened',
-    schema: checkKeysInput,
+    schema: z.strictObject({ source: source.optional() }),
     example: { source: 'orders' },
   },
-  notify: { description: 'Tell people and other programs what has changed', schema: notifyInput, example: {} },
+  notify: { description: 'Tell people and other programs what has changed', schema: z.strictObject({}), example: {} },
   walSwitch: {
     description: 'End the current WAL segment, so that an idle database is archived too',
-    schema: walSwitchInput,
+    schema: z.strictObject({ source }),
     example: { source: 'orders' },
   },
 } as const
@@ -353,3 +303,9 @@ export const WORKFLOWS = {
 export type WorkflowType = keyof typeof WORKFLOWS
 /** The input of a workflow as a caller writes it: fields with a default are optional. */
 export type WorkflowInput<T extends WorkflowType> = z.input<(typeof WORKFLOWS)[T]['schema']>
+/** The input of a workflow after validation, with its defaults applied. */
+export type ParsedInput<T extends WorkflowType> = z.output<(typeof WORKFLOWS)[T]['schema']>
+/** The input of the copy-back workflow and its activity. */
+export type CopyBackInput = ParsedInput<'copyBack'>
+/** The restore options that are passed to the driver: which parts, the destination, the mode and the replay target. */
+export type RestoreInputOptions = Pick<ParsedInput<'restore'>, 'parts' | 'tables' | 'into' | 'mode' | 'to' | 'toSequence'>

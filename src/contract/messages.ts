@@ -3,9 +3,9 @@ import { defineQuery, defineSignal, defineUpdate } from '@temporalio/workflow'
 import { z } from 'zod'
 
 export const actionInput = z.strictObject({ actor: z.string().min(1), reason: z.string().min(1) })
-export const approveInput = z.strictObject({ actor: z.string().min(1), reason: z.string().min(1), planHash: z.string().min(1) })
-export const stepInput = z.strictObject({ actor: z.string().min(1), reason: z.string().min(1), step: z.string().min(1) })
-export const attestInput = z.strictObject({ actor: z.string().min(1), reason: z.string().min(1), secondPerson: z.string().min(1) })
+const approveInput = actionInput.extend({ planHash: z.string().min(1) })
+const stepInput = actionInput.extend({ step: z.string().min(1) })
+const attestInput = actionInput.extend({ secondPerson: z.string().min(1) })
 export type OperatorActionInput = z.infer<typeof actionInput>
 export type Approval = z.infer<typeof approveInput>
 export type StepAction = z.infer<typeof stepInput>

@@ -43,7 +43,7 @@ const homeFakes = (own: Fakes = {}): Fakes => ({
       }),
       rewindOldPrimary: async () => undefined,
       recloneOldPrimary: async () => undefined,
-      removeKept: async () => undefined,
+      removeOldData: async () => undefined,
       ...own,
     },
   ),
@@ -118,7 +118,7 @@ function backups(): Scenario[] {
           members: [{ source: 'orders', repository: 'hot', required: true, after: [], barrier: {}, id: POINT }],
         }),
         planSet: async () => ({ members: [{ name: 'orders', required: true, after: [] }], parallel: 1 }),
-        fingerprintOf: async () => FINGERPRINT,
+        readTargetFingerprint: async () => FINGERPRINT,
         computeConfirmationDigest: async () => ({ digest: 'ab' }),
       }),
     },
@@ -282,7 +282,7 @@ function archived(): Scenario[] {
   const resolvePoint = async () => ({ id: POINT, archived: 'GLACIER' })
   const retrievalFakes = (): Fakes => {
     let looks = 0
-    return { resolvePoint, retrievePoint: async () => ({ archived: 3, left: looks++ < 3 ? 3 : 0, tier: 'Standard', lookSeconds: 1 }) }
+    return { resolvePoint, retrievePoint: async () => ({ archived: 3, remaining: looks++ < 3 ? 3 : 0, tier: 'Standard', pollSeconds: 1 }) }
   }
   const copiedLater = (): Fakes => {
     let plans = 0
@@ -429,16 +429,16 @@ function rebuilds(): Scenario[] {
   const away = { name: 'standby streams', ok: false, blocks: true, detail: 'west does not stream from east' }
   const input = { group: 'shop', requestedBy: 'ana' }
   const fakes = (checks: object[], had = 'standby') => ({
-    ...homeFakes({ retireStandby: async () => undefined, lookAtRetired: async () => ({ had }), removeKept: async () => ({}) }),
+    ...homeFakes({ fenceStandby: async () => undefined, classifySiteData: async () => ({ kind: had }), removeOldData: async () => ({}) }),
     planSwitch: async () => ({ ...PLAN, checks }),
   })
   return [
     ...['restore-pair', 'restore-pair-failed'].map((name): Scenario => {
       const ends = name.endsWith('failed') ? ('FAILED' as const) : undefined
       const own = {
-        resolveSource: async () => ({ driver: 'postgres-physical', host: 'db1', pair: 'shop' }),
+        resolveSource: async () => ({ driver: 'postgres-physical', host: 'db1', group: 'shop' }),
         inspect: async ({ site }: { site: string }) => ({ ...FACTS, role: site === 'east' ? 'primary' : 'standby' }),
-        isApart: async () => ({ apart: false }),
+        checkDivergence: async () => ({ hasDiverged: false }),
         ...(ends && { commitRestore: fail }),
       }
       const asked = { source: 'shop', recoveryPoint: POINT, requestedBy: 'ana', target: 'in-place', confirm: FINGERPRINT }

@@ -128,9 +128,9 @@ describe('example configurations', () => {
   })
 
   it('have the PITR window of their plan', async () => {
-    const windowOf = ({ sources }: Config, name: string) => (sources[name] as { pitrWindow?: string }).pitrWindow
-    expect(windowOf(await load('resonant-genesis/holdfast.yaml'), 'database')).toBe('7d')
-    expect(windowOf(await load('mind-v5/holdfast.yaml'), 'postgres')).toBe('30d')
+    const checkBackupWindow = ({ sources }: Config, name: string) => (sources[name] as { pitrWindow?: string }).pitrWindow
+    expect(checkBackupWindow(await load('resonant-genesis/holdfast.yaml'), 'database')).toBe('7d')
+    expect(checkBackupWindow(await load('mind-v5/holdfast.yaml'), 'postgres')).toBe('30d')
   })
 
   it.each(files)('%s starts with a comment, and contains secrets only as references', (file) => {

@@ -33,7 +33,7 @@ it('finds a recovery set in a replica repository if the primary hangs, and repor
   await vi.advanceTimersByTimeAsync(60_000)
   await expect(found).resolves.toEqual({
     ...older,
-    unread: ['Cannot read the repository hot, which may have a newer recovery set: the repository hot did not answer within 45 s'],
+    warnings: ['Cannot read the repository hot, which may have a newer recovery set: the repository hot did not answer within 45 s'],
   })
 })
 

@@ -75,8 +75,8 @@ describe('request validation', () => {
       inPlace: { check: async () => asked.push('check'), restoresProjections: () => false, postChecks: [] },
     })
     const { checkRestore } = createRestoreActivities({ ...services, driver, repositoryDriver: driver } as unknown as Services)
-    const choice = { to: '2026-12-22T10:00:00Z' }
-    await inActivity(() => checkRestore({ source: 'shop', id: 'x', target: 'in-place', confirm: 'east/1', choice }))
+    const options = { to: '2026-12-22T10:00:00Z' }
+    await inActivity(() => checkRestore({ source: 'shop', id: 'x', target: 'in-place', confirm: 'east/1', options }))
     expect(asked).toEqual(['switchWal', 'check'])
   })
 
@@ -98,8 +98,8 @@ describe('request validation', () => {
         driver,
         repositoryDriver: driver,
       } as unknown as Services)
-      const choice = { to: '2026-12-22T10:00:00Z' }
-      expect(await refusalOf(() => inActivity(() => checkRestore({ source: 'photos', id: 'x', target, choice })))).toMatchObject({
+      const options = { to: '2026-12-22T10:00:00Z' }
+      expect(await refusalOf(() => inActivity(() => checkRestore({ source: 'photos', id: 'x', target, options })))).toMatchObject({
         code: 'INPUT_INVALID',
         message: 'Cannot restore photos with "to": its driver bucket does not have this option',
         next: `leave it out; the driver has ${target === 'in-place' ? 'parts, into, mode' : 'parts'}`,

@@ -54,10 +54,10 @@ describe('the preflight of a backup', () => {
 
   it('warns near the limit, and fails above the cap except for a safety backup', async () => {
     expect(await preflight({ warn: '5MB', cap: '9MB' })).toMatchObject({
-      crowded: expect.stringMatching(/4MB of recovery points, and about 6MB/),
+      quotaWarning: expect.stringMatching(/4MB of recovery points, and about 6MB/),
     })
     await expect(preflight({ cap: '5MB' })).rejects.toMatchObject({ code: 'REPOSITORY_FULL', object: 'hot' })
-    expect(await preflight({ cap: '5MB', warn: '4MB' }, 'pre_restore')).toMatchObject({ crowded: expect.stringMatching(/about 6MB/) })
+    expect(await preflight({ cap: '5MB', warn: '4MB' }, 'pre_restore')).toMatchObject({ quotaWarning: expect.stringMatching(/about 6MB/) })
   })
 })
 

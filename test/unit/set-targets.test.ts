@@ -5,15 +5,15 @@ import { createSetActivities } from '../../activities/backup/sets.ts'
 import { NEW_INSTANCE_FINGERPRINT } from '../../src/core/sets.ts'
 import { inActivity } from '../support/activity.ts'
 
-const fingerprintOf = (driver: object) =>
+const readTargetFingerprint = (driver: object) =>
   inActivity(() =>
-    createSetActivities({ config: {}, driver: async () => driver } as unknown as Services).fingerprintOf({ source: 'orders' }),
+    createSetActivities({ config: {}, driver: async () => driver } as unknown as Services).readTargetFingerprint({ source: 'orders' }),
   )
 
 it('returns the fingerprint of the live system for a driver that restores in place', async () => {
-  expect(await fingerprintOf({ kind: 'redis', inPlace: { fingerprint: async () => 'cache:6379/7' } })).toBe('cache:6379/7')
+  expect(await readTargetFingerprint({ kind: 'redis', inPlace: { fingerprint: async () => 'cache:6379/7' } })).toBe('cache:6379/7')
 })
 
 it('returns the new-instance fingerprint for a driver that cannot restore in place', async () => {
-  expect(await fingerprintOf({ kind: 'postgres-physical' })).toBe(NEW_INSTANCE_FINGERPRINT)
+  expect(await readTargetFingerprint({ kind: 'postgres-physical' })).toBe(NEW_INSTANCE_FINGERPRINT)
 })

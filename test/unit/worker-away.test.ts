@@ -7,14 +7,14 @@ import { explainMissingWorker } from '../../workflows/lib/failure.ts'
 
 const timedOut = (type: TimeoutType) => {
   const cause = new TimeoutFailure(`activity ${type} timeout`, undefined, type)
-  return new ActivityFailure('Activity task timed out', 'fingerprintOf', '7', 'TIMEOUT', 'worker', cause)
+  return new ActivityFailure('Activity task timed out', 'readTargetFingerprint', '7', 'TIMEOUT', 'worker', cause)
 }
 const shown = (error: unknown) => failureOf(new WorkflowFailedError('Workflow execution failed', error as Error, 'NON_RETRYABLE_FAILURE'))
 
 test('a schedule-to-start timeout names the host or source, and the command to start a worker', () => {
   expect(shown(explainMissingWorker(timedOut('SCHEDULE_TO_START'), 'shop', 'db-east'))).toEqual({
     code: 'WORKER_UNREACHABLE',
-    message: 'shop: no worker began the step fingerprintOf in time',
+    message: 'shop: no worker began the step readTargetFingerprint in time',
     object: 'db-east',
     next: 'start a worker there: holdfast worker --roles host:db-east; then start the run again',
     exitCode: 8,

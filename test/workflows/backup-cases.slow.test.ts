@@ -40,7 +40,7 @@ test('a nearly full repository degrades the backup, and a full repository fails 
   const asked: unknown[] = []
   const crowded = async (input: unknown) => {
     asked.push(input)
-    return { estimateBytes: 1000, warnings: [], crowded: 'the repository hot holds 85GB' }
+    return { estimateBytes: 1000, warnings: [], quotaWarning: 'the repository hot holds 85GB' }
   }
   await stage.play(sourceFakes({ preflight: crowded }), async () => {
     const run = await start({ kind: 'full' })

@@ -29,7 +29,7 @@ const failbackFakes = (lost: () => LostWrites | Promise<LostWrites>, own: Fakes 
       exportLostWrites: async () => lost(),
       rewindOldPrimary: async () => ({ method: 'rewind', kept: KEPT }),
       recloneOldPrimary: async () => ({ method: 'reclone', kept: KEPT }),
-      removeKept: async () => ({}),
+      removeOldData: async () => ({}),
       ...own,
     },
   ),
@@ -74,7 +74,7 @@ for (const [what, lost, why] of [
           guaranteesLost: [expect.stringMatching(/^exportLostWrites: /)],
         })
         expect(stage.ran).toContain('rewindOldPrimary')
-        expect(stage.ran).not.toContain('removeKept')
+        expect(stage.ran).not.toContain('removeOldData')
       },
     )
   })
@@ -92,7 +92,7 @@ test('continues and removes the old data if a retry exports the lost writes', as
       const report = await resultOf(run)
       expect(report).toMatchObject({ outcome: 'success', lost: WHOLE })
       expect(report.kept).toBeUndefined()
-      expect(stage.ran).toContain('removeKept')
+      expect(stage.ran).toContain('removeOldData')
     },
   )
 })
@@ -109,7 +109,7 @@ test('keeps the old data if the export was skipped, even after a reclone', async
     await waitUntilPaused(run)
     await run.executeUpdate(skipStep, { args: [{ ...by, step: STEP }] })
     expect(await resultOf(run)).toMatchObject({ outcome: 'degraded', method: 'reclone', kept: KEPT, lost: { known: false } })
-    expect(stage.ran).not.toContain('removeKept')
+    expect(stage.ran).not.toContain('removeOldData')
   })
 })
 
@@ -119,10 +119,10 @@ test('removes the old data once the standby streams, before the plan is approved
     async () => {
       const run = await start()
       await waitForView(run, (view) => view.phase === 'approval' && view.plan !== undefined)
-      expect(stage.ran.filter((name) => /Standby|Kept|Streaming|Primary/.test(name))).toEqual([
+      expect(stage.ran.filter((name) => /Standby|OldData|Streaming|Primary/.test(name))).toEqual([
         'rewindOldPrimary',
         'awaitStreaming',
-        'removeKept',
+        'removeOldData',
       ])
       await run.executeUpdate(reject, { args: [{ ...by }] })
       expect((await failureOf(run.result())).code).toBe('REJECTED')
@@ -132,7 +132,7 @@ test('removes the old data once the standby streams, before the plan is approved
 
 test('reports old data that was kept because an earlier failback could not export its lost writes', async () => {
   await stage.play(
-    failbackFakes(() => WHOLE, { removeKept: async () => ({ kept: KEPT }) }, 1),
+    failbackFakes(() => WHOLE, { removeOldData: async () => ({ kept: KEPT }) }, 1),
     async () => {
       const run = await start()
       await waitForView(run, (view) => view.phase === 'approval' && view.plan !== undefined)

@@ -215,7 +215,7 @@ describe('locks', () => {
     const [planning, fencing] = [createGate(), createGate()]
     const { planSwitch, fenceOldPrimary } = failoverOf('nested')
     const own = { planSwitch: planning.wait(planSwitch as never), fenceOldPrimary: fencing.wait(fenceOldPrimary as never) }
-    const resolveSource = async () => ({ driver: 'postgres-physical', pair: 'nested' })
+    const resolveSource = async () => ({ driver: 'postgres-physical', group: 'nested' })
     await stage.play({ ...sourceFakes({ resolveSource }), ...failoverOf('nested', own) }, async () => {
       const takes = await failover('nested')
       await planning.reached()

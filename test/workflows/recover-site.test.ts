@@ -26,7 +26,7 @@ function siteFakes(members: SetMember[], restored: string[], own: Fakes = {}): F
   return sourceFakes({
     findSet: async () => ({ id: SET, members }),
     planSet: async () => ({ members: members.map(({ source, required, after }) => ({ name: source, required, after })), parallel: 1 }),
-    fingerprintOf: async ({ source }) => `fp-${source}`,
+    readTargetFingerprint: async ({ source }) => `fp-${source}`,
     computeConfirmationDigest: async () => ({ digest: DIGEST }),
     checkRestore: async ({ source, confirm }) => {
       if (confirm !== `fp-${source}`) throw nonRetryableFailure('CONFIRM_MISMATCH', `confirm is ${confirm}`)
@@ -69,7 +69,7 @@ test('restores members in place in order, each with its confirmed fingerprint an
 
 test('uses a new instance for a member that cannot be restored in place, and warns about the manual step', async () => {
   const restored: string[] = []
-  const fingerprintOf = async ({ source }: { source: string }) => (source === 'db' ? NEW_INSTANCE_FINGERPRINT : `fp-${source}`)
+  const readTargetFingerprint = async ({ source }: { source: string }) => (source === 'db' ? NEW_INSTANCE_FINGERPRINT : `fp-${source}`)
   const asked: unknown[] = []
   const stageRestore = async (input: Record<string, unknown>) => {
     asked.push([input['source'], input['target'], restored.length])
@@ -79,7 +79,7 @@ test('uses a new instance for a member that cannot be restored in place, and war
     fingerprint: confirm ?? `none of ${source}`,
   })
   const members = [member('db'), member('graph', { after: ['db'] })]
-  await stage.play(siteFakes(members, restored, { fingerprintOf, stageRestore, checkRestore }), async () => {
+  await stage.play(siteFakes(members, restored, { readTargetFingerprint, stageRestore, checkRestore }), async () => {
     const result = await (await start()).result()
     expect(asked).toEqual([
       ['db', 'new-instance', 0],
@@ -103,8 +103,8 @@ test('recovers a member with a WAL archive to the end of the WAL, and other memb
       ],
       parallel: 1,
     }),
-    commitRestore: async ({ source, choice }) => {
-      asked.push([source, choice])
+    commitRestore: async ({ source, options }) => {
+      asked.push([source, options])
       return { database: source }
     },
   }
@@ -129,7 +129,7 @@ test('starts no restore without the confirmation digest, and lists every target 
 
 test('warns about an unreadable repository that may have a newer set, before confirmation and in the result', async () => {
   const unread = ['Cannot read the repository hot, which may have a newer recovery set: it hangs']
-  const findSet = async () => ({ id: SET, members: [member('db')], unread })
+  const findSet = async () => ({ id: SET, members: [member('db')], warnings: unread })
   await stage.play(siteFakes([member('db')], [], { findSet }), async () => {
     expect((await awaitFailureDetails((await start({})).result())).message).toContain(unread[0])
     expect(await (await start()).result()).toMatchObject({ outcome: 'degraded', warnings: unread })
@@ -138,11 +138,11 @@ test('warns about an unreadable repository that may have a newer set, before con
 
 test('fails before restoring any member if a target is unreachable', async () => {
   const restored: string[] = []
-  const fingerprintOf = async ({ source }: { source: string }) => {
+  const readTargetFingerprint = async ({ source }: { source: string }) => {
     if (source === 'graph') throw nonRetryableFailure('SOURCE_UNREACHABLE', 'no graph at its new address')
     return `fp-${source}`
   }
-  await stage.play(siteFakes([member('db'), member('graph')], restored, { fingerprintOf }), async () => {
+  await stage.play(siteFakes([member('db'), member('graph')], restored, { readTargetFingerprint }), async () => {
     expect((await awaitFailureDetails((await start()).result())).code).toBe('SOURCE_UNREACHABLE')
     expect(restored).toEqual([])
   })

@@ -69,17 +69,17 @@ test('passes the restore options to every restore activity, or undefined if none
   const watched = Object.fromEntries(
     ['checkRestore', 'stageRestore', 'commitRestore'].map((name) => [
       name,
-      async (input: { choice?: unknown }) => {
-        choices.push(input.choice)
+      async (input: { options?: unknown }) => {
+        choices.push(input.options)
         return sourceFakes()[name]?.(input)
       },
     ]),
   )
   await stage.play(sourceFakes(watched), async () => {
-    const choice = { parts: ['lens_rel'], into: 'copy', mode: 'upsert' }
-    await (await restore({ ...LIVE, ...choice, safetyBackup: false })).result()
+    const options = { parts: ['lens_rel'], into: 'copy', mode: 'upsert' }
+    await (await restore({ ...LIVE, ...options, safetyBackup: false })).result()
     await (await restore({ ...LIVE, safetyBackup: false })).result()
-    expect(choices).toEqual([choice, choice, choice, undefined, undefined, undefined])
+    expect(choices).toEqual([options, options, options, undefined, undefined, undefined])
   })
 })
 
@@ -308,15 +308,15 @@ describe('a restore in a failover group', () => {
   const fakes = (own: Fakes = {}, west: object = side('standby')): Fakes => ({
     ...sourceFakes(),
     ...failoverGroupFakes(),
-    resolveSource: async ({ inPlace }) => ({ driver: 'postgres-physical', host: 'db1', ...(inPlace && { pair: 'shop' }) }),
+    resolveSource: async ({ inPlace }) => ({ driver: 'postgres-physical', host: 'db1', ...(inPlace && { group: 'shop' }) }),
     inspect: async ({ site }) => (site === 'east' ? side('primary') : west),
     planSwitch: async () => ({ ...PLAN, checks: [{ name: 'standby streams', ok: false, blocks: true, detail: 'it does not' }] }),
-    retireStandby: async () => undefined,
-    lookAtRetired: async () => ({ had: 'own' }),
+    fenceStandby: async () => undefined,
+    classifySiteData: async () => ({ kind: 'own' }),
     exportLostWrites: async () => ({ known: true, transactions: 0, tables: [], exported: [], bytes: 0 }),
     rewindOldPrimary: async () => ({ method: 'rewind' }),
-    removeKept: async () => ({}),
-    isApart: async () => ({ apart: false }),
+    removeOldData: async () => ({}),
+    checkDivergence: async () => ({ hasDiverged: false }),
     ...own,
   })
   const fail = async () => {
@@ -324,12 +324,12 @@ describe('a restore in a failover group', () => {
   }
   const OF_INTEREST = [
     'stageRestore',
-    'retireStandby',
+    'fenceStandby',
     'commitRestore',
     'rewindOldPrimary',
     'awaitStreaming',
     'rollBackRestore',
-    'isApart',
+    'checkDivergence',
     'unfence',
   ]
   const steps = () => stage.ran.filter((name) => OF_INTEREST.includes(name))
@@ -345,12 +345,12 @@ describe('a restore in a failover group', () => {
 
   test('fences the standby after staging and before the commit, then rewinds it', async () => {
     const epochs: unknown[] = []
-    const retireStandby = async ({ epoch }: { epoch: number }) => {
+    const fenceStandby = async ({ epoch }: { epoch: number }) => {
       epochs.push(epoch)
     }
-    await stage.play(fakes({ retireStandby }), async () => {
+    await stage.play(fakes({ fenceStandby }), async () => {
       expect(await done()).toMatchObject({ outcome: 'success', notes: ['west streams from east again, by rewind'] })
-      expect(steps()).toEqual(['stageRestore', 'retireStandby', 'commitRestore', 'retireStandby', 'rewindOldPrimary', 'awaitStreaming'])
+      expect(steps()).toEqual(['stageRestore', 'fenceStandby', 'commitRestore', 'fenceStandby', 'rewindOldPrimary', 'awaitStreaming'])
       expect(epochs[0]).toBe(5)
     })
   })
@@ -367,12 +367,12 @@ describe('a restore in a failover group', () => {
   test('rolls back the restore before unfencing the standby if the commit fails', async () => {
     await stage.play(fakes({ commitRestore: fail }), async () => {
       expect((await failed()).code).toBe('SPACE_SHORT')
-      expect(steps()).toEqual(['stageRestore', 'retireStandby', 'commitRestore', 'rollBackRestore', 'isApart', 'unfence'])
+      expect(steps()).toEqual(['stageRestore', 'fenceStandby', 'commitRestore', 'rollBackRestore', 'checkDivergence', 'unfence'])
     })
   })
 
   test('keeps the standby fenced if the primary data changed despite a failed commit', async () => {
-    await stage.play(fakes({ commitRestore: fail, isApart: async () => ({ apart: true }) }), async () => {
+    await stage.play(fakes({ commitRestore: fail, checkDivergence: async () => ({ hasDiverged: true }) }), async () => {
       expect((await failed()).message).toMatch(/Cannot start west again.*holdfast standby rebuild shop/)
       expect(stage.ran).not.toContain('unfence')
     })
@@ -390,19 +390,19 @@ describe('a restore in a failover group', () => {
   })
 
   test('keeps the standby fenced and links the docs if it is unknown whether the primary data changed', async () => {
-    const isApart = async () => {
+    const checkDivergence = async () => {
       throw nonRetryableFailure('SOURCE_UNREACHABLE', 'connection refused')
     }
-    await stage.play(fakes({ commitRestore: fail, isApart }), async () => {
+    await stage.play(fakes({ commitRestore: fail, checkDivergence }), async () => {
       expect((await failed()).message).toMatch(/Cannot start west again.*connection refused.*docs\/pair\.md/)
       expect(stage.ran).not.toContain('unfence')
     })
   })
 
   test('rolls back a failed fence without inspecting the primary', async () => {
-    await stage.play(fakes({ retireStandby: fail }), async () => {
+    await stage.play(fakes({ fenceStandby: fail }), async () => {
       expect((await failed()).code).toBe('SPACE_SHORT')
-      expect(steps()).toEqual(['stageRestore', 'retireStandby', 'rollBackRestore', 'unfence'])
+      expect(steps()).toEqual(['stageRestore', 'fenceStandby', 'rollBackRestore', 'unfence'])
     })
   })
 

@@ -330,7 +330,7 @@ describe('storage classes', () => {
         if (source !== 'orders') return { ...report, source, rotated: 1 }
         return left > 0 ? { ...report, source, rotated: 1, toRetrieve } : { ...report, source, rotated: 1, ids: ['a'] }
       },
-      retrievePoint: async () => ({ archived: 1, left, tier: 'Bulk', lookSeconds: 1 }),
+      retrievePoint: async () => ({ archived: 1, remaining: left, tier: 'Bulk', pollSeconds: 1 }),
     })
     await stage.play(fakes, async () => {
       const rotation = await start('rotateKeys', { source: undefined, retrieve: true })

@@ -34,18 +34,18 @@ const soon = (ms: number) => new Date(Date.now() + ms).toISOString()
 
 test('a scheduled backup waits for its window to open before it acquires the lock', async () => {
   const asked: string[] = []
-  const windowOf = async ({ at }: { at: string }) => (asked.push(at) === 1 ? { opensAt: soon(2_000) } : {})
-  await stage.play(sourceFakes({ windowOf } as Fakes), async () => {
+  const checkBackupWindow = async ({ at }: { at: string }) => (asked.push(at) === 1 ? { opensAt: soon(2_000) } : {})
+  await stage.play(sourceFakes({ checkBackupWindow } as Fakes), async () => {
     const run = await startScheduledBackup()
     expect(await run.result()).toMatchObject({ outcome: 'success' })
-    expect(stage.ran.slice(0, 3)).toEqual(['windowOf', 'windowOf', 'acquireLock'])
+    expect(stage.ran.slice(0, 3)).toEqual(['checkBackupWindow', 'checkBackupWindow', 'acquireLock'])
     expect(Date.parse(asked[1] ?? '') - Date.parse(asked[0] ?? '')).toBeGreaterThanOrEqual(1_900)
   })
 })
 
 test('a scheduled backup is stopped and discarded with WINDOW_CLOSED when its window closes', async () => {
   const gate = createGate()
-  const fakes = sourceFakes({ windowOf: async () => ({ closesAt: soon(4_000) }), dump: gate.wait(sourceFakes()['dump'] as never) })
+  const fakes = sourceFakes({ checkBackupWindow: async () => ({ closesAt: soon(4_000) }), dump: gate.wait(sourceFakes()['dump'] as never) })
   await stage.play(fakes, async () => {
     const run = await startScheduledBackup()
     expect(await awaitFailureDetails(run.result())).toMatchObject({ code: 'WINDOW_CLOSED', object: 'orders' })
@@ -56,14 +56,14 @@ test('a scheduled backup is stopped and discarded with WINDOW_CLOSED when its wi
 })
 
 test('a manual backup ignores the window', async () => {
-  const windowOf = async () => ({ opensAt: soon(3_600_000) })
-  await stage.play(sourceFakes({ windowOf }), async () => {
+  const checkBackupWindow = async () => ({ opensAt: soon(3_600_000) })
+  await stage.play(sourceFakes({ checkBackupWindow }), async () => {
     const run = await stage.client.workflow.start('backup', {
       taskQueue: 'holdfast',
       workflowId: `by-hand-${++count}`,
       args: [{ source: 'orders' }],
     })
     expect(await run.result()).toMatchObject({ outcome: 'success' })
-    expect(stage.ran).not.toContain('windowOf')
+    expect(stage.ran).not.toContain('checkBackupWindow')
   })
 })

@@ -1,244 +1,171 @@
 /** Lets operators control a running failover: approve its plan, pause or abort it, retry or skip a step, and confirm a fence. */
-import type { UpdateDefinition } from '@temporalio/common'
-import { condition, setHandler } from '@temporalio/workflow'
+import { condition, defineUpdate, setHandler } from '@temporalio/workflow'
 import { z } from 'zod'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
-import type { Attestation, UpdateResponse } from '../../src/contract/messages.ts'
-import * as messages from '../../src/contract/messages.ts'
+import { type Attestation, type StepAction, UPDATES, type UpdateResponse } from '../../src/contract/messages.ts'
 import type { ErrorCode } from '../../src/core/errors.ts'
 import { workflowFailure } from '../lib/failure.ts'
-import type { ProgressReporter } from '../lib/run.ts'
+import type { Run } from '../lib/run.ts'
 
-/** The points at which a workflow waits for operators. */
-export interface OperatorControl {
-  /** Waits while the run is paused, and throws ABORTED if it was aborted. Call it before each step. */
-  gate(): Promise<void>
-  /** Shows the plan and waits for enough approvals from people other than the requester. Throws REJECTED if it is rejected. */
-  approved(plan: PlanForApproval): Promise<void>
-  /** Waits until an operator retries or skips a step that has exhausted its retries. */
-  decide(step: string, why: string, skippable: boolean): Promise<StepDecision>
-  /** Waits until two people confirm that the old primary accepts no writes, or an operator retries the step. */
-  attested(step: string, why: string): Promise<Attestation | 'retry'>
-  /** Marks the point of no return, after which an abort is refused. */
-  passNoReturn(): void
-}
-
-/** Registers the update handlers for operator actions. Call it once per run. */
-export function createOperatorControl(view: ProgressReporter): OperatorControl {
-  const { state } = view
-  const operatorState: OperatorState = { view, decisions: new Map() }
-  registerUpdates(operatorState)
-
-  const stopIfAborted = () => {
-    if (operatorState.aborted) throw workflowFailure('ABORTED', `Aborted by ${operatorState.aborted}`)
-  }
-  const waitForOperator = async (what: string, why: string, can: string[], until: () => boolean) => {
-    state.awaiting = { what, why, can }
-    view.outcome('awaiting-operator')
-    await condition(() => until() || operatorState.aborted !== undefined)
-    state.awaiting = undefined
-    view.outcome('running')
-    stopIfAborted()
-  }
-  const waitAtStep = async (parked: NonNullable<OperatorState['parked']>, why: string, can: string[], until: () => boolean) => {
-    operatorState.decisions.delete(parked.step)
-    operatorState.parked = parked
-    await waitForOperator(parked.step, why, can, until)
-    operatorState.parked = undefined
-  }
-
-  return {
-    async gate() {
-      stopIfAborted()
-      if (state.paused) await waitForOperator('pause', 'an operator paused the run', ['resume', 'abort'], () => !state.paused)
-    },
-    async approved(shown) {
-      state.plan = { hash: shown.hash, text: shown.text, approvals: [], needed: shown.count }
-      if (shown.count === 0) return
-      const enough = () =>
-        (state.plan?.approvals.length ?? 0) >= shown.count || operatorState.rejected !== undefined || operatorState.aborted !== undefined
-      operatorState.plan = { ...shown, expired: false, deadline: Date.now() + shown.withinMs }
-      while (!enough()) {
-        state.plan.expiresAt = new Date(operatorState.plan.deadline).toISOString()
-        view.refresh()
-        if (await condition(enough, Math.max(1, operatorState.plan.deadline - Date.now()))) break
-        operatorState.plan.expired = true
-        const open = () => !operatorState.plan?.expired || operatorState.rejected !== undefined
-        await waitForOperator('approval', `nobody approved within ${shown.withinMs / 60_000} minutes`, ['resume', 'reject', 'abort'], open)
-      }
-      operatorState.plan = undefined
-      stopIfAborted()
-      if (operatorState.rejected) throw workflowFailure('REJECTED', `Rejected by ${operatorState.rejected}`)
-    },
-    async decide(step, why, skippable) {
-      const can = ['retryStep', ...(skippable ? ['skipStep'] : []), ...(state.noReturn ? [] : ['abort'])]
-      await waitAtStep({ step, skippable, attestable: false }, why, can, () => operatorState.decisions.has(step))
-      return operatorState.decisions.get(step) ?? 'retry'
-    },
-    async attested(step, why) {
-      const hasResponse = () => operatorState.attestation !== undefined || operatorState.decisions.has(step)
-      await waitAtStep({ step, skippable: false, attestable: true }, why, ['attestFenced', 'retryStep', 'abort'], hasResponse)
-      const { attestation } = operatorState
-      // Each confirmation is used once. If Holdfast rejects it, operators must confirm again.
-      delete operatorState.attestation
-      return attestation ?? 'retry'
-    },
-    passNoReturn() {
-      state.noReturn = true
-      view.refresh()
-    },
-  }
-}
-
-/** A plan is rebuilt after its approval if it is older than this, or older than the approval timeout. */
-const MAX_PLAN_AGE_MS = 60_000
-
-interface ApprovalRequest {
-  view: ProgressReporter
-  steering: OperatorControl
-  first: FailoverPlan
-  /** Builds a fresh plan. Throws if the failover may no longer proceed. */
-  again(): Promise<FailoverPlan>
-  requestedBy: string
-}
-
-/** Returns an approved, current plan. If the plan has changed while it waited for approval, asks for approval again. */
-export async function awaitApprovedPlan({ view, steering, first, again, requestedBy }: ApprovalRequest): Promise<FailoverPlan> {
-  let plan = first
-  while (true) {
-    view.phase('approval')
-    const shownAt = Date.now()
-    const { count, withinMs } = plan.approvals
-    await steering.approved({ hash: plan.hash, text: plan.text, requestedBy, count, withinMs })
-    if (Date.now() - shownAt <= Math.min(MAX_PLAN_AGE_MS, withinMs)) return plan
-    const freshPlan = await again()
-    if (isEquivalentPlan(freshPlan, plan)) return freshPlan
-    plan = freshPlan
-  }
-}
-
-/** Compares two plans, ignoring values that change constantly, such as the lag and the archive backlog. */
-function isEquivalentPlan(a: FailoverPlan, b: FailoverPlan): boolean {
-  const compared = ({ lag, text, hash, checks, ...rest }: FailoverPlan) =>
-    JSON.stringify({ ...rest, lagKnown: lag.known, checks: checks.map(({ name, ok }) => `${name} ${ok}`) })
-  return compared(a) === compared(b)
-}
-
-export interface PlanForApproval {
-  hash: string
-  text: string[]
-  requestedBy: string
-  count: number
-  withinMs: number
-}
-export type StepDecision = 'retry' | 'skip'
+type StepDecision = 'retry' | 'skip'
 
 /** The actions that operators have taken so far, and the decision that the run waits for. */
-export interface OperatorState {
-  readonly view: ProgressReporter
-  rejected?: string
-  aborted?: string
-  plan?: PlanForApproval & { expired: boolean; deadline: number }
-  decisions: Map<string, StepDecision>
-  parked?: { step: string; skippable: boolean; attestable: boolean }
-  attestation?: Attestation
+interface OperatorState {
+  rejectedBy?: string
+  abortedBy?: string
+  approval?: FailoverPlan['approvals'] & { hash: string; requestedBy: string; approvers: string[]; deadline: number; isExpired: boolean }
+  waitingStep?: { name: string; actions: string[]; decision?: StepDecision; attestation?: Attestation }
 }
 
-interface ActorAndReason {
-  actor: string
-  reason: string
+/** The points at which a workflow waits for operators. */
+export type OperatorControl = ReturnType<typeof createOperatorControl>
+
+/** Registers the update handlers for operator actions. Call it once per run. */
+export function createOperatorControl(run: Run) {
+  const { view } = run
+  const state: OperatorState = {}
+  registerUpdates(run, state)
+
+  const throwIfAborted = () => {
+    if (state.abortedBy) throw workflowFailure('ABORTED', `Aborted by ${state.abortedBy}`)
+  }
+  const waitForOperator = async (what: string, why: string, can: string[], isAnswered: () => boolean) => {
+    view.awaiting = { what, why, can }
+    run.showOutcome('awaiting-operator')
+    await condition(() => isAnswered() || state.abortedBy !== undefined)
+    view.awaiting = undefined
+    run.showOutcome('running')
+    throwIfAborted()
+  }
+  /** Each wait has its own answer, so a confirmation that Holdfast rejects is never used again. */
+  const waitAtStep = async (name: string, problem: string, actions: string[]) => {
+    const step: NonNullable<OperatorState['waitingStep']> = { name, actions }
+    state.waitingStep = step
+    await waitForOperator(name, problem, actions, () => step.decision !== undefined || step.attestation !== undefined)
+    state.waitingStep = undefined
+    return step
+  }
+
+  return {
+    /** Waits while the run is paused, and throws ABORTED if it was aborted. Call it before each step. */
+    async gate(): Promise<void> {
+      throwIfAborted()
+      if (view.paused) await waitForOperator('pause', 'an operator paused the run', ['resume', 'abort'], () => !view.paused)
+    },
+
+    /** Shows the plan and waits for enough approvals from people other than the requester. Throws REJECTED if it is rejected. */
+    async awaitApproval({ hash, text, approvals: { count, withinMs } }: FailoverPlan, requestedBy: string): Promise<void> {
+      const approvers: string[] = []
+      view.plan = { hash, text, approvals: approvers, needed: count }
+      if (count === 0) return
+      const approval = { hash, requestedBy, count, withinMs, approvers, deadline: Date.now() + withinMs, isExpired: false }
+      const isDecided = () => approvers.length >= count || state.rejectedBy !== undefined || state.abortedBy !== undefined
+      const isReopened = () => !approval.isExpired || state.rejectedBy !== undefined
+      state.approval = approval
+      while (!isDecided()) {
+        view.plan.expiresAt = new Date(approval.deadline).toISOString()
+        run.refresh()
+        if (await condition(isDecided, Math.max(1, approval.deadline - Date.now()))) break
+        approval.isExpired = true
+        await waitForOperator('approval', `nobody approved within ${withinMs / 60_000} minutes`, ['resume', 'reject', 'abort'], isReopened)
+      }
+      state.approval = undefined
+      throwIfAborted()
+      if (state.rejectedBy) throw workflowFailure('REJECTED', `Rejected by ${state.rejectedBy}`)
+    },
+
+    /** Waits until an operator retries or skips a step that has exhausted its retries. */
+    async awaitDecision(step: string, problem: string, isSkippable: boolean): Promise<StepDecision> {
+      const actions = ['retryStep', ...(isSkippable ? ['skipStep'] : []), ...(view.noReturn ? [] : ['abort'])]
+      return (await waitAtStep(step, problem, actions)).decision ?? 'retry'
+    },
+
+    /** Waits until two people confirm that the old primary accepts no writes, or an operator retries the step. */
+    async awaitAttestation(step: string, problem: string): Promise<Attestation | 'retry'> {
+      return (await waitAtStep(step, problem, ['attestFenced', 'retryStep', 'abort'])).attestation ?? 'retry'
+    },
+  }
 }
+
+function registerUpdates(run: Run, state: OperatorState): void {
+  const { view } = run
+  handleUpdate(run, 'approve', ({ actor, planHash }, refuse) => {
+    const { approval } = state
+    if (!approval) throw refuse('no plan is waiting for approval')
+    if (planHash !== approval.hash) throw refuse(`the plan has changed: it is now ${approval.hash}, not ${planHash}`)
+    if (actor === approval.requestedBy) throw refuse(`${actor} started this run, so another person must approve it`)
+    if (approval.isExpired) throw refuse('the time for an approval has passed: reopen it with holdfast run resume')
+    if (approval.approvers.includes(actor)) throw refuse(`${actor} has already approved`)
+    approval.approvers.push(actor)
+    return `${approval.approvers.length} of ${approval.count}`
+  })
+  handleUpdate(run, 'reject', ({ actor, reason }, refuse) => {
+    if (!state.approval) throw refuse('no plan is waiting for approval')
+    state.rejectedBy = `${actor}: ${reason}`
+    return 'the run ends'
+  })
+  handleUpdate(run, 'pause', () => {
+    view.paused = true
+    return 'stops before the next step'
+  })
+  handleUpdate(run, 'resume', () => {
+    const { approval } = state
+    view.paused = false
+    if (approval?.isExpired) Object.assign(approval, { isExpired: false, deadline: Date.now() + approval.withinMs })
+    return 'continues'
+  })
+  handleUpdate(run, 'abort', ({ actor, reason }, refuse) => {
+    if (view.noReturn) throw refuse('the promotion may have happened', 'PAST_NO_RETURN')
+    state.abortedBy = `${actor}: ${reason}`
+    return 'undoes its steps and ends'
+  })
+  const decide = (decision: StepDecision, { step }: StepAction, refuse: Refuse) => {
+    const { waitingStep } = state
+    if (waitingStep?.name !== step)
+      throw refuse(waitingStep ? `the step that waits is ${waitingStep.name}` : 'no step waits for an operator')
+    if (decision === 'skip' && !waitingStep.actions.includes('skipStep')) throw refuse(`${step} cannot be skipped: later steps need it`)
+    waitingStep.decision = decision
+    return step
+  }
+  handleUpdate(run, 'retryStep', (input, refuse) => decide('retry', input, refuse))
+  handleUpdate(run, 'skipStep', (input, refuse) => decide('skip', input, refuse))
+  handleUpdate(run, 'attestFenced', (attestation, refuse) => {
+    if (!state.waitingStep?.actions.includes('attestFenced')) throw refuse('no fence waits for a confirmation')
+    if (attestation.actor === attestation.secondPerson) throw refuse('two different people must confirm')
+    state.waitingStep.attestation = attestation
+    return 'recorded as confirmed by people; refused if that site still shows signs of life'
+  })
+}
+
+type UpdateInput<Name extends keyof typeof UPDATES> = z.infer<(typeof UPDATES)[Name]['schema']>
+/** Logs a refusal, and returns the error to throw. */
+type Refuse = (problem: string, code?: ErrorCode) => Error
 
 /**
- * Registers the update handlers. Validators check only the shape of the input. The handlers refuse self-approval and outdated approvals, so
- * that the refusal appears in the workflow history.
+ * Registers the handler of an operator action, and logs each call. `handle` returns the message for the operator. The validator checks only
+ * the shape of the input, so that a refusal such as that of a self-approval appears in the workflow history.
  */
-function registerUpdates(operatorState: OperatorState): void {
-  const { state } = operatorState.view
-  const { refuse, accept } = createResponders(operatorState.view)
-
-  setUpdateHandler(messages.approve, 'approve', (by) => {
-    const { plan } = operatorState
-    if (!plan) return refuse('approve', by, 'no plan is waiting for approval')
-    if (by.planHash !== plan.hash) return refuse('approve', by, `the plan has changed: it is now ${plan.hash}, not ${by.planHash}`)
-    if (by.actor === plan.requestedBy) return refuse('approve', by, `${by.actor} started this run, so another person must approve it`)
-    if (plan.expired) return refuse('approve', by, 'the time for an approval has passed: reopen it with holdfast run resume')
-    if (state.plan?.approvals.includes(by.actor)) return refuse('approve', by, `${by.actor} has already approved`)
-    state.plan?.approvals.push(by.actor)
-    return accept('approve', by, `${state.plan?.approvals.length} of ${plan.count}`)
-  })
-  setUpdateHandler(messages.reject, 'reject', (by) => {
-    if (!operatorState.plan) return refuse('reject', by, 'no plan is waiting for approval')
-    operatorState.rejected = `${by.actor}: ${by.reason}`
-    return accept('reject', by, 'the run ends')
-  })
-  setUpdateHandler(messages.pause, 'pause', (by) => {
-    state.paused = true
-    return accept('pause', by, 'stops before the next step')
-  })
-  setUpdateHandler(messages.resume, 'resume', (by) => {
-    state.paused = false
-    if (operatorState.plan?.expired)
-      operatorState.plan = { ...operatorState.plan, expired: false, deadline: Date.now() + operatorState.plan.withinMs }
-    return accept('resume', by, 'continues')
-  })
-  setUpdateHandler(messages.abort, 'abort', (by) => {
-    if (state.noReturn) return refuse('abort', by, 'the promotion may have happened', 'PAST_NO_RETURN')
-    operatorState.aborted = `${by.actor}: ${by.reason}`
-    return accept('abort', by, 'undoes its steps and ends')
-  })
-  registerStepUpdates(operatorState)
-}
-
-/** Registers the updates that apply only to the step that currently waits for an operator. */
-function registerStepUpdates(operatorState: OperatorState): void {
-  const { refuse, accept } = createResponders(operatorState.view)
-  const decide = (action: 'retryStep' | 'skipStep', decision: StepDecision) => (by: messages.StepAction) => {
-    const { parked } = operatorState
-    if (parked?.step !== by.step)
-      return refuse(action, by, parked ? `the step that waits is ${parked.step}` : 'no step waits for an operator')
-    if (decision === 'skip' && !parked.skippable) return refuse(action, by, `${by.step} cannot be skipped: later steps need it`)
-    operatorState.decisions.set(by.step, decision)
-    return accept(action, by, by.step)
+function handleUpdate<Name extends keyof typeof UPDATES>(
+  run: Run,
+  action: Name,
+  handle: (input: UpdateInput<Name>, refuse: Refuse) => string,
+) {
+  const { schema, description } = UPDATES[action]
+  const validator = (input: UpdateInput<Name>) => {
+    const { error } = schema.safeParse(input)
+    if (error) throw workflowFailure('INPUT_INVALID', `${action}: ${z.prettifyError(error)}`)
   }
-  setUpdateHandler(messages.retryStep, 'retryStep', decide('retryStep', 'retry'))
-  setUpdateHandler(messages.skipStep, 'skipStep', decide('skipStep', 'skip'))
-  setUpdateHandler(messages.attestFenced, 'attestFenced', (by) => {
-    if (!operatorState.parked?.attestable) return refuse('attestFenced', by, 'no fence waits for a confirmation')
-    if (by.actor === by.secondPerson) return refuse('attestFenced', by, 'two different people must confirm')
-    operatorState.attestation = by
-    return accept('attestFenced', by, 'recorded as confirmed by people; refused if that site still shows signs of life')
-  })
-}
-
-function createResponders(view: ProgressReporter) {
-  const note = (action: string, { actor, reason }: ActorAndReason, refused?: string) => {
-    view.state.log.push({ at: new Date(Date.now()).toISOString(), actor, action, reason, ...(refused && { refused }) })
-    view.refresh()
+  const handler = (input: UpdateInput<Name>): UpdateResponse => {
+    const log = (refused?: string) => {
+      run.view.log.push({ at: new Date().toISOString(), actor: input.actor, action, reason: input.reason, refused })
+      run.refresh()
+    }
+    const message = handle(input, (problem, code = 'APPROVAL_REFUSED') => {
+      log(problem)
+      return workflowFailure(code, `${action} refused: ${problem}`)
+    })
+    log()
+    return { accepted: true, message }
   }
-  return {
-    refuse(action: string, by: ActorAndReason, why: string, code: ErrorCode = 'APPROVAL_REFUSED'): never {
-      note(action, by, why)
-      throw workflowFailure(code, `${action} refused: ${why}`)
-    },
-    accept(action: string, by: ActorAndReason, message: string): UpdateResponse {
-      note(action, by)
-      return { accepted: true, message }
-    },
-  }
-}
-
-function setUpdateHandler<A>(
-  definition: UpdateDefinition<UpdateResponse, [A], string>,
-  name: keyof typeof messages.UPDATES,
-  handle: (input: A) => UpdateResponse,
-): void {
-  const { schema, description } = messages.UPDATES[name]
-  setHandler(definition, handle, {
-    description,
-    validator: (input: A) => {
-      const parsed = schema.safeParse(input)
-      if (!parsed.success) throw workflowFailure('INPUT_INVALID', `${name}: ${z.prettifyError(parsed.error)}`)
-    },
-  })
+  setHandler(defineUpdate<UpdateResponse, [UpdateInput<Name>]>(action), handler, { description, validator })
 }

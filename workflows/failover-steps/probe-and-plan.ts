@@ -1,58 +1,99 @@
-/** Inspects both sites of a failover group through their own workers, and builds a plan from the results. */
-import { isCancellation, proxyActivities } from '@temporalio/workflow'
-import type { HostActivities } from '../../activities/failover/host-steps.ts'
-import type { FailoverActivities } from '../../activities/failover/dns-and-probes.ts'
+/** Inspects both sites of a failover group through their own workers, builds a plan, checks it and has it approved. */
 import type { FailoverMode, FailoverPlan, SiteFacts } from '../../src/contract/failover.ts'
-import { rootFailure } from '../lib/failure.ts'
-import { CONTROL_OPTIONS, hostOptions } from '../lib/activities.ts'
+import { checkLagLimit } from '../../src/core/lag-limit.ts'
+import { control, siteWorker } from '../lib/activities.ts'
+import { tolerate, workflowFailure } from '../lib/failure.ts'
+import type { Run } from '../lib/run.ts'
+import type { OperatorControl } from './operator-actions.ts'
 
-const failoverActivities = proxyActivities<FailoverActivities>(CONTROL_OPTIONS)
-const PROBE_TIMEOUTS = { start: '6s', close: '30s' }
 /** Retries once if a worker dies during the probe, because its replacement may already be running. */
-const PROBE_RETRY = { heartbeatTimeout: '5s', retry: { initialInterval: '500ms', maximumAttempts: 2 } } as const
-
+const PROBE_OPTIONS = {
+  scheduleToStartTimeout: '6s',
+  startToCloseTimeout: '30s',
+  heartbeatTimeout: '5s',
+  retry: { initialInterval: '500ms', maximumAttempts: 2 },
+} as const
 /** Maximum number of probe rounds while a required site does not respond. A hanging worker is more likely than a lost host. */
 const MAX_PROBE_ROUNDS = 3
+/** A plan is rebuilt after its approval if it is older than this, or older than the approval timeout. */
+const MAX_PLAN_AGE_MS = 60_000
 
-/**
- * Probes the sites and returns the plan for `mode`.
- *
- * @param sites - The host of each site, by site name.
- */
-export async function probeAndPlan(group: string, sites: Record<string, string>, mode: FailoverMode): Promise<FailoverPlan> {
-  let facts = await probeAllSites(group, sites)
-  for (let rounds = 1; rounds < MAX_PROBE_ROUNDS && !hasRequiredSites(facts, mode); rounds++) facts = await probeAllSites(group, sites)
-  return failoverActivities.planSwitch.executeWithOptions({ summary: `${group} ${mode}` }, [{ group, mode, facts }])
+const UNREACHABLE_SITE: SiteFacts = {
+  reachable: false,
+  running: false,
+  role: 'down',
+  pinned: false,
+  epoch: 0,
+  walReadable: false,
+  streaming: false,
 }
 
-function hasRequiredSites(facts: Record<string, SiteFacts>, mode: FailoverMode): boolean {
-  const sides = Object.values(facts)
-  return mode === 'unplanned'
-    ? sides.some(({ reachable, role }) => reachable && role === 'standby')
-    : sides.every(({ reachable }) => reachable)
+/** The host of each site, by site name. */
+type SiteHosts = Record<string, string>
+
+interface SwitchRequest {
+  group: string
+  sites: SiteHosts
+  mode: 'planned' | 'unplanned'
+  acceptLoss: boolean
+  requestedBy: string
 }
 
 /** Probes all sites in parallel. A site that does not respond in time is returned with `reachable: false`. */
-export async function probeAllSites(group: string, sites: Record<string, string>): Promise<Record<string, SiteFacts>> {
-  const seen = Object.entries(sites).map(async ([site, host]) => [site, await probeSite(group, site, host)] as const)
-  return Object.fromEntries(await Promise.all(seen))
+export async function probeAllSites(group: string, sites: SiteHosts): Promise<Record<string, SiteFacts>> {
+  const probes = Object.entries(sites).map(async ([site, host]) => {
+    const probe = siteWorker(host, PROBE_OPTIONS).inspect({ group, site }, site)
+    return [site, await probe.catch(tolerate(({ message }) => ({ ...UNREACHABLE_SITE, why: message })))] as const
+  })
+  return Object.fromEntries(await Promise.all(probes))
 }
 
-async function probeSite(group: string, site: string, host: string): Promise<SiteFacts> {
-  try {
-    const hostActivities = proxyActivities<HostActivities>({ ...hostOptions(host, PROBE_TIMEOUTS), ...PROBE_RETRY })
-    return await hostActivities.inspect.executeWithOptions({ summary: site }, [{ group, site }])
-  } catch (error) {
-    if (isCancellation(error)) throw error
-    return {
-      reachable: false,
-      running: false,
-      role: 'down',
-      why: rootFailure(error).message,
-      pinned: false,
-      epoch: 0,
-      walReadable: false,
-      streaming: false,
-    }
+/** Probes the sites and returns the plan for `mode`. */
+export async function probeAndPlan(group: string, sites: SiteHosts, mode: FailoverMode): Promise<FailoverPlan> {
+  const hasRequiredSites = (all: SiteFacts[]) =>
+    mode === 'unplanned' ? all.some(({ reachable, role }) => reachable && role === 'standby') : all.every(({ reachable }) => reachable)
+  let facts = await probeAllSites(group, sites)
+  for (let round = 1; round < MAX_PROBE_ROUNDS && !hasRequiredSites(Object.values(facts)); round++)
+    facts = await probeAllSites(group, sites)
+  return control.planSwitch({ group, mode, facts }, `${group} ${mode}`)
+}
+
+/**
+ * Returns a fresh plan that may be executed.
+ *
+ * @throws NOT_READY if a blocking check failed.
+ * @throws LAG_TOO_LARGE if an unplanned failover exceeds the lag limit and `acceptLoss` is not set.
+ */
+export async function buildReadyPlan({ group, sites, mode, acceptLoss }: SwitchRequest): Promise<FailoverPlan> {
+  const plan = await probeAndPlan(group, sites, mode)
+  const blocking = plan.checks.filter(({ blocks, ok }) => blocks && !ok).map(({ name, detail }) => `${name}: ${detail}`)
+  if (blocking.length > 0)
+    throw workflowFailure('NOT_READY', `Cannot fail over ${group}: ${blocking.join('; ')}`, {
+      object: group,
+      next: `repair what the message names, then check again: holdfast standby check ${group}`,
+    })
+  const lagProblem = mode === 'planned' || acceptLoss ? undefined : checkLagLimit(plan)
+  if (lagProblem === undefined) return plan
+  throw workflowFailure('LAG_TOO_LARGE', lagProblem, {
+    object: group,
+    next: `wait until the standby has caught up, or accept the loss: holdfast failover ${group} --accept-loss --reason <text>`,
+  })
+}
+
+/** Returns an approved, current plan. If the plan has changed while it waited for approval, asks for approval again. */
+export async function awaitApprovedPlan(run: Run, operator: OperatorControl, request: SwitchRequest, first: FailoverPlan) {
+  let plan = first
+  while (true) {
+    run.phase('approval')
+    const shownAt = Date.now()
+    await operator.awaitApproval(plan, request.requestedBy)
+    if (Date.now() - shownAt <= Math.min(MAX_PLAN_AGE_MS, plan.approvals.withinMs)) return plan
+    const freshPlan = await buildReadyPlan(request)
+    if (serializeStableParts(freshPlan) === serializeStableParts(plan)) return freshPlan
+    plan = freshPlan
   }
 }
+
+/** Leaves out the values that change constantly, such as the lag and the archive backlog. */
+const serializeStableParts = ({ lag, text, hash, checks, ...rest }: FailoverPlan): string =>
+  JSON.stringify({ ...rest, lagKnown: lag.known, checks: checks.map(({ name, ok }) => `${name} ${ok}`) })

@@ -1,56 +1,60 @@
 /** Runs the steps of a failover, and lets an operator retry or skip a step that has exhausted its retries. */
 import { isCancellation } from '@temporalio/workflow'
+import type { FailoverPlan } from '../../src/contract/failover.ts'
 import { rootFailure } from '../lib/failure.ts'
+import type { Run } from '../lib/run.ts'
 import type { OperatorControl } from './operator-actions.ts'
-import type { ProgressReporter } from '../lib/run.ts'
 
-export interface FailoverStep<T> {
-  name: string
-  act: () => Promise<T>
-  /** The guarantee that is lost if an operator skips the step. Without it, the step cannot be skipped. */
-  lostWhenSkipped?: string
-  /** Summarizes the result for the progress display. */
-  say?: (result: T) => string
+/** The context of the steps that execute a plan on a failover group. */
+export interface GroupJob {
+  run: Run
+  steps: ReturnType<typeof createStepRunner>
+  plan: FailoverPlan
 }
 
-/** Runs one step. Returns undefined if an operator skipped it. */
-export type StepRunner = <T>(step: FailoverStep<T>) => Promise<T | undefined>
+/** The context of the steps that move the primary to the other site. */
+export interface SwitchJob extends GroupJob {
+  operator: OperatorControl
+  mode: 'planned' | 'unplanned'
+  acceptLoss: boolean
+}
 
-/** Creates a runner that never waits for an operator: a failed step fails the run. */
-export function createUnattendedStepRunner(view: ProgressReporter): StepRunner {
-  return async ({ name, act, say }) => {
-    view.step(name, 'running')
-    try {
-      const result = await act()
-      view.step(name, 'done', say?.(result))
-      return result
-    } catch (error) {
-      view.step(name, 'failed', rootFailure(error).message)
-      throw error
-    }
+/** Creates a runner that waits for `operator` when a step fails. Without an operator, a failed step fails the run. */
+export function createStepRunner(run: Run, operator: OperatorControl | undefined) {
+  const guaranteesLost: string[] = []
+
+  /** Records that a guarantee no longer holds, which makes the outcome degraded. */
+  function waive(step: string, guarantee: string): void {
+    guaranteesLost.push(`${step}: ${guarantee}`)
+    run.degradeIf(true)
   }
-}
 
-/** Creates a runner that waits for an operator when a step fails. Appends the guarantee of each skipped step to `lostGuarantees`. */
-export function createStepRunner(view: ProgressReporter, steering: OperatorControl, lostGuarantees: string[]): StepRunner {
-  return async (step) => {
+  /**
+   * Runs a step. Returns undefined if an operator skipped it.
+   *
+   * @param lostIfSkipped - The guarantee that is lost if an operator skips the step. Without it, the step cannot be skipped.
+   * @param describe - Summarizes the result for the progress display.
+   */
+  async function skippable<T>(name: string, lostIfSkipped: string | undefined, action: () => Promise<T>, describe?: (result: T) => string) {
     while (true) {
-      await steering.gate()
-      view.step(step.name, 'running')
+      await operator?.gate()
       try {
-        const result = await step.act()
-        view.step(step.name, 'done', step.say?.(result))
-        return result
+        return await run.step(name, action, { describe })
       } catch (error) {
+        if (!operator || isCancellation(error)) throw error
         const { code, message } = rootFailure(error)
-        view.step(step.name, 'failed', message)
-        if (isCancellation(error)) throw error
-        const decision = await steering.decide(step.name, `${code}: ${message}`, step.lostWhenSkipped !== undefined)
-        if (decision === 'retry') continue
-        view.step(step.name, 'skipped', step.lostWhenSkipped)
-        lostGuarantees.push(`${step.name}: ${step.lostWhenSkipped}`)
+        const decision = await operator.awaitDecision(name, `${code}: ${message}`, lostIfSkipped !== undefined)
+        if (decision === 'retry' || lostIfSkipped === undefined) continue
+        run.setStep(name, 'skipped', lostIfSkipped)
+        waive(name, lostIfSkipped)
         return undefined
       }
     }
   }
+
+  /** Runs a step that an operator can retry, but not skip. */
+  const required = <T>(name: string, action: () => Promise<T>, describe?: (result: T) => string) =>
+    skippable(name, undefined, action, describe) as Promise<T>
+
+  return { guaranteesLost, waive, skippable, required }
 }

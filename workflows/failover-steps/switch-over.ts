@@ -1,190 +1,141 @@
 /** The sequence that failover and failback share: fence, drain, promote, redirect clients and test a write. */
-import { CancellationScope, isCancellation, proxyActivities } from '@temporalio/workflow'
-import type { FailoverActivities } from '../../activities/failover/dns-and-probes.ts'
+import { CancellationScope } from '@temporalio/workflow'
 import {
   type DrainSummary,
-  type FailoverReport,
-  type FenceSummary,
-  type FirstWriteSummary,
   FAILOVER_PHASES,
-  type FailoverPlan,
+  type FenceSummary,
   type PhaseDurations,
-  type PromoteSummary,
-  type TrafficSummary,
+  type SwitchReport,
 } from '../../src/contract/failover.ts'
-import { archiveInheritedWal, archiveRemainingWal, awaitStreamedWal, type DrainContext, drainWal, describeDataLoss } from './drain.ts'
-import { type FenceContext, fenceOldPrimarySite, rollBackFence } from './fence.ts'
-import { rootFailure } from '../lib/failure.ts'
-import { activitiesOnHost, CONTROL_OPTIONS } from '../lib/activities.ts'
-import type { Saga } from '../lib/saga.ts'
+import { control, siteWorker } from '../lib/activities.ts'
+import { tolerate } from '../lib/failure.ts'
+import { unlessEmpty } from '../lib/run.ts'
+import { archiveInheritedWal, archiveRemainingWal, awaitStreamedWal, describeDataLoss, drainWal } from './drain.ts'
+import { fenceOldPrimarySite, rollBackFence } from './fence.ts'
+import type { GroupJob, SwitchJob } from './step-runner.ts'
 
-const failoverActivities = proxyActivities<FailoverActivities>(CONTROL_OPTIONS)
+type PhaseTimer = ReturnType<typeof createPhaseTimer>
 
-export interface SwitchContext extends FenceContext, DrainContext {
-  saga: Saga
-  clock: PhaseTimer
-}
-export type SwitchResult = Pick<
-  FailoverReport,
-  | 'group'
-  | 'mode'
-  | 'from'
-  | 'to'
-  | 'epoch'
-  | 'rtoSeconds'
-  | 'rtoObjective'
-  | 'phases'
-  | 'fence'
-  | 'fenceProven'
-  | 'drain'
-  | 'promote'
-  | 'loss'
-  | 'firstGoodWrite'
-  | 'notes'
->
-
-export interface PhaseTimer {
-  mark(phase: keyof PhaseDurations): void
-  phases(): PhaseDurations
-  total(): number
-}
 /**
  * Creates a timer for the phases of a failover, in seconds. Each mark ends one phase and starts the next, so the phases add up to the
  * total.
  *
- * @param from - The start time in epoch milliseconds.
+ * @param start - The start time in epoch milliseconds.
  */
-export function createPhaseTimer(from: number): PhaseTimer {
+export function createPhaseTimer(start: number) {
   const phases = Object.fromEntries(FAILOVER_PHASES.map((name) => [name, 0])) as PhaseDurations
-  let last = from
+  let lastMark = start
   return {
-    mark(phase) {
-      const now = Date.now()
-      phases[phase] += (now - last) / 1000
-      last = now
+    phases,
+    mark(phase: keyof PhaseDurations): void {
+      phases[phase] += (Date.now() - lastMark) / 1000
+      lastMark = Date.now()
     },
-    phases: () => phases,
-    total: () => (last - from) / 1000,
+    total: () => (lastMark - start) / 1000,
   }
 }
 
-/** Executes an approved plan. Until the point of no return, the saga can roll back the fence; after it, the run cannot be cancelled. */
-export async function switchOver(context: SwitchContext): Promise<SwitchResult> {
-  const { plan, mode, view, saga, clock } = context
+/** Executes an approved plan. Until the point of no return, the fence can be rolled back; after it, the run cannot be cancelled. */
+export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<SwitchReport> {
+  const { run, operator, plan, mode } = job
   if (mode === 'planned') {
-    await prepareStop(context)
+    await prepareStop(job)
     clock.mark('approval')
   }
-  view.phase('fence')
-  saga.undoBy('unfence', () => rollBackFence(plan))
-  const fence = await fenceOldPrimarySite(context)
+
+  run.phase('fence')
+  run.onRollback('unfence', () => rollBackFence(plan), 'FENCE_UNPROVEN')
+  const fence = await fenceOldPrimarySite(job)
   clock.mark('fence')
-  view.phase('drain')
-  const streamed = await awaitStreamedWal(context, fence)
-  await passPointOfNoReturn(context)
+
+  run.phase('drain')
+  const streamed = await awaitStreamedWal(job, fence)
+
+  // The point of no return is passed before any irreversible activity is scheduled. Otherwise a lost reply could lead to unfencing the old
+  // primary after a promotion.
+  await operator.gate()
+  run.passPointOfNoReturn()
   // A cancellation from here on would leave the old primary fenced and no site promoted.
-  return CancellationScope.nonCancellable(() => completeSwitchOver(context, fence, streamed))
+  return CancellationScope.nonCancellable(() => completeSwitchOver(job, clock, fence, streamed))
 }
 
 /** Shortens the downtime of a planned switchover. A failure is ignored, because it only makes the switchover slower. */
-async function prepareStop({ plan: { group, from: site, fromHost }, view }: SwitchContext): Promise<void> {
-  const step = 'prepareStop'
-  view.step(step, 'running', site)
-  try {
-    const { waiting } = await activitiesOnHost(fromHost).prepareStop.executeWithOptions({ summary: site }, [{ group, site }])
-    view.step(step, 'done', waiting > 1 ? `${waiting} WAL segments are not archived yet: they follow after the switch` : undefined)
-  } catch (error) {
-    if (isCancellation(error)) throw error
-    view.step(step, 'failed', rootFailure(error).message)
-  }
+async function prepareStop({ run, plan: { group, from: site, fromHost } }: SwitchJob): Promise<void> {
+  await run
+    .step('prepareStop', () => siteWorker(fromHost).prepareStop({ group, site }, site), {
+      detail: site,
+      describe: ({ waiting }) => (waiting > 1 ? `${waiting} WAL segments are not archived yet: they follow after the switch` : undefined),
+    })
+    .catch(tolerate(() => undefined))
 }
 
-async function completeSwitchOver(context: SwitchContext, fence: FenceSummary, streamed: DrainSummary | undefined): Promise<SwitchResult> {
-  const { plan, mode, view, clock } = context
-  const drained = streamed ?? (await drainWal(context, fence))
+async function completeSwitchOver(job: SwitchJob, clock: PhaseTimer, fence: FenceSummary, streamed?: DrainSummary): Promise<SwitchReport> {
+  const { run, steps, plan, mode } = job
+  const { group, from, to, toHost, epoch, rtoObjectiveSeconds: objective } = plan
+  const drained = streamed ?? (await drainWal(job, fence))
   clock.mark('drain')
-  view.phase('promote')
-  const promote = await promoteStandby(context, fence, streamed !== undefined)
+
+  run.phase('promote')
+  const mustReach = streamed && fence.lsn && fence.timeline ? { lsn: fence.lsn, timeline: fence.timeline } : undefined
+  const promote = await steps.required(
+    'promoteReplica',
+    () => siteWorker(toHost).promoteReplica({ group, site: to, epoch, mustReach, attested: !fence.proved }, `${to}, epoch ${epoch}`),
+    ({ timeline }) => `timeline ${timeline}`,
+  )
   clock.mark('promote')
-  view.phase('traffic')
-  await moveTraffic(context)
+
+  run.phase('traffic')
+  await steps.skippable(
+    'updateDns',
+    'clients are not sent to the new primary',
+    () => control.updateDns({ group, to, previous: plan.traffic }, `to ${to}`),
+    ({ changed, confirmedBy }) => (changed ? `confirmed by ${confirmedBy.join(', ')}` : 'already there'),
+  )
   clock.mark('traffic')
-  view.phase('first successful write')
-  const firstGoodWrite = await awaitTestWrite(context)
+
+  run.phase('first successful write')
+  const testWrite = await steps.skippable(
+    'checks',
+    'no write on the new primary was tested',
+    () => control.firstGoodWrite({ group, site: to, epoch }, to),
+    ({ checks }) => `${checks.length} checks`,
+  )
   clock.mark('firstGoodWrite')
-  const rto = measureRto(clock, plan)
-  const drain = streamed ? await archiveRemainingWal(context, streamed) : await archiveInheritedWal(context, drained)
-  const notes = plan.checks.filter(({ ok }) => !ok).map(({ name, detail }) => `${name}: ${detail}`)
+
+  const rtoSeconds = clock.total()
+  const drain = streamed ? await archiveRemainingWal(job, streamed) : await archiveInheritedWal(job, drained)
   return {
-    group: plan.group,
+    group,
     mode,
-    from: plan.from,
-    to: plan.to,
-    epoch: plan.epoch,
-    ...rto,
-    phases: clock.phases(),
+    from,
+    to,
+    epoch,
+    rtoSeconds,
+    rtoObjective: objective === undefined ? undefined : { seconds: objective, met: rtoSeconds <= objective },
+    phases: clock.phases,
     fence,
     fenceProven: fence.proved,
     drain,
     promote,
     loss: describeDataLoss(plan, fence, drain, promote),
-    firstGoodWrite,
-    ...(notes.length > 0 && { notes }),
+    firstGoodWrite: testWrite ?? { at: '', site: to, checks: [] },
+    notes: unlessEmpty(plan.checks.filter(({ ok }) => !ok).map(({ name, detail }) => `${name}: ${detail}`)),
   }
 }
 
-async function promoteStandby({ plan, run }: SwitchContext, fence: FenceSummary, streamed: boolean): Promise<PromoteSummary> {
-  const { group, to, toHost, epoch } = plan
-  const mustReach = streamed && fence.lsn && fence.timeline ? { lsn: fence.lsn, timeline: fence.timeline } : undefined
-  const promoted = await run<PromoteSummary>({
-    name: 'promoteReplica',
-    act: () =>
-      activitiesOnHost(toHost).promoteReplica.executeWithOptions({ summary: `${to}, epoch ${epoch}` }, [
-        { group, site: to, epoch, ...(mustReach && { mustReach }), ...(!fence.proved && { attested: true }) },
-      ]),
-    say: (r) => `timeline ${r.timeline}`,
-  })
-  // The step cannot be skipped, so it always has a result.
-  return promoted as PromoteSummary
-}
-
-async function moveTraffic({ plan, run }: SwitchContext): Promise<void> {
-  await run<TrafficSummary>({
-    name: 'updateDns',
-    lostWhenSkipped: 'clients are not sent to the new primary',
-    act: () =>
-      failoverActivities.updateDns.executeWithOptions({ summary: `to ${plan.to}` }, [
-        { group: plan.group, to: plan.to, previous: plan.traffic },
-      ]),
-    say: (r) => (r.changed ? `confirmed by ${r.confirmedBy.join(', ')}` : 'already there'),
-  })
-}
-
-async function awaitTestWrite({ plan, run }: SwitchContext): Promise<FirstWriteSummary> {
-  const { group, to, epoch } = plan
-  const testWrite = await run<FirstWriteSummary>({
-    name: 'checks',
-    lostWhenSkipped: 'no write on the new primary was tested',
-    act: () => failoverActivities.firstGoodWrite.executeWithOptions({ summary: to }, [{ group, site: to, epoch }]),
-    say: (r) => `${r.checks.length} checks`,
-  })
-  return testWrite ?? { at: '', site: to, checks: [] }
-}
-
-/**
- * Passes the point of no return before any irreversible activity is scheduled. Otherwise a lost reply could lead to unfencing the old
- * primary after a promotion.
- */
-async function passPointOfNoReturn({ steering, saga }: SwitchContext): Promise<void> {
-  await steering.gate()
-  steering.passNoReturn()
-  saga.forget()
-}
-
-function measureRto(
-  clock: PhaseTimer,
-  { rtoObjectiveSeconds: seconds }: FailoverPlan,
-): Pick<FailoverReport, 'rtoSeconds' | 'rtoObjective'> {
-  const rtoSeconds = clock.total()
-  return { rtoSeconds, ...(seconds !== undefined && { rtoObjective: { seconds, met: rtoSeconds <= seconds } }) }
+/** Makes the demoted site a standby after a clean switchover, which needs no rewind. Returns true once it streams. */
+export async function rejoinAsStandby({ run, steps, plan }: GroupJob): Promise<boolean> {
+  const { group, from: site, fromHost, to: primary, toHost, epoch } = plan
+  const input = { group, site, primary, epoch }
+  const timeout = { startToCloseTimeout: '10m' } as const
+  const lostIfSkipped = 'the failover group has no standby'
+  run.phase('rejoin')
+  await steps.skippable(`rejoin ${site}`, lostIfSkipped, () => siteWorker(fromHost, timeout).rejoinStandby(input, site))
+  const result = await steps.skippable(
+    `awaitStreaming ${site}`,
+    lostIfSkipped,
+    () => siteWorker(toHost, timeout).awaitStreaming(input, site),
+    ({ slot }) => `slot ${slot}`,
+  )
+  return result?.streaming ?? false
 }

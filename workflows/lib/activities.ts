@@ -1,69 +1,119 @@
-/** Defines the task queues, timeouts and retry policies of activities. */
+/** Typed proxies through which workflows call activities, with the task queue, timeouts and retry policy of each kind of activity. */
 import { ActivityCancellationType, type ActivityOptions, proxyActivities } from '@temporalio/workflow'
+import type { BackupActivities } from '../../activities/backup/backup.ts'
+import type { ImportActivities } from '../../activities/backup/import.ts'
+import type { SetActivities } from '../../activities/backup/sets.ts'
+import type { FailoverActivities } from '../../activities/failover/dns-and-probes.ts'
 import type { HostActivities } from '../../activities/failover/host-steps.ts'
-import { CONTROL_QUEUE, DATA_QUEUE, hostQueue, PRIORITY, type OperationKind } from '../../src/contract/constants.ts'
+import type { KeyActivities } from '../../activities/keys/check-and-rotate.ts'
+import type { ReplicationActivities } from '../../activities/replicas/replicate.ts'
+import type { ApplicationActivities } from '../../activities/restore/applications.ts'
+import type { CopyBackActivities } from '../../activities/restore/copy-back.ts'
+import type { MigrateActivities } from '../../activities/restore/migrate.ts'
+import type { PitrActivities } from '../../activities/restore/point-in-time.ts'
+import type { RestoreActivities } from '../../activities/restore/restore.ts'
+import type { RetentionActivities } from '../../activities/retention/retention.ts'
+import type { AuditActivities } from '../../activities/runtime/audit-log.ts'
+import type { LockActivities } from '../../activities/runtime/lock.ts'
+import type { NotifyActivities } from '../../activities/runtime/notify.ts'
+import type { VerifyActivities } from '../../activities/verify/verify.ts'
+import { CONTROL_QUEUE, DATA_QUEUE, hostQueue, type OperationKind, PRIORITY } from '../../src/contract/constants.ts'
 
-/** Always set explicitly, because an unset cancellation type behaves like TRY_CANCEL. */
-const WAIT_FOR_CANCELLATION = { cancellationType: ActivityCancellationType.WAIT_CANCELLATION_COMPLETED }
+type DataActivities = ApplicationActivities &
+  BackupActivities &
+  CopyBackActivities &
+  ImportActivities &
+  KeyActivities &
+  MigrateActivities &
+  PitrActivities &
+  ReplicationActivities &
+  RestoreActivities &
+  RetentionActivities &
+  SetActivities &
+  VerifyActivities
+type ControlActivities = DataActivities & AuditActivities & FailoverActivities & LockActivities & NotifyActivities
 
-/** Options for short activities on the control queue, such as catalog reads, locks and DNS updates. */
-export const CONTROL_OPTIONS: ActivityOptions = {
-  ...WAIT_FOR_CANCELLATION,
-  taskQueue: CONTROL_QUEUE,
-  startToCloseTimeout: '2m',
-  heartbeatTimeout: '12s',
-  retry: { initialInterval: '500ms', backoffCoefficient: 2, maximumInterval: '20s', maximumAttempts: 6 },
-}
-/** Options for data transfers. The heartbeat timeout is short enough for a preemption to take effect within ten seconds. */
-const TRANSFER_OPTIONS: ActivityOptions = {
-  ...WAIT_FOR_CANCELLATION,
-  // One day of work, plus one day of waiting for a free slot on the worker.
-  startToCloseTimeout: '48h',
-  heartbeatTimeout: '10s',
-  retry: { initialInterval: '2s', backoffCoefficient: 3, maximumInterval: '1m', maximumAttempts: 4 },
-}
-/** Options for data transfers on the shared data queue. */
-export const DATA_OPTIONS: ActivityOptions = { ...TRANSFER_OPTIONS, taskQueue: DATA_QUEUE }
-/**
- * Returns the options for a data transfer on `host`, or on any data worker. `work` sets the priority for the worker's concurrency limit.
- * Workers accept every task immediately, so a schedule-to-start timeout on a host means that no worker is running.
- */
-export const dataOptions = (host: string | undefined, work: OperationKind): ActivityOptions => ({
-  ...(host ? { ...TRANSFER_OPTIONS, taskQueue: hostQueue(host), scheduleToStartTimeout: '90s' } : DATA_OPTIONS),
-  priority: { priorityKey: Math.max(1, 1 + PRIORITY.restore - PRIORITY[work]) },
-})
-/**
- * Returns the options for an activity on a site's host. The short schedule-to-start timeout detects a missing worker quickly.
- *
- * @param timeout - Overrides the schedule-to-start (`start`) and start-to-close (`close`) timeouts.
- */
-export const hostOptions = (host: string, timeout: { start?: string; close?: string } = {}): ActivityOptions => ({
-  ...WAIT_FOR_CANCELLATION,
-  taskQueue: hostQueue(host),
-  scheduleToStartTimeout: (timeout.start ?? '15s') as never,
-  startToCloseTimeout: (timeout.close ?? '5m') as never,
-  heartbeatTimeout: '10s',
-  retry: { initialInterval: '500ms', backoffCoefficient: 2, maximumInterval: '10s', maximumAttempts: 3 },
-})
-/** Options for rollback activities on the control queue, which are retried without limit. */
-export const ROLLBACK_OPTIONS: ActivityOptions = {
-  ...WAIT_FOR_CANCELLATION,
-  taskQueue: CONTROL_QUEUE,
-  startToCloseTimeout: '5m',
-  heartbeatTimeout: '30s',
-  retry: { initialInterval: '1s', maximumInterval: '30s' },
-}
-/**
- * Returns the options for a rollback on `host`, or on any data worker. Fails after 15 seconds if the host has no worker, because a failover
- * may be waiting for this run's locks.
- */
-export const rollbackOptions = (host: string | undefined): ActivityOptions =>
-  host
-    ? { ...ROLLBACK_OPTIONS, taskQueue: hostQueue(host), scheduleToStartTimeout: '15s', heartbeatTimeout: '10s' }
-    : { ...ROLLBACK_OPTIONS, taskQueue: DATA_QUEUE }
-/** Limits a cleanup to six minutes, so that an unreachable source or repository cannot keep a failed run and its locks open forever. */
-export const withCleanupDeadline = (options: ActivityOptions): ActivityOptions => ({ ...options, scheduleToCloseTimeout: '6m' })
+/** Each method takes the input of the activity, and optionally a summary for the Temporal UI. */
+type ActivityProxy<A> = { [K in keyof A]: A[K] extends (...args: infer P) => infer R ? (...args: [...P, summary?: string]) => R : never }
 
-/** Returns a proxy for the failover activities that run on one host's task queue. */
-export const activitiesOnHost = (host: string, timeout?: Parameters<typeof hostOptions>[1]) =>
-  proxyActivities<HostActivities>(hostOptions(host, timeout))
+/** The activities of a data worker or a host. */
+export type DataWorker = ActivityProxy<DataActivities>
+
+function createProxy<A>(options: ActivityOptions): ActivityProxy<A> {
+  // Always set explicitly, because an unset cancellation type behaves like TRY_CANCEL.
+  const cancellationType = ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
+  return new Proxy({} as ActivityProxy<A>, {
+    get: (_, name: string) => (input: unknown, summary?: string) =>
+      proxyActivities({ ...options, cancellationType, summary })[name]?.(input),
+  })
+}
+
+/** The retry policy of activities on the control queue. */
+export const CONTROL_RETRY = { initialInterval: '500ms', backoffCoefficient: 2, maximumInterval: '20s', maximumAttempts: 6 } as const
+
+/** Returns `control` with some options replaced. */
+export const controlWith = (overrides: ActivityOptions) =>
+  createProxy<ControlActivities>({
+    taskQueue: CONTROL_QUEUE,
+    startToCloseTimeout: '2m',
+    heartbeatTimeout: '12s',
+    retry: CONTROL_RETRY,
+    ...overrides,
+  })
+
+/** Runs short activities on the control queue, such as catalog reads, locks and DNS updates. */
+export const control = controlWith({})
+
+/**
+ * Runs data transfers on `host`, or on any data worker. `work` sets the priority for the worker's concurrency limit. Workers accept every
+ * task immediately, so a schedule-to-start timeout on a host means that no worker is running.
+ */
+export const dataWorker = (host: string | undefined, work?: OperationKind, overrides: ActivityOptions = {}) =>
+  createProxy<DataActivities>({
+    ...(host ? { taskQueue: hostQueue(host), scheduleToStartTimeout: '90s' } : { taskQueue: DATA_QUEUE }),
+    // One day of work, plus one day of waiting for a free slot on the worker.
+    startToCloseTimeout: '48h',
+    // Short enough for a preemption to take effect within ten seconds.
+    heartbeatTimeout: '10s',
+    retry: { initialInterval: '2s', backoffCoefficient: 3, maximumInterval: '1m', maximumAttempts: 4 },
+    priority: work && { priorityKey: Math.max(1, 1 + PRIORITY.restore - PRIORITY[work]) },
+    ...overrides,
+  })
+
+/** Returns the worker for activities that need only the repository of a source. It also works while a failover group has no primary. */
+export async function findRepositoryWorker(source: string, work: OperationKind): Promise<{ host?: string; worker: DataWorker }> {
+  const { host } = await control.resolveSource({ source, repositoryOnly: true })
+  return { host, worker: dataWorker(host, work) }
+}
+
+/** Runs activities on the host of a site. The short schedule-to-start timeout detects a missing worker quickly. */
+export const siteWorker = (host: string, overrides: ActivityOptions = {}) =>
+  createProxy<HostActivities & DataActivities>({
+    taskQueue: hostQueue(host),
+    scheduleToStartTimeout: '15s',
+    startToCloseTimeout: '5m',
+    heartbeatTimeout: '10s',
+    retry: { initialInterval: '500ms', backoffCoefficient: 2, maximumInterval: '10s', maximumAttempts: 3 },
+    ...overrides,
+  })
+
+/**
+ * Runs rollback activities on `host`, or on any data worker, and retries them without limit. They fail after 15 seconds if the host has no
+ * worker, because a failover may be waiting for this run's locks.
+ */
+export const rollbackWorker = (host: string | undefined, overrides: ActivityOptions = {}) =>
+  createProxy<DataActivities>({
+    ...(host
+      ? { taskQueue: hostQueue(host), scheduleToStartTimeout: '15s', heartbeatTimeout: '10s' }
+      : { taskQueue: DATA_QUEUE, heartbeatTimeout: '30s' }),
+    startToCloseTimeout: '5m',
+    retry: { initialInterval: '1s', maximumInterval: '30s' },
+    ...overrides,
+  })
+
+/** Limits a rollback to six minutes, so that an unreachable source or repository cannot keep a failed run and its locks open forever. */
+export const cleanupWorker = (host: string | undefined, overrides: ActivityOptions = {}) =>
+  rollbackWorker(host, { scheduleToCloseTimeout: '6m', ...overrides })
+
+/** Runs cleanup activities on the control queue. */
+export const controlCleanup = cleanupWorker(undefined, { taskQueue: CONTROL_QUEUE })

@@ -1,34 +1,20 @@
 /** Acquires and releases resource locks from a workflow. Each lock is a `resourceLock` workflow. */
-import {
-  CancellationScope,
-  condition,
-  getExternalWorkflowHandle,
-  isCancellation,
-  proxyActivities,
-  setHandler,
-  workflowInfo,
-} from '@temporalio/workflow'
-import type { LockActivities } from '../../activities/runtime/lock.ts'
+import { CancellationScope, condition, getExternalWorkflowHandle, isCancellation, setHandler, workflowInfo } from '@temporalio/workflow'
+import { type OperationKind, PRIORITY } from '../../src/contract/constants.ts'
 import { type LockAnswer, lockAnswerSignal, preemptSignal, releaseSignal } from '../../src/contract/messages.ts'
-import { PRIORITY, type OperationKind } from '../../src/contract/constants.ts'
+import { control } from './activities.ts'
 import { workflowFailure } from './failure.ts'
-import { CONTROL_OPTIONS } from './activities.ts'
-import type { ProgressReporter } from './run.ts'
+import type { Run } from './run.ts'
 
-const { acquireLock } = proxyActivities<LockActivities>(CONTROL_OPTIONS)
-
+/** The locks that a run requests. */
 export interface LockOptions {
+  /** Such as `source/orders`. */
+  resources: string[]
   work: OperationKind
   /** If true, waits for the holder instead of failing with BUSY. */
-  wait: boolean
-  /** Resources that are never waited for, even with `wait`. For example, a second failover must not start when the first one ends. */
-  never?: string[]
-  /** If true, requests the remaining resources in parallel, so that the grace periods of preempted holders overlap. */
-  together?: boolean
+  wait?: boolean
   /** Describes this run to other runs that wait for the lock. */
   what: string
-  /** If set, shows the holder that this run waits for. */
-  view?: ProgressReporter
 }
 
 /** The lock answers by resource. Module-level, because a signal has only one handler, which nested `withLocks` calls share. */
@@ -36,36 +22,35 @@ const answers = new Map<string, LockAnswer>()
 const preemptHandlers = new Map<string, (by: string) => void>()
 
 /**
- * Runs `body` while holding all resources, and always releases them. Acquires them in a fixed order to prevent deadlocks.
+ * Runs `body` while holding all resources, and always releases them. Acquires them in a fixed order to prevent deadlocks. If `body` fails,
+ * it is rolled back before the release, so that no other run sees a partial rollback.
  *
  * @throws BUSY if a resource is held and this run may not wait.
  * @throws PREEMPTED if a failover takes a resource. This cancels `body`.
  */
-export async function withLocks<T>(resources: string[], options: LockOptions, body: () => Promise<T>): Promise<T> {
+export async function withLocks<T>(run: Run, options: LockOptions, body: () => Promise<T>): Promise<T> {
   const { workflowId, runId } = workflowInfo()
-  let preemptedBy: string | undefined
+  const resources = options.resources.toSorted()
   const scope = new CancellationScope()
+  const requested: string[] = []
+  let preemptedBy: string | undefined
   setHandler(lockAnswerSignal, (answer) => void answers.set(answer.resource, answer))
   setHandler(preemptSignal, ({ resource, by }) => preemptHandlers.get(resource)?.(by))
-  const requested: string[] = []
-  const take = async (resource: string): Promise<void> => {
+  const acquire = async (resource: string): Promise<void> => {
     requested.push(resource)
     preemptHandlers.set(resource, (by) => {
       preemptedBy ??= by
       scope.cancel()
     })
-    await takeLock(resource, options)
+    await acquireLock(run, resource, options)
   }
-  const never = options.never ?? []
-  const refusable = [...resources].sort().filter((resource) => never.includes(resource))
-  const others = [...resources].sort().filter((resource) => !never.includes(resource))
   try {
     // Acquisition is cancellable too, so that a run that waits for one lock releases a preempted lock immediately.
     return await scope.run(async () => {
-      for (const resource of refusable) await take(resource)
-      if (options.together) await Promise.all(others.map(take))
-      else for (const resource of others) await take(resource)
-      return body()
+      // A failover requests its resources in parallel, so that the grace periods of the preempted holders overlap.
+      if (options.work === 'failover') await Promise.all(resources.map(acquire))
+      else for (const resource of resources) await acquire(resource)
+      return run.withRollback(body)
     })
   } catch (error) {
     if (preemptedBy && isCancellation(error))
@@ -84,24 +69,22 @@ export async function withLocks<T>(resources: string[], options: LockOptions, bo
 }
 
 /** Resolves when this run holds the resource. Throws BUSY if the request is refused. */
-async function takeLock(resource: string, { work, wait, never = [], what, view }: LockOptions): Promise<void> {
+async function acquireLock(run: Run, resource: string, { work, wait = false, what }: LockOptions): Promise<void> {
   const { workflowId, runId, parent } = workflowInfo()
-  const requester = { workflowId, runId, ...(parent && { parent: { workflowId: parent.workflowId, runId: parent.runId } }) }
-  answers.delete(resource)
-  const response = await acquireLock.executeWithOptions({ summary: `lock ${resource}` }, [
-    { resource, ...requester, work, priority: PRIORITY[work], wait: wait && !never.includes(resource), what },
-  ])
-  if (view && response?.behind !== undefined && !answers.has(resource)) view.waitFor(response.behind)
-  try {
-    await condition(() => answers.has(resource))
-  } finally {
-    view?.waitFor(undefined)
+  const requester = { workflowId, runId, parent: parent && { workflowId: parent.workflowId, runId: parent.runId } }
+  const showHolder = (holder: string | undefined) => {
+    run.view.waitsFor = holder
+    run.refresh()
   }
-  const answer = answers.get(resource)
-  if (answer?.granted) return
-  throw workflowFailure('BUSY', `${resource} is busy: ${answer?.holder ?? 'another run'} since ${answer?.since ?? 'a moment'}`, {
+  answers.delete(resource)
+  const response = await control.acquireLock({ resource, ...requester, work, priority: PRIORITY[work], wait, what }, `lock ${resource}`)
+  if (!answers.has(resource)) showHolder(response?.behind)
+  await condition(() => answers.has(resource)).finally(() => showHolder(undefined))
+  const { granted, holder, holderId, since = 'a moment' } = answers.get(resource) as LockAnswer
+  if (granted) return
+  throw workflowFailure('BUSY', `${resource} is busy: ${holder ?? 'another run'} since ${since}`, {
     object: resource,
-    ...(answer?.holderId && { next: `wait for it, or cancel it: holdfast run cancel ${answer.holderId}` }),
-    details: { holder: answer?.holder },
+    next: holderId && `wait for it, or cancel it: holdfast run cancel ${holderId}`,
+    details: { holder },
   })
 }

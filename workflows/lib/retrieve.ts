@@ -1,12 +1,12 @@
 /** Waits for recovery points to be retrieved from an archive storage class. This takes hours, so no lock is held during the wait. */
-import { isCancellation, proxyActivities, sleep } from '@temporalio/workflow'
-import type { VerifyActivities } from '../../activities/verify/verify.ts'
+import { isCancellation, sleep } from '@temporalio/workflow'
 import type { RetrievalStatus } from '../../activities/restore/retrieve.ts'
-import { workflowFailure, rootFailure } from './failure.ts'
-import { DATA_OPTIONS } from './activities.ts'
-import type { ProgressReporter } from './run.ts'
+import { dataWorker } from './activities.ts'
+import { rootFailure, workflowFailure } from './failure.ts'
+import { type LockOptions, withLocks } from './lock.ts'
+import type { Run } from './run.ts'
 
-const { retrievePoint } = proxyActivities<VerifyActivities>(DATA_OPTIONS)
+const { retrievePoint } = dataWorker(undefined)
 
 /** A recovery point in an archive storage class. */
 export interface ArchivedPoint {
@@ -17,7 +17,7 @@ export interface ArchivedPoint {
   archived: string
 }
 
-/** Unwinds the code that holds the locks, so that `withRetrieval` can wait and then run it again. */
+/** Unwinds the code that holds the locks, so that `withLocksAndRetrieval` can wait and then run it again. */
 class RetrievalNeededError extends Error {
   readonly point: ArchivedPoint
   constructor(point: ArchivedPoint) {
@@ -30,36 +30,40 @@ class RetrievalNeededError extends Error {
 const RETRIEVAL_TIMEOUT_MS = 96 * 3600 * 1000
 
 /**
- * Checks that a recovery point is readable. If it is not and `canRetrieve` is true, throws an internal error that `withRetrieval` handles.
+ * Checks that a recovery point is readable. If it is not and `canRetrieve` is true, throws an internal error that `withLocksAndRetrieval`
+ * handles.
  *
  * @throws POINT_ARCHIVED if it is not readable and `canRetrieve` is false.
  */
-export async function requireReadable(point: ArchivedPoint, canRetrieve: boolean): Promise<void> {
-  const { source, id, repository, archived } = point
-  const place = { source, id, ...(repository !== undefined && { repository }) }
-  const { left, tier } = await retrievePoint.executeWithOptions({ summary: `${id} in ${archived}` }, [{ ...place, ask: false }])
-  if (left === 0) return
-  if (canRetrieve) throw new RetrievalNeededError(point)
-  const where = repository === undefined ? '' : ` --repository ${repository}`
-  throw workflowFailure('POINT_ARCHIVED', `Cannot read ${id}: ${left} of its objects are in ${archived}, an archive storage class`, {
+export async function requireReadable(
+  { source, id, repository, archived }: Partial<ArchivedPoint> & { source: string; id: string },
+  canRetrieve = true,
+): Promise<void> {
+  if (archived === undefined) return
+  const { remaining, tier } = await retrievePoint({ source, id, repository, request: false }, `${id} in ${archived}`)
+  if (remaining === 0) return
+  if (canRetrieve) throw new RetrievalNeededError({ source, id, repository, archived })
+  const option = repository === undefined ? '' : ` --repository ${repository}`
+  throw workflowFailure('POINT_ARCHIVED', `Cannot read ${id}: ${remaining} of its objects are in ${archived}, an archive storage class`, {
     object: id,
-    next: `retrieve it, which takes hours and costs money (tier ${tier}): holdfast verify ${source} ${id}${where} --retrieve; or choose a recovery point that is not archived`,
+    next: `retrieve it, which takes hours and costs money (tier ${tier}): holdfast verify ${source} ${id}${option} --retrieve; or choose a recovery point that is not archived`,
   })
 }
 
 /**
- * Runs `body`. If `requireReadable` finds an archived recovery point, retrieves it and runs `body` again with that recovery point as
- * `pinned`.
+ * Runs `body` while holding the locks. If `requireReadable` finds an archived recovery point, releases the locks, retrieves the recovery
+ * point, and runs `body` again with its id.
  */
-export async function withRetrieval<T>(view: ProgressReporter, body: (pinned?: ArchivedPoint) => Promise<T>): Promise<T> {
-  for (let pinned: ArchivedPoint | undefined; ; ) {
+export async function withLocksAndRetrieval<T>(run: Run, lock: LockOptions, body: (retrievedId?: string) => Promise<T>): Promise<T> {
+  let archived: ArchivedPoint | undefined
+  while (true) {
     try {
-      return await body(pinned)
+      return await withLocks(run, lock, () => body(archived?.id))
     } catch (error) {
       if (!(error instanceof RetrievalNeededError)) throw error
-      pinned = error.point
+      archived = error.point
     }
-    await retrievePoints(view, [pinned])
+    await retrievePoints(run, [archived])
   }
 }
 
@@ -68,66 +72,50 @@ export async function withRetrieval<T>(view: ProgressReporter, body: (pinned?: A
  *
  * @throws STORE_UNREACHABLE after 96 hours.
  */
-export async function retrievePoints(view: ProgressReporter, points: readonly ArchivedPoint[]): Promise<void> {
-  const { phase } = view.state
-  const until = Date.now() + RETRIEVAL_TIMEOUT_MS
-  view.phase('waiting for the archive')
-  const waiting: { point: ArchivedPoint; last: RetrievalStatus | undefined }[] = []
+export async function retrievePoints(run: Run, points: readonly ArchivedPoint[]): Promise<void> {
+  const { phase } = run.view
+  const deadline = Date.now() + RETRIEVAL_TIMEOUT_MS
+  run.phase('waiting for the archive')
+  const pending: { point: ArchivedPoint; status?: RetrievalStatus }[] = []
   for (const point of points) {
-    const last = await pollRetrieval(point)
-    if (last?.left !== 0) waiting.push({ point, last })
+    const status = await pollRetrieval(point)
+    if (status?.remaining !== 0) pending.push({ point, status })
   }
-  for (let [first] = waiting; first; [first] = waiting) {
-    const { every, state } = describeRetrieval(first)
-    const more = waiting.length > 1 ? `, and ${waiting.length - 1} more recovery points` : ''
-    view.step('retrieve', 'running', `${first.point.id}: ${state}${more}; next check in ${every} s`)
-    if (Date.now() > until)
-      throw workflowFailure(
-        'STORE_UNREACHABLE',
-        `Cannot read ${first.point.id}: it was not retrieved from the archive within 96 hours: ${state}`,
-        {
-          object: first.point.id,
-        },
-      )
-    await sleep(every * 1000)
-    await dequeueReadable(waiting)
+  // Polls only the first unreadable recovery point, because all were requested together and each poll adds history events.
+  for (const [index, { point, status: requested }] of pending.entries()) {
+    const more = index + 1 < pending.length ? `, and ${pending.length - index - 1} more recovery points` : ''
+    let status = index === 0 ? requested : ((await pollRetrieval(point)) ?? requested)
+    while (status?.remaining !== 0) {
+      const seconds = status?.pollSeconds ?? 60
+      const state = describeRetrieval(point, status)
+      run.setStep('retrieve', 'running', `${point.id}: ${state}${more}; next check in ${seconds} s`)
+      if (Date.now() > deadline) {
+        const message = `Cannot read ${point.id}: it was not retrieved from the archive within 96 hours: ${state}`
+        throw workflowFailure('STORE_UNREACHABLE', message, { object: point.id })
+      }
+      await sleep(seconds * 1000)
+      status = (await pollRetrieval(point)) ?? status
+    }
   }
-  view.step('retrieve', 'done', points.length === 1 ? `${points[0]?.id} can be read` : `${points.length} recovery points can be read`)
-  view.phase(phase)
+  run.setStep('retrieve', 'done', points.length === 1 ? `${points[0]?.id} can be read` : `${points.length} recovery points can be read`)
+  run.phase(phase)
 }
 
-function describeRetrieval({ point: { archived }, last }: { point: ArchivedPoint; last: RetrievalStatus | undefined }): {
-  every: number
-  state: string
-} {
-  if (!last) return { every: 60, state: 'no answer yet' }
-  const { archived: objects, left, tier, lookSeconds } = last
-  return { every: lookSeconds, state: `${objects - left} of ${objects} objects are retrieved from ${archived} (${tier})` }
-}
-
-/**
- * Removes readable recovery points from the front of the queue. Stops at the first unreadable one, because all were requested together and
- * each poll adds history events.
- */
-async function dequeueReadable(waiting: { point: ArchivedPoint; last: RetrievalStatus | undefined }[]): Promise<void> {
-  for (let [first] = waiting; first; [first] = waiting) {
-    const now = await pollRetrieval(first.point)
-    first.last = now ?? first.last
-    if (now?.left !== 0) return
-    waiting.shift()
-  }
+function describeRetrieval(point: ArchivedPoint, status: RetrievalStatus | undefined): string {
+  if (!status) return 'no answer yet'
+  return `${status.archived - status.remaining} of ${status.archived} objects are retrieved from ${point.archived} (${status.tier})`
 }
 
 /**
  * Requests and polls one retrieval. Returns undefined if the store is unreachable, so that an outage does not end a long wait. A deleted
  * recovery point counts as done; the next step reports it.
  */
-async function pollRetrieval({ archived: _, ...place }: ArchivedPoint): Promise<RetrievalStatus | undefined> {
+async function pollRetrieval({ source, id, repository }: ArchivedPoint): Promise<RetrievalStatus | undefined> {
   try {
-    return await retrievePoint.executeWithOptions({ summary: `retrieve ${place.id}` }, [{ ...place, ask: true }])
+    return await retrievePoint({ source, id, repository, request: true }, `retrieve ${id}`)
   } catch (error) {
     const { code } = rootFailure(error)
-    if (code === 'NOT_FOUND') return { archived: 0, left: 0, tier: '', lookSeconds: 0 }
+    if (code === 'NOT_FOUND') return { archived: 0, remaining: 0, tier: '', pollSeconds: 0 }
     if (isCancellation(error) || code !== 'STORE_UNREACHABLE') throw error
     return undefined
   }

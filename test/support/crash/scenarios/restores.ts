@@ -83,7 +83,7 @@ export const restoreLive = (subject: Subject, cluster: Cluster, database: string
     const id = await ensurePoint(subject)
     const before = new Set(await idsOf(subject))
     await cluster.query(`insert into book select 1 + max(id), 'strange' from (select id from book union all select 2000) b`, database)
-    const confirm = await fingerprintOf(lane, source)
+    const confirm = await readTargetFingerprint(lane, source)
     return {
       start: starting(lane, 'restore', { source, recoveryPoint: id, target: 'in-place', confirm, requestedBy: 'crash' }),
       async compare(crashed) {
@@ -101,7 +101,7 @@ export const restoreLive = (subject: Subject, cluster: Cluster, database: string
   },
 })
 
-export async function fingerprintOf({ services }: Lane, source: string): Promise<string> {
+export async function readTargetFingerprint({ services }: Lane, source: string): Promise<string> {
   const { inPlace: live } = await services.driver(source)
   if (!live) throw new Error(`${source} is not restored over a live database`)
   return live.fingerprint(createSilentContext())

@@ -8,7 +8,7 @@ import type { Scenario } from '../scenario.ts'
 import type { CrashStage } from '../stage.ts'
 import { ALL_SAMPLES } from '../../sources/index.ts'
 import { backup, commonProblems, ensurePoint, idsOf, nameOf, starting, type Subject, verifyRestore } from './points.ts'
-import { fingerprintOf, reportOf } from './restores.ts'
+import { readTargetFingerprint, reportOf } from './restores.ts'
 
 export interface SampleLane {
   backup: Scenario
@@ -51,7 +51,7 @@ function restoreLive(subject: Subject, sample: SampleSource): Scenario {
       const id = await ensurePoint(subject)
       await sample.change()
       const before = new Set(await idsOf(subject))
-      const confirm = await fingerprintOf(lane, source)
+      const confirm = await readTargetFingerprint(lane, source)
       return {
         start: starting(lane, 'restore', {
           source,

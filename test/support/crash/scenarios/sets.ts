@@ -7,7 +7,7 @@ import { formatErrorChain } from '../../../../scripts/causes.ts'
 import type { Scenario } from '../scenario.ts'
 import type { Crashed, Lane } from '../stage.ts'
 import { commonProblems, idsOf, starting, type Member } from './points.ts'
-import { fingerprintOf, reportOf } from './restores.ts'
+import { readTargetFingerprint, reportOf } from './restores.ts'
 
 const setsOf = async ({ services }: Lane, set: string): Promise<SetRecord[]> => (await services.catalog('hot')).listSets(set)
 const laneOf = ([first]: readonly Member[]): Lane => {
@@ -94,7 +94,9 @@ async function takeBaseline(members: readonly Member[], set: string): Promise<Se
 
 async function confirmationOf(members: readonly Member[], recoverySet: string): Promise<string> {
   const { services, config } = laneOf(members)
-  const targets = await Promise.all(members.map(async ({ lane, source }) => ({ source, fingerprint: await fingerprintOf(lane, source) })))
+  const targets = await Promise.all(
+    members.map(async ({ lane, source }) => ({ source, fingerprint: await readTargetFingerprint(lane, source) })),
+  )
   return (await createSetActivities({ ...services, config } as unknown as Services).computeConfirmationDigest({ recoverySet, targets }))
     .digest
 }

@@ -1,0 +1,89 @@
+/** The work that all public workflows share: input validation, progress, locks, rollback, the outcome and the audit record. */
+import { isCancellation, workflowInfo } from '@temporalio/workflow'
+import { z } from 'zod'
+import { type ParsedInput, WORKFLOWS, type WorkflowInput, type WorkflowType } from '../../src/contract/inputs.ts'
+import type { RunCompletion } from '../../src/contract/messages.ts'
+import type { WorkflowResult } from '../../src/contract/results.ts'
+import { type AuditSubject, writeAuditRecord } from './audit.ts'
+import { explainMissingWorker, rootFailure, workflowFailure } from './failure.ts'
+import { type LockOptions, withLocks } from './lock.ts'
+import { Run } from './run.ts'
+
+type WithoutCompletion<R> = R extends RunCompletion ? Omit<R, keyof RunCompletion> : R
+
+interface WorkflowDefinition<T extends WorkflowType> {
+  /** The value of the search attribute `HoldfastKind`. */
+  kind?: string | ((input: ParsedInput<T>) => string)
+  /** If false, no audit record is written, and the result does not get the fields of `RunCompletion`. */
+  isAudited?: false
+  /** The locks to hold during the whole of `execute`. A workflow that needs them only for some steps calls `withLocks` itself. */
+  lock?(input: ParsedInput<T>): LockOptions
+  execute(input: ParsedInput<T>, run: Run): Promise<WithoutCompletion<WorkflowResult<T>>>
+}
+
+/**
+ * Creates a workflow function. It validates the input, takes the locks, executes the steps, and records how the run ended, whether it
+ * succeeded, failed or was cancelled. If the record of a successful run cannot be written, the outcome is degraded and `recordMissing` has
+ * the reason.
+ */
+export function defineWorkflow<T extends WorkflowType>(workflow: T, { kind, isAudited, lock, execute }: WorkflowDefinition<T>) {
+  return async (given: WorkflowInput<T>): Promise<WorkflowResult<T>> => {
+    const input = parseInput(workflow, given)
+    const { source, group, set, requestedBy } = input as Record<string, string | undefined>
+    const run = new Run({ source, group: group ?? set, kind: typeof kind === 'function' ? kind(input) : kind })
+    const body = () => (lock ? withLocks(run, lock(input), () => execute(input, run)) : execute(input, run))
+    const result = isAudited === false ? withOutcome(run, body) : withAuditRecord(run, { workflow, source, group, requestedBy }, body)
+    return result as Promise<WorkflowResult<T>>
+  }
+}
+
+/**
+ * Validates the input of a workflow and applies its defaults.
+ *
+ * @throws INPUT_INVALID with the invalid fields and a valid example.
+ */
+export function parseInput<T extends WorkflowType>(type: T, input: unknown): ParsedInput<T> {
+  const { schema, example } = WORKFLOWS[type]
+  const { data, error } = schema.safeParse(input ?? {})
+  if (!error) return data as ParsedInput<T>
+  const message = `Cannot start ${type}: its input is not valid:\n${z.prettifyError(error)}\nValid: ${JSON.stringify(example)}`
+  throw workflowFailure('INPUT_INVALID', message, { object: type })
+}
+
+async function withOutcome(run: Run, body: () => Promise<object>): Promise<object> {
+  const result = await body().catch((error: unknown) => {
+    run.showOutcome(getFailureOutcome(error))
+    throw error
+  })
+  run.showOutcome(run.outcome)
+  return result
+}
+
+async function withAuditRecord(run: Run, subject: AuditSubject, body: () => Promise<object>): Promise<RunCompletion> {
+  const result = await body().catch(async (cause: unknown) => {
+    const error = explainMissingWorker(cause, subject.source ?? subject.group ?? subject.workflow)
+    const { code, message } = rootFailure(error)
+    const outcome = getFailureOutcome(error)
+    await writeAuditRecord(run, subject, outcome, { code, message, phase: run.view.phase, steps: run.view.steps })
+    run.showOutcome(outcome)
+    throw error
+  })
+  const recordMissing = await writeAuditRecord(run, subject, run.outcome, result)
+  run.degradeIf(recordMissing !== undefined)
+  run.showOutcome(run.outcome)
+  return { ...result, outcome: run.outcome, recordMissing }
+}
+
+/** Codes that count as aborted instead of failed: an operator stopped the run, or did not confirm it. */
+const ABORT_CODES = ['ABORTED', 'CONFIRM_MISMATCH']
+
+/** The next backup or scheduled run repeats these workflows, so a lock conflict only postpones their work. */
+const POSTPONABLE_WORKFLOWS = ['retention', 'replicate']
+
+function getFailureOutcome(error: unknown): 'aborted' | 'skipped' | 'failed' {
+  const { code } = rootFailure(error)
+  if (isCancellation(error) || ABORT_CODES.includes(code)) return 'aborted'
+  const { workflowType, parent, searchAttributes } = workflowInfo()
+  const isAutomatic = parent !== undefined || searchAttributes['TemporalScheduledById'] !== undefined
+  return code === 'BUSY' && isAutomatic && POSTPONABLE_WORKFLOWS.includes(workflowType) ? 'skipped' : 'failed'
+}
