@@ -26,12 +26,12 @@ export const pointInTimeRecovery = defineWorkflow('pointInTimeRecovery', {
 /** Selects the base backup, and runs the recovery from the first repository that has it intact. */
 async function recover(run: Run, input: ParsedInput<'pointInTimeRecovery'>): Promise<RecoveryReport> {
   const { source, target } = input
-  const { workflowId, runId } = workflowInfo()
+  const { runId } = workflowInfo()
   const summary = JSON.stringify(target)
   const { host, worker } = await findRepositoryWorker(source, 'restore')
   const base = await worker.planRecovery({ source, target, repository: input.repository }, summary)
   await requireReadable({ source, ...base })
-  run.warn(base.instead)
+  run.warn(base.fallbackWarning)
 
   let attempts = 0
   const point = { source, id: base.id, repository: base.repository, isFixed: input.repository !== undefined }
@@ -39,7 +39,7 @@ async function recover(run: Run, input: ParsedInput<'pointInTimeRecovery'>): Pro
     // Uses a new instance name per repository, so that a stale attempt cannot delete the new instance.
     const instance = `pitr-${runId.slice(-12)}${attempts++ || ''}`
     run.onRollback('discardInstance', () => cleanupWorker(host).discardInstance({ source, instance }))
-    return run.step('recoverToPoint', () => worker.recoverToPoint({ ...input, base, repository, instance, workflowId, runId }, summary), {
+    return run.step('recoverToPoint', () => worker.recoverToPoint({ ...input, base, repository, instance }, summary), {
       detail: summary,
       describe: ({ stoppedAt: { time, lsn, sequence } }) => `stopped at ${sequence === undefined ? (time ?? lsn) : `event ${sequence}`}`,
     })

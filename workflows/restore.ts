@@ -94,7 +94,7 @@ async function selectAndCheckPoint({ run, input, options, host }: RestoreJob) {
   const worker = dataWorker(host, 'restore')
   const selected = await control.resolvePoint({ source, recoveryPoint, usable: true, repository: input.repository })
   await requireReadable({ source, ...selected })
-  run.warn(selected.instead, ...(selected.warnings ?? []))
+  run.warn(selected.fallbackWarning, ...(selected.warnings ?? []))
   const { id } = selected
   const point = { source, id, isFixed: input.repository !== undefined }
 

@@ -40,7 +40,7 @@ async function verifyPoint(run: Run, input: ParsedInput<'verifyRestore'>): Promi
   const readsData = depth !== 'list'
   const selected = await control.resolvePoint({ source, recoveryPoint, repository: input.repository, readable: readsData && !retrieve })
   if (readsData) await requireReadable({ source, ...selected }, retrieve)
-  run.warn(selected.instead)
+  run.warn(selected.fallbackWarning)
   const { id } = selected
   const { worker } = await findRepositoryWorker(source, 'verify')
 

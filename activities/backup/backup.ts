@@ -17,7 +17,7 @@ import { isStaged } from '../../src/drivers/registry.ts'
 import { writeCanary } from '../../src/failover/checks/canary.ts'
 import { type ArtifactSink, createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { type AttemptContext, withProgress } from '../runtime/context.ts'
+import { type AttemptContext, withContext, withProgress } from '../runtime/context.ts'
 import { getSlotRequest } from '../runtime/concurrency-limit.ts'
 import {
   resolveLiveHost,
@@ -49,6 +49,8 @@ export interface BackupRef {
   source: string
   id: string
 }
+
+type PreflightInput = { source: string; kind?: PointKind }
 
 interface BackupStepInput extends BackupRef {
   kind: PointKind
@@ -104,7 +106,7 @@ export function createBackupActivities(services: Services) {
       return { id: await catalog.reserveId(source, kind, new Date(at), Context.current().info.workflowExecution?.runId) }
     },
 
-    preflight: (input: { source: string; kind?: PointKind }) => withProgress((context) => runPreflight(services, context, input)),
+    preflight: withContext((input: PreflightInput, context) => runPreflight(services, context, input)),
 
     /** Has the engine write a snapshot or dump file. A retry with the same id finds the existing snapshot. */
     async snapshot({ source, id, kind }: BackupRef & { kind: PointKind }): Promise<{ snapshot: SnapshotHandle }> {
@@ -113,15 +115,15 @@ export function createBackupActivities(services: Services) {
       return { snapshot: await withProgress((context) => snapshots.create(context, { id, kind, attempt: context.attempt })) }
     },
 
-    removeSnapshot: (point: BackupRef) => withProgress((context) => removeSnapshot(services, context, point)),
+    removeSnapshot: withContext((point: BackupRef, context) => removeSnapshot(services, context, point)),
 
     /** Reads and uploads in one pass, so that a streaming engine needs no temporary file. */
-    dump: (input: BackupStepInput) => withProgress((context) => takeBackup(services, context, input)),
+    dump: withContext((input: BackupStepInput, context) => takeBackup(services, context, input)),
 
     /** Uploads the result of `snapshot`. */
-    upload: (input: BackupStepInput) => withProgress((context) => takeBackup(services, context, input)),
+    upload: withContext((input: BackupStepInput, context) => takeBackup(services, context, input)),
 
-    discardBackup: (point: BackupRef) => withProgress((context) => discardUnpublished(services, context, point)),
+    discardBackup: withContext((point: BackupRef, context) => discardUnpublished(services, context, point)),
 
     /** Asks the driver whether a backup is due. Writes no record, because schedules call it often. */
     async isDue({ source }: { source: string }): Promise<BackupDueResult> {
@@ -145,11 +147,7 @@ export function createBackupActivities(services: Services) {
  * @throws SOURCE_UNFIT if a required check fails.
  * @throws REPOSITORY_FULL if the backup would exceed the quota.
  */
-async function runPreflight(
-  services: Services,
-  context: AttemptContext,
-  { source, kind = 'manual' }: { source: string; kind?: PointKind },
-) {
+async function runPreflight(services: Services, context: AttemptContext, { source, kind = 'manual' }: PreflightInput) {
   const { checks, estimateBytes, versions } = await (await services.driver(source)).preflight(context)
   const failed = checks.filter(({ ok }) => !ok)
   const blocking = failed.filter(({ required }) => required)

@@ -1,9 +1,10 @@
 /** Activities that find backups taken without Holdfast and stage them as recovery points. */
 import { mapConcurrently } from '../../src/process/concurrency.ts'
+import type { ImportResult } from '../../src/contract/results.ts'
 import { errors } from '../../src/core/errors.ts'
-import type { ImportableBackup, ImportScanResult } from '../../src/drivers/capabilities.ts'
+import type { ImportableBackup } from '../../src/drivers/capabilities.ts'
 import { type BackupRef, checkQuota, listStanzaLabels, stageBackup } from './backup.ts'
-import { withProgress } from '../runtime/context.ts'
+import { withContext } from '../runtime/context.ts'
 import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
 
 /** Limit per run, which bounds the size of the workflow history. */
@@ -12,13 +13,7 @@ const MAX_BACKUPS_PER_RUN = 200
 const MAX_SKIPPED_LISTED = 50
 
 /** The backups that an import found. `skippedCount` and `brokenCount` are totals, even if the list `skipped` is truncated. */
-export interface ImportScan extends Omit<ImportScanResult, 'left'> {
-  skipped: ImportScanResult['left']
-  /** Number of backups that exceed the limit and wait for the next run. */
-  more: number
-  skippedCount: number
-  brokenCount: number
-}
+export type ImportScan = Omit<ImportResult, 'source' | 'dryRun' | 'imported'> & { backups: ImportableBackup[] }
 
 /** Creates the activities of the import workflow. */
 export function createImportActivities(services: Services) {
@@ -46,50 +41,40 @@ export function createImportActivities(services: Services) {
     }
   }
 
-  /** Checks the quota. A recovery point that only references a pgBackRest backup uses no space in the repository. */
-  const requireQuota = async (source: string, { kind, sizeBytes: estimateBytes }: ImportableBackup): Promise<void> => {
-    if (!('stanza' in getSourceConfig(services.config, source))) await checkQuota(services, { source, kind, estimateBytes })
-  }
-
   return {
     /** Scans the given locations for backups to import. Read-only. */
-    async findBackups({ source, from }: { source: string; from: string[] }): Promise<ImportScan> {
-      return withProgress(async (context) => {
-        const importer = await getImporter(source, context.host)
-        const { known, own } = await listKnownBackups(source)
-        const { backups, already, left } = await importer.scan(context, from, known, own)
+    findBackups: withContext(async ({ source, from }: { source: string; from: string[] }, context): Promise<ImportScan> => {
+      const importer = await getImporter(source, context.host)
+      const { known, own } = await listKnownBackups(source)
+      const { backups, already, left: skipped } = await importer.scan(context, from, known, own)
+      return {
+        backups: backups.slice(0, MAX_BACKUPS_PER_RUN),
+        more: Math.max(0, backups.length - MAX_BACKUPS_PER_RUN),
+        already,
         // Broken backups come first, so that they survive the truncation.
-        const listedSkips = left.toSorted((a, b) => Number(b.broken) - Number(a.broken)).slice(0, MAX_SKIPPED_LISTED)
-        return {
-          backups: backups.slice(0, MAX_BACKUPS_PER_RUN),
-          more: Math.max(0, backups.length - MAX_BACKUPS_PER_RUN),
-          already,
-          skipped: listedSkips,
-          skippedCount: left.length,
-          brokenCount: left.filter(({ broken }) => broken).length,
-        }
-      })
-    },
+        skipped: skipped.toSorted((a, b) => Number(b.broken) - Number(a.broken)).slice(0, MAX_SKIPPED_LISTED),
+        skippedCount: skipped.length,
+        brokenCount: skipped.filter(({ broken }) => broken).length,
+      }
+    }),
 
     /**
-     * Stages one backup like a new capture, but with its original timestamps.
+     * Stages one backup like a new one, but with its original timestamps.
      *
      * @throws REPOSITORY_FULL if it would exceed the quota.
      */
-    async importBackup({ source, id, backup }: BackupRef & { backup: ImportableBackup }) {
-      return withProgress(async (context) => {
-        const importer = await getImporter(source, context.host)
-        await requireQuota(source, backup)
-        const { createdAt: startedAt, completedAt, from, origin } = backup
-        return stageBackup(services, context, { source, id }, async (sink) => ({
-          ...(await importer.import(context, backup, id, sink)),
-          startedAt,
-          completedAt,
-          imported: { from, origin },
-        }))
+    importBackup: withContext(async ({ source, id, backup }: BackupRef & { backup: ImportableBackup }, context) => {
+      const { kind, sizeBytes: estimateBytes, createdAt: startedAt, completedAt, from, origin } = backup
+      const importer = await getImporter(source, context.host)
+      // A recovery point that only references a pgBackRest backup uses no space in the repository.
+      if (!('stanza' in getSourceConfig(services.config, source))) await checkQuota(services, { source, kind, estimateBytes })
+      return stageBackup(services, context, { source, id }, async (sink) => {
+        const output = await importer.import(context, backup, id, sink)
+        return { ...output, startedAt, completedAt, imported: { from, origin } }
       })
-    },
+    }),
   }
 }
+
 /** The activities of the import workflow. */
 export type ImportActivities = ReturnType<typeof createImportActivities>

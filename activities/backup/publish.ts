@@ -10,16 +10,15 @@ import { VERSION } from '../../src/core/version.ts'
 import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
 import { isActivityAbandoned, requireCurrentAttempt } from '../runtime/stale-attempt.ts'
 
-interface StagedPointRef {
-  source: string
-  id: string
-}
 /** Identifies the staging record of one attempt. The digest detects tampering, because others can write to the repository. */
 interface StagingRecordRef {
+  source: string
+  id: string
   attempt: number
   digest: string
 }
-interface PublishInput extends StagedPointRef, StagingRecordRef {
+
+interface PublishInput extends StagingRecordRef {
   kind: PointKind
   tags: string[]
   description?: string
@@ -32,6 +31,7 @@ interface PublishInput extends StagedPointRef, StagingRecordRef {
 /** Age after which unpublished objects count as orphans. A source has only one backup at a time. */
 const ORPHAN_AGE_MS = 24 * 3600 * 1000
 
+/** Creates the activities that end a backup or an import. */
 export function createPublishActivities(services: Services) {
   const { config } = services
   const open = (source: string) => openSourceRepository(services, source)
@@ -41,20 +41,16 @@ export function createPublishActivities(services: Services) {
      *
      * @throws INTEGRITY if an object is missing or differs.
      */
-    async checksum({ source, id, attempt, digest }: StagedPointRef & StagingRecordRef) {
+    async checksum({ source, id, attempt, digest }: StagingRecordRef) {
       const { store } = await open(source)
       const { artifacts } = await readStagedBackup(store, { source, id, attempt, digest })
-      for (const artifact of artifacts) {
-        const found = await store.head(artifact.key)
-        if (!found) throw errors.integrity(`${artifact.key} was stored, but is missing from the repository`, { object: artifact.key })
-        if (found.size !== artifact.storedBytes)
-          throw errors.integrity(`${artifact.key} has ${found.size} bytes in the repository, but ${artifact.storedBytes} were stored`, {
-            object: artifact.key,
-          })
-        if (found.crc32 && artifact.storeChecksum && found.crc32 !== artifact.storeChecksum.value)
-          throw errors.integrity(`${artifact.key} has a different checksum in the repository than when it was stored`, {
-            object: artifact.key,
-          })
+      for (const { key, storedBytes, storeChecksum } of artifacts) {
+        const object = await store.head(key)
+        const damaged = (problem: string) => errors.integrity(`${key} ${problem}`, { object: key })
+        if (!object) throw damaged('was stored, but is missing from the repository')
+        if (object.size !== storedBytes) throw damaged(`has ${object.size} bytes in the repository, but ${storedBytes} were stored`)
+        if (object.crc32 && storeChecksum && object.crc32 !== storeChecksum.value)
+          throw damaged('has a different checksum in the repository than when it was stored')
       }
       return { objects: artifacts.length, bytes: artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0) }
     },
@@ -73,7 +69,7 @@ export function createPublishActivities(services: Services) {
       if (!staged) {
         await catalog.settle(source, id)
         const shrink = findUnacceptedShrink(await catalog.listPoints(source))
-        return { id, ...(shrink && { shrink }) }
+        return { id, shrink }
       }
       const { driver, shrinkThreshold } = getSourceConfig(config, source)
       const points = await catalog.listPoints(source)
@@ -95,8 +91,8 @@ export function createPublishActivities(services: Services) {
         kind,
         createdAt: staged.startedAt,
         completedAt: staged.completedAt ?? new Date().toISOString(),
-        ...(input.description !== undefined && { description: input.description }),
-        ...(input.schemaVersion !== undefined && { schemaVersion: input.schemaVersion }),
+        description: input.description,
+        schemaVersion: input.schemaVersion,
         tags: input.tags,
         holdfastVersion: VERSION,
         sizeBytes: staged.sizeBytes,
@@ -105,27 +101,27 @@ export function createPublishActivities(services: Services) {
         counts,
         ...guard,
         artifacts: staged.artifacts,
-        ...(staged.reference && { reference: staged.reference }),
+        reference: staged.reference,
         consistency: staged.consistency,
-        ...(staged.content && { content: staged.content }),
-        ...(staged.inventory && { inventory: staged.inventory }),
+        content: staged.content,
+        inventory: staged.inventory,
         versions: staged.versions,
         encryption: { recipients: listRecipients(config.encryption) },
         parents,
         warnings: [...(input.preflightWarnings ?? []), ...staged.warnings],
-        ...(!staged.imported && { omissions: staged.omissions ?? [] }),
-        ...(staged.imported && { imported: staged.imported }),
+        omissions: staged.imported ? undefined : (staged.omissions ?? []),
+        imported: staged.imported,
         workflowId: input.workflowId,
         runId: input.runId,
       }
       await catalog.publishManifest(manifest, { requireCurrent: () => requireCurrentAttempt(), givenUp: () => isActivityAbandoned() })
       await catalog.settle(source, id)
       await catalog.sweepOrphans(source, { olderThan: new Date(Date.now() - ORPHAN_AGE_MS), inUse: [id] })
-      return { id, ...(guard.shrink && { shrink: guard.shrink }) }
+      return { id, shrink: guard.shrink }
     },
 
     /** Deletes the objects and incomplete uploads of an unpublished recovery point. Does nothing if it is published. */
-    async discard({ source, id }: StagedPointRef): Promise<void> {
+    async discard({ source, id }: { source: string; id: string }): Promise<void> {
       const { catalog } = await open(source)
       await catalog.discard(source, id)
     },
@@ -140,7 +136,7 @@ export const countStoredBytes = ({ storedBytes, artifacts }: StagedBackup): numb
 function countItems({ counts, content }: StagedBackup): Record<string, number> {
   const rows = content && Object.values(content.tables).reduce((sum, table) => sum + table.rows, 0)
   return Object.fromEntries(
-    Object.entries({ rows, ...counts }).flatMap(([unit, n]) => (n !== undefined && Number.isFinite(n) ? [[unit, n]] : [])),
+    Object.entries({ rows, ...counts }).flatMap(([unit, count]) => (count !== undefined && Number.isFinite(count) ? [[unit, count]] : [])),
   )
 }
 
@@ -158,7 +154,7 @@ function listObjectOwners(id: string, artifacts: readonly Artifact[]): string[] 
  */
 function resolveParentIds(source: string, needs: readonly string[], points: readonly PointSummary[]): string[] {
   return needs.map((label) => {
-    const point = points.find((one) => one.label === label)
+    const point = points.find((candidate) => candidate.label === label)
     if (point) return point.id
     throw errors.integrity(`Cannot publish this backup: it depends on the backup ${label}, which has no recovery point of ${source}`, {
       object: label,

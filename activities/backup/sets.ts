@@ -4,9 +4,9 @@ import { formatSetId } from '../../src/repository/catalog/recovery-sets.ts'
 import { getConfigEntry, listSourceRepositories } from '../../src/config/lookup.ts'
 import { type Config, isCluster } from '../../src/config/schema.ts'
 import { errors, messageOf } from '../../src/core/errors.ts'
-import type { VerificationCheck, Manifest } from '../../src/core/records.ts'
+import type { Manifest } from '../../src/core/records.ts'
 import { NEW_INSTANCE_FINGERPRINT, sortByDependencies, evaluateSetCheck, type SetMember, type SetRecord } from '../../src/core/sets.ts'
-import { withProgress } from '../runtime/context.ts'
+import { withContext } from '../runtime/context.ts'
 import { resolveLiveHost, resolveRestoreHost } from './source-host.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 import { withRepositoryTimeout } from '../../src/repository/replicas.ts'
@@ -30,6 +30,15 @@ export interface SetPlan {
 /** The result of one member's backup: its position at the barrier, and a recovery point id or a problem. */
 export type SetMemberBackup = Pick<SetMember, 'source' | 'barrier' | 'id' | 'problem'>
 
+interface SetBackupResults {
+  set: string
+  /** The ISO time of the barrier. */
+  at: string
+  taken: SetMemberBackup[]
+  workflowId: string
+  runId: string
+}
+
 /** `warnings` has an entry for each unreadable repository, which may contain a newer set. */
 export type SetLookupResult = SetRecord & { warnings?: string[] }
 
@@ -42,32 +51,23 @@ export function createSetActivities(services: Services) {
      */
     async planSet({ set, restored }: { set: string; restored?: boolean }): Promise<SetPlan> {
       const members = listSetMembers(config, set)
-      const placed = members.map(async ({ name, required, after }) => {
+      const planned = members.map(async ({ name, required, after }) => {
         const host = await (restored ? resolveRestoreHost : resolveLiveHost)(config, name)
         // Replays all archived WAL, because after a total loss the archive is the only source of writes newer than the set.
         const archived = isCluster(getSourceConfig(config, name))
-        return { name, required, after, ...(host !== undefined && { host }), ...(archived && { to: 'latest' }) }
+        return { name, required, after, host, to: archived ? 'latest' : undefined }
       })
-      return { members: await Promise.all(placed), parallel: getSetConfig(config, set).parallel }
+      return { members: await Promise.all(planned), parallel: getSetConfig(config, set).parallel }
     },
 
     /** Returns the current position of a source. Every later backup contains all data up to this position. */
-    async markBarrier({ source, label }: { source: string; label: string }): Promise<Record<string, string>> {
-      return withProgress(async (context) => {
-        const driver = await services.driver(source)
-        return { time: new Date().toISOString(), ...(await driver.mark(context, label)) }
-      })
-    },
+    markBarrier: withContext(async ({ source, label }: { source: string; label: string }, context): Promise<Record<string, string>> => {
+      const driver = await services.driver(source)
+      return { time: new Date().toISOString(), ...(await driver.mark(context, label)) }
+    }),
 
     /** Runs the set's checks, and writes its record to the repository of every member. */
-    async recordSet(input: {
-      set: string
-      at: string
-      taken: SetMemberBackup[]
-      workflowId: string
-      runId: string
-    }): Promise<{ id: string; complete: boolean; checks: VerificationCheck[] }> {
-      const { set, at, taken, workflowId, runId } = input
+    async recordSet({ set, at, taken, workflowId, runId }: SetBackupResults) {
       const points = new Map<string, Manifest>()
       for (const { source, id } of taken) {
         if (id === undefined) continue
@@ -98,11 +98,10 @@ export function createSetActivities(services: Services) {
     },
 
     /** Returns the fingerprint of the live system that a restore would replace, or a fixed marker if the driver cannot restore in place. */
-    async readTargetFingerprint({ source }: { source: string }): Promise<string> {
-      return withProgress(
-        async (context) => (await services.driver(source, context.host)).inPlace?.fingerprint(context) ?? NEW_INSTANCE_FINGERPRINT,
-      )
-    },
+    readTargetFingerprint: withContext(async ({ source }: { source: string }, context) => {
+      const { inPlace } = await services.driver(source, context.host)
+      return inPlace?.fingerprint(context) ?? NEW_INSTANCE_FINGERPRINT
+    }),
 
     /** Returns the digest with which an operator confirms all targets at once. */
     async computeConfirmationDigest({ recoverySet, targets }: { recoverySet: string; targets: { source: string; fingerprint: string }[] }) {
@@ -116,29 +115,27 @@ export function createSetActivities(services: Services) {
      * @throws NOT_FOUND if no repository has it.
      */
     async findSet({ set, recoverySet }: { set: string; recoverySet?: string }): Promise<SetLookupResult> {
-      const places = listSetMembers(config, set).map(({ name }) => listSourceRepositories(getSourceConfig(config, name)))
+      const bySource = listSetMembers(config, set).map(({ name }) => listSourceRepositories(getSourceConfig(config, name)))
       // The sources' own repositories come first, so their records take precedence over replicas.
-      const repositories = [...new Set([...places.flatMap(([own]) => own ?? []), ...places.flat()])]
+      const repositories = [...new Set([...bySource.flatMap(([own]) => own ?? []), ...bySource.flat()])]
       const failures: unknown[] = []
-      const unread: string[] = []
-      const listed = async (repository: string) =>
+      const warnings: string[] = []
+      const list = async (repository: string) =>
         (await services.catalog(repository)).listSets(set, (error) => {
           failures.push(error)
-          unread.push(`Skipped an invalid record in ${repository}, which may be a newer recovery set: ${error.message}`)
+          warnings.push(`Skipped an invalid record in ${repository}, which may be a newer recovery set: ${error.message}`)
         })
-      const answers = await Promise.allSettled(repositories.map((repository) => withRepositoryTimeout(listed(repository), repository)))
+      const answers = await Promise.allSettled(repositories.map((repository) => withRepositoryTimeout(list(repository), repository)))
       const records = answers.flatMap((answer, index) => {
         if (answer.status === 'fulfilled') return answer.value
         failures.push(answer.reason)
-        unread.push(`Cannot read the repository ${repositories[index]}, which may have a newer recovery set: ${messageOf(answer.reason)}`)
+        warnings.push(`Cannot read the repository ${repositories[index]}, which may have a newer recovery set: ${messageOf(answer.reason)}`)
         return []
       })
-      if (recoverySet !== undefined) {
-        const named = records.find(({ id }) => id === recoverySet)
-        if (named) return named
-      }
-      const newest = records.filter(({ complete }) => complete).sort((a, b) => Date.parse(b.createdAt) - Date.parse(a.createdAt))[0]
-      if (recoverySet === undefined && newest) return { ...newest, ...(unread.length > 0 && { warnings: unread }) }
+      const named = records.find(({ id }) => id === recoverySet)
+      if (named) return named
+      const [newest] = records.filter(({ complete }) => complete).sort((a, b) => Date.parse(b.createdAt) - Date.parse(a.createdAt))
+      if (recoverySet === undefined && newest) return warnings.length > 0 ? { ...newest, warnings } : newest
       if (failures.length > 0) throw failures[0]
       throw errors.notFound(
         recoverySet === undefined ? `${set} has no complete recovery set` : `${set} has no recovery set ${recoverySet}`,
@@ -155,7 +152,7 @@ const getSetConfig = (config: Config, set: string) => getConfigEntry('set', conf
 /** Returns the members of a set in restore order. */
 export function listSetMembers(config: Config, set: string): { name: string; required: boolean; after: string[] }[] {
   const { sources, order } = getSetConfig(config, set)
-  const members = sources.map((one) => (typeof one === 'string' ? { name: one, required: true, after: [] as string[] } : one))
+  const members = sources.map((entry) => (typeof entry === 'string' ? { name: entry, required: true, after: [] as string[] } : entry))
   if (order === 'dependency') return sortByDependencies(members)
-  return members.map((one, index) => ({ ...one, after: members.slice(Math.max(0, index - 1), index).map(({ name }) => name) }))
+  return members.map((member, index) => ({ ...member, after: members.slice(Math.max(0, index - 1), index).map(({ name }) => name) }))
 }

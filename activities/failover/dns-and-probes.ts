@@ -8,114 +8,98 @@ import { type Site, siteConnectionString } from '../../src/failover/site.ts'
 import { findSignsOfLife, isListening } from '../../src/failover/fence/connection-probes.ts'
 import { fenceByCommand, releaseCommandFence } from '../../src/failover/fence/command-fence.ts'
 import { createDnsProvider, type DnsRecordState } from '../../src/failover/dns/provider.ts'
-import { withProgress } from '../runtime/context.ts'
-import { createPlanActivities } from './plan.ts'
+import { withContext } from '../runtime/context.ts'
+import { buildPlan, type PlanRequest } from './plan.ts'
 import type { Services } from '../runtime/services.ts'
-import { getFailoverGroup, resolveGroupAndSite, resolveSite } from './sites.ts'
+import { createSiteActivities, getFailoverGroup, resolveSite, type SiteJob, type SiteRef } from './sites.ts'
+
+/** The failover activities that run on the control queue. */
+export type FailoverActivities = ReturnType<typeof createFailoverActivities>
 
 /** Creates the failover activities that run on the control queue, including planning. */
 export function createFailoverActivities(services: Services) {
   const { config } = services
   return {
-    ...createPlanActivities(services),
-    ...createLivenessActivities(services),
+    ...createSiteActivities(services, { firstGoodWrite, signsOfLife }),
+
+    planSwitch: withContext((request: PlanRequest, { signal }) => buildPlan(config, request, signal)),
+
     async describeGroup({ group }: { group: string }) {
-      const found = getFailoverGroup(config, group)
-      return {
-        source: found.source,
-        /** All sources that follow the primary. Their backups are blocked during a failover. */
-        sources: Object.entries(config.sources).flatMap(([name, source]) =>
-          name === found.source || ('group' in source && source.group === group) ? [name] : [],
-        ),
-        slot: found.database.slot,
-        primary: found.primary,
-        sites: Object.fromEntries(Object.entries(found.sites).map(([name, site]) => [name, site.host])),
-      }
+      const { source, database, primary, sites } = getFailoverGroup(config, group)
+      // All sources that follow the primary. Their backups are blocked during a failover.
+      const sources = Object.entries(config.sources).flatMap(([name, other]) =>
+        name === source || ('group' in other && other.group === group) ? [name] : [],
+      )
+      const hosts = Object.fromEntries(Object.entries(sites).map(([name, site]) => [name, site.host]))
+      return { source, sources, slot: database.slot, primary, sites: hosts }
     },
 
     /**
      * Points the DNS records at the site `to`. `previous` has the values that the plan saw; a record that was changed since is not
      * overwritten.
      */
-    async updateDns({ group, to, previous }: { group: string; to: string; previous: unknown[] }): Promise<TrafficSummary> {
-      return withProgress(async ({ signal }) => {
-        const found = getFailoverGroup(config, group)
-        const summary: TrafficSummary = { changed: false, confirmedBy: [], oldAnswersUntil: '', previous: [] }
-        for (const [index, traffic] of found.traffic.entries()) {
-          const before = previous[index] as DnsRecordState | null
-          const destination = { site: to, address: found.sites[to]?.address ?? '' }
-          const report = await (await createDnsProvider(traffic)).move(destination, { signal, ...(before && { previous: before }) })
-          summary.changed ||= report.changed
-          summary.confirmedBy.push(...report.confirmedBy)
-          summary.previous.push(report.previous)
-          summary.oldAnswersUntil = [summary.oldAnswersUntil, report.oldAnswersUntil].sort().at(-1) ?? ''
-        }
-        return summary
-      })
-    },
-
-    /**
-     * Commits a test write on the new primary and runs the group's checks.
-     *
-     * @throws CHECK_FAILED if a check fails.
-     */
-    async firstGoodWrite({ group, site, epoch }: { group: string; site: string; epoch: number }): Promise<FirstWriteSummary> {
-      return withProgress(async ({ signal }) => {
-        const found = getFailoverGroup(config, group)
-        const primary = await resolveSite(found, site, signal)
-        const { at } = await writeCanaryAsClient(primary, { epoch, note: 'first successful write' })
-        const checks = await runServiceChecks(found.checks, { connection: siteConnectionString(primary) }, signal)
-        const failed = checks.filter((check) => !check.ok)
-        if (failed.length > 0)
-          throw errors.checkFailed(failed.map((check) => `${check.name}: ${check.detail}`).join('; '), { object: group })
-        return { at, site, checks: checks.map(({ name, ok, detail }) => ({ name, ok, detail })) }
-      })
-    },
+    updateDns: withContext(async ({ group, to, previous }: { group: string; to: string; previous: unknown[] }, { signal }) => {
+      const { traffic, sites } = getFailoverGroup(config, group)
+      const destination = { site: to, address: sites[to]?.address ?? '' }
+      const summary: TrafficSummary = { changed: false, confirmedBy: [], oldAnswersUntil: '', previous: [] }
+      for (const [index, record] of traffic.entries()) {
+        const expected = (previous[index] as DnsRecordState | null) ?? undefined
+        const report = await (await createDnsProvider(record)).move(destination, { signal, previous: expected })
+        summary.changed ||= report.changed
+        summary.confirmedBy.push(...report.confirmedBy)
+        summary.previous.push(report.previous)
+        summary.oldAnswersUntil = [summary.oldAnswersUntil, report.oldAnswersUntil].sort().at(-1) ?? ''
+      }
+      return summary
+    }),
 
     /**
      * Powers off or isolates an unreachable host with the configured command, and confirms the effect with its read-back command.
      *
      * @throws FENCE_UNPROVEN if the site has no such command.
      */
-    async fenceByCommand({ group, site }: { group: string; site: string }): Promise<FenceSummary> {
-      return withProgress(async ({ signal }) => {
-        const fence = findFenceCommand(config, group, site)
-        if (!fence) throw await noFenceCommandError(await resolveGroupAndSite(config, { group, site }, signal))
-        const started = Date.now()
-        await fenceByCommand({ ...fence, signal })
-        return {
-          proved: true,
-          how: 'command',
-          clean: false,
-          killed: 0,
-          preparedTransactions: [],
-          seconds: { command: (Date.now() - started) / 1000 },
-        }
-      })
-    },
+    fenceByCommand: withContext(async ({ group, site }: SiteRef, { signal }): Promise<FenceSummary> => {
+      const fence = findFenceCommand(config, group, site)
+      if (!fence) throw await noFenceCommandError(await resolveSite(getFailoverGroup(config, group), site, signal))
+      const started = Date.now()
+      await fenceByCommand({ ...fence, signal })
+      const seconds = { command: (Date.now() - started) / 1000 }
+      return { proved: true, how: 'command', clean: false, killed: 0, preparedTransactions: [], seconds }
+    }),
 
     /**
      * Reverses `fenceByCommand`.
      *
      * @throws FENCE_UNPROVEN if no release command is configured. An operator must then end the isolation.
      */
-    async releaseFence({ group, site }: { group: string; site: string }): Promise<void> {
-      await withProgress(async ({ signal }) => {
-        const fence = findFenceCommand(config, group, site)
-        if (!fence) return
-        if (!fence.release)
-          throw errors.fenceUnproven(`Cannot end the isolation of the host of ${site}: its fence has no release command`, {
-            object: site,
-            next: `undo by hand what ${fence.isolate[0]} did`,
-          })
-        await releaseCommandFence({ ...fence, signal })
-      })
-    },
+    releaseFence: withContext(async ({ group, site }: SiteRef, { signal }) => {
+      const fence = findFenceCommand(config, group, site)
+      if (!fence) return
+      if (!fence.release)
+        throw errors.fenceUnproven(`Cannot end the isolation of the host of ${site}: its fence has no release command`, {
+          object: site,
+          next: `undo by hand what ${fence.isolate[0]} did`,
+        })
+      await releaseCommandFence({ ...fence, signal })
+    }),
   }
 }
 
+/**
+ * Commits a test write on the new primary and runs the group's checks.
+ *
+ * @throws CHECK_FAILED if a check fails.
+ */
+async function firstGoodWrite({ group, site, signal }: SiteJob, input: SiteRef & { epoch: number }): Promise<FirstWriteSummary> {
+  const { at } = await writeCanaryAsClient(site, { epoch: input.epoch, note: 'first successful write' })
+  const checks = await runServiceChecks(group.checks, { connection: siteConnectionString(site) }, signal)
+  const failures = checks.filter(({ ok }) => !ok).map(({ name, detail }) => `${name}: ${detail}`)
+  if (failures.length > 0) throw errors.checkFailed(failures.join('; '), { object: input.group })
+  return { at, site: site.name, checks: checks.map(({ name, ok, detail }) => ({ name, ok, detail })) }
+}
+
 /** Builds the error for a site without a fence command. Suggests a manual confirmation only if the site's database does not respond. */
-async function noFenceCommandError({ site }: { site: Site }): Promise<HoldfastError> {
+async function noFenceCommandError(site: Site): Promise<HoldfastError> {
   const reason = `the worker on the host of ${site.name} does not answer, and the group has no command that fences ${site.name}`
   if (!(await isListening(site)))
     return errors.fenceUnproven(reason, {
@@ -130,33 +114,12 @@ async function noFenceCommandError({ site }: { site: Site }): Promise<HoldfastEr
 
 /** Returns the fence command of exactly this site. The other site's command would isolate the healthy host. */
 function findFenceCommand(config: Services['config'], group: string, site: string) {
-  return getFailoverGroup(config, group).fence.find((one) => one.type === 'command' && one.site === site) as CommandFenceConfig | undefined
+  return getFailoverGroup(config, group).fence.find((fence): fence is CommandFenceConfig => fence.type === 'command' && fence.site === site)
 }
 
-/** The failover activities that run on the control queue. */
-export type FailoverActivities = ReturnType<typeof createFailoverActivities>
-
-interface LivenessProbeInput {
-  group: string
-  /** The site that is believed to be down. */
-  site: string
-  standby: string
-  brief?: boolean
-}
-
-/**
- * Creates the activity that probes a fenced site for signs of life. Both the standby's host and the control worker serve it, to probe from
- * two networks.
- */
-export function createLivenessActivities({ config }: Pick<Services, 'config'>) {
-  return {
-    async signsOfLife({ group, site, standby, brief = false }: LivenessProbeInput): Promise<{ signs: string[] }> {
-      return withProgress(async ({ signal }) => {
-        const old = await resolveGroupAndSite(config, { group, site }, signal)
-        return { signs: await findSignsOfLife(old.site, await resolveSite(old.group, standby, signal), { brief }) }
-      })
-    },
-  }
+/** Probes a site that is believed to be down. Both the standby's host and the control worker serve this, to probe from two networks. */
+export async function signsOfLife({ site, getSite }: SiteJob, { standby, brief = false }: { standby: string; brief?: boolean }) {
+  return { signs: await findSignsOfLife(site, await getSite(standby), { brief }) }
 }
 
 /**

@@ -1,7 +1,6 @@
 /** Activities that turn a fenced site into a standby. Writes that exist only on that site are exported before its data changes. */
 import { listRecipients } from '../../src/config/keys.ts'
-import type { Config, FailoverGroupConfig } from '../../src/config/schema.ts'
-import type { LostWrites } from '../../src/contract/failover.ts'
+import type { LostWrites, RebuildMethod } from '../../src/contract/failover.ts'
 import { errors, messageOf } from '../../src/core/errors.ts'
 import { formatKeyTimestamp } from '../../src/core/ids.ts'
 import { readArchiveCommand } from '../../src/failover/archive-status.ts'
@@ -12,31 +11,23 @@ import { exists, removeOldDataIfExported, findUnexportedCopy, type DivergencePoi
 import { exportLostWrites, type LostWritesReport } from '../../src/failover/lost-writes/export.ts'
 import { getRebuildPaths } from '../../src/failover/rebuild/state.ts'
 import { reclone } from '../../src/failover/rebuild/reclone.ts'
-import {
-  awaitStreaming,
-  classifySiteData,
-  createDataDirectory,
-  hasCluster,
-  rejoinAsStandby,
-  type SiteDataKind,
-} from '../../src/failover/rebuild/standby.ts'
+import { awaitStreaming, classifySiteData, createDataDirectory, hasCluster, rejoinAsStandby } from '../../src/failover/rebuild/standby.ts'
 import { rewind } from '../../src/failover/rebuild/rewind.ts'
 import { inspectSite, listSitePids, type Site } from '../../src/failover/site.ts'
 import { ensureSlot } from '../../src/failover/replication.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
-import { createWalCommands, getStopTimeoutMs, resolveGroupAndSite, resolveSite, type SiteRef, type SiteWalCommands } from './sites.ts'
-import { type AttemptContext, withProgress } from '../runtime/context.ts'
-import { type Services, getSourceConfig } from '../runtime/services.ts'
+import { createSiteActivities, createWalCommands, getStopTimeoutMs, type SiteJob, type SiteServices, type SiteWalCommands } from './sites.ts'
+import { getSourceConfig } from '../runtime/services.ts'
 
-interface RebuildSiteInput extends SiteRef {
+interface RebuildInput {
   primary: string
   epoch: number
   /** True if all data of the site came from the primary, so it need not be preserved. */
   isDisposable?: boolean
 }
 
-interface RebuildSiteResult {
-  method: 'none' | 'rewind' | 'reclone'
+interface RebuildResult {
+  method: RebuildMethod
   /** The directory that holds the old data. */
   kept?: string
 }
@@ -44,114 +35,80 @@ interface RebuildSiteResult {
 const STREAMING_TIMEOUT_MS = 120_000
 const EMPTY_EXPORT = { transactions: 0, tables: [], exported: [], bytes: 0, warnings: [] }
 
-export function createRebuildActivities(services: Pick<Services, 'config' | 'store'>) {
-  const { config } = services
-  return {
-    async exportLostWrites(input: SiteRef & { primary: string; epoch: number }): Promise<LostWrites> {
-      return withProgress(async (context) => {
-        const { group, site, primary, archive, onProgress } = await resolveRebuildSites(config, input, context)
-        const fork = await findExportStart(site, primary)
-        if (!fork) return { known: true, ...EMPTY_EXPORT }
-        const unsent = await archivePendingWal(site, archive)
-        const report = await exportLostWrites({
-          old: site,
-          fork,
-          sink: await createLostWritesSink(services, group, fork.lsn, context),
-          archiveGet: archive?.get,
-          onProgress,
-        })
-        const lost = toLostWrites(report)
-        return unsent === undefined ? lost : { ...lost, warnings: [...(lost.warnings ?? []), unsent] }
+const REBUILD_STEPS = {
+  /**
+   * Fences a standby, so that it cannot start until it is rebuilt.
+   *
+   * @throws NOT_READY if the site accepts writes.
+   */
+  async fenceStandby({ group, site, reportPhase }: SiteJob, { epoch }: { epoch: number }): Promise<void> {
+    if (!(await hasCluster(site))) return createDataDirectory(site)
+    if ((await inspectSite(site)).role === 'primary')
+      throw errors.notReady(`Cannot rebuild ${site.name}: it accepts writes`, {
+        object: site.name,
+        next: 'find out which site is the primary, and stop the other one now',
       })
-    },
+    await fenceSite(site, { epoch, mode: 'unplanned', timeoutMs: getStopTimeoutMs(group), onStep: reportPhase })
+  },
 
-    async rewindOldPrimary(input: RebuildSiteInput): Promise<RebuildSiteResult> {
-      return withProgress(async (context) => {
-        const { site, primary, epoch, archive, onProgress } = await resolveRebuildSites(config, input, context)
-        if ((await inspectSite(site)).role === 'standby') return { method: 'none', ...(await findOldDataDir(site)) }
-        const fork = await tryFindDivergence(site, primary)
-        await rewind({ site, primary, fork, epoch, restoreCommand: archive?.restoreCommand, onProgress, worthless: input.isDisposable })
-        return { method: 'rewind', ...(await findOldDataDir(site)) }
-      })
-    },
+  /** Reports whether a stopped site has no data, the data of a standby, or data that the primary may lack. */
+  async classifySiteData({ site, getSite }: SiteJob, { primary }: { primary: string }) {
+    return { kind: await classifySiteData(site, await getSite(primary)) }
+  },
 
-    async recloneOldPrimary(input: RebuildSiteInput): Promise<RebuildSiteResult> {
-      return withProgress(async (context) => {
-        const { site, primary, epoch, onProgress } = await resolveRebuildSites(config, input, context)
-        const fork = await tryFindDivergence(site, primary)
-        await reclone({ site, primary, fork, epoch, onProgress, worthless: input.isDisposable })
-        return { method: 'reclone', ...(await findOldDataDir(site)) }
-      })
-    },
+  /** Checks whether the primary has diverged from this site, which happens when the primary is restored in place. */
+  async checkDivergence({ site, getSite }: SiteJob, { primary }: { primary: string }) {
+    return { hasDiverged: await hasDiverged(site, await getSite(primary)) }
+  },
 
-    /**
-     * Fences a standby, so that it cannot start until it is rebuilt.
-     *
-     * @throws NOT_READY if the site accepts writes.
-     */
-    async fenceStandby(input: SiteRef & { epoch: number }): Promise<void> {
-      await withProgress(async (context) => {
-        const { group, site } = await resolveGroupAndSite(config, input, context.signal)
-        if (!(await hasCluster(site))) return createDataDirectory(site)
-        if ((await inspectSite(site)).role === 'primary')
-          throw errors.notReady(`Cannot rebuild ${site.name}: it accepts writes`, {
-            object: site.name,
-            next: 'find out which site is the primary, and stop the other one now',
-          })
-        await fenceSite(site, {
-          epoch: input.epoch,
-          mode: 'unplanned',
-          timeoutMs: getStopTimeoutMs(group),
-          onStep: (phase) => context.onProgress({ phase }),
-        })
-      })
-    },
+  async exportLostWrites(job: SiteJob, { primary }: RebuildInput): Promise<LostWrites> {
+    const { services, group, site, getSite, reportPhase: onProgress } = job
+    const archive = createWalCommands(services.config, group, site)
+    const fork = await findExportStart(site, await getSite(primary))
+    if (!fork) return { known: true, ...EMPTY_EXPORT }
+    const warning = await archivePendingWal(site, archive)
+    const sink = await createLostWritesSink(job, fork.lsn)
+    const lost = toLostWrites(await exportLostWrites({ old: site, fork, sink, archiveGet: archive?.get, onProgress }))
+    return warning === undefined ? lost : { ...lost, warnings: [...(lost.warnings ?? []), warning] }
+  },
 
-    /** Reports whether a stopped site has no data, the data of a standby, or data that the primary may lack. */
-    async classifySiteData(input: SiteRef & { primary: string }): Promise<{ kind: SiteDataKind }> {
-      return withProgress(async (context) => {
-        const { group, site } = await resolveGroupAndSite(config, input, context.signal)
-        return { kind: await classifySiteData(site, await resolveSite(group, input.primary, context.signal)) }
-      })
-    },
+  async rewindOldPrimary(job: SiteJob, input: RebuildInput): Promise<RebuildResult> {
+    const { services, group, site } = job
+    if ((await inspectSite(site)).role === 'standby') return { method: 'none', kept: await findOldDataDir(site) }
+    const restoreCommand = createWalCommands(services.config, group, site)?.restoreCommand
+    await rewind({ ...(await prepareRebuild(job, input)), restoreCommand })
+    return { method: 'rewind', kept: await findOldDataDir(site) }
+  },
 
-    /** Checks whether the primary has diverged from this site, which happens when the primary is restored in place. */
-    async checkDivergence(input: SiteRef & { primary: string }): Promise<{ hasDiverged: boolean }> {
-      return withProgress(async (context) => {
-        const { group, site } = await resolveGroupAndSite(config, input, context.signal)
-        return { hasDiverged: await hasDiverged(site, await resolveSite(group, input.primary, context.signal)) }
-      })
-    },
+  async recloneOldPrimary(job: SiteJob, input: RebuildInput): Promise<RebuildResult> {
+    await reclone(await prepareRebuild(job, input))
+    return { method: 'reclone', kept: await findOldDataDir(job.site) }
+  },
 
-    /** Makes the old primary stream from the new primary after a clean switchover, which needs no rewind. */
-    async rejoinStandby(input: RebuildSiteInput): Promise<void> {
-      await withProgress(async (context) => {
-        const { site, primary, epoch } = await resolveRebuildSites(config, input, context)
-        await rejoinAsStandby({ site, primary, epoch })
-      })
-    },
+  /** Makes the old primary stream from the new primary after a clean switchover, which needs no rewind. */
+  async rejoinStandby({ site, getSite }: SiteJob, { primary, epoch }: RebuildInput): Promise<void> {
+    await rejoinAsStandby({ site, primary: await getSite(primary), epoch })
+  },
 
-    async awaitStreaming({
-      timeoutMs = STREAMING_TIMEOUT_MS,
-      ...input
-    }: SiteRef & { primary: string; epoch: number; timeoutMs?: number }): Promise<{ streaming: boolean; slot: string }> {
-      return withProgress(async (context) => {
-        const { site, primary, epoch } = await resolveRebuildSites(config, input, context)
-        // Recreates a slot that was dropped or invalidated. The standby needs no new clone as long as its WAL still exists.
-        await ensureSlot(primary)
-        const { streaming, slot } = await awaitStreaming(primary, site, { timeoutMs, epoch })
-        return { streaming, slot }
-      })
-    },
+  async awaitStreaming({ site, getSite }: SiteJob, input: RebuildInput & { timeoutMs?: number }) {
+    const { epoch, timeoutMs = STREAMING_TIMEOUT_MS } = input
+    const primary = await getSite(input.primary)
+    // Recreates a slot that was dropped or invalidated. The standby needs no new clone as long as its WAL still exists.
+    await ensureSlot(primary)
+    const { streaming, slot } = await awaitStreaming(primary, site, { timeoutMs, epoch })
+    return { streaming, slot }
+  },
 
-    /** Deletes the old data of a site that streams again. Returns the directory if it is kept because the export was incomplete. */
-    async removeOldData(input: SiteRef): Promise<{ kept?: string }> {
-      return withProgress(async (context) => {
-        const kept = await removeOldDataIfExported((await resolveGroupAndSite(config, input, context.signal)).site)
-        return kept === undefined ? {} : { kept }
-      })
-    },
-  }
+  /** Deletes the old data of a site that streams again. Returns the directory if it is kept because the export was incomplete. */
+  removeOldData: async ({ site }: SiteJob): Promise<{ kept?: string }> => ({ kept: await removeOldDataIfExported(site) }),
+}
+
+/** Creates the activities that rebuild a site. They run on its host. */
+export const createRebuildActivities = (services: SiteServices) => createSiteActivities(services, REBUILD_STEPS)
+
+async function prepareRebuild({ site, getSite, reportPhase }: SiteJob, { epoch, isDisposable, ...input }: RebuildInput) {
+  const primary = await getSite(input.primary)
+  return { site, primary, fork: await tryFindDivergence(site, primary), epoch, onProgress: reportPhase, worthless: isDisposable }
 }
 
 /**
@@ -160,8 +117,8 @@ export function createRebuildActivities(services: Pick<Services, 'config' | 'sto
  */
 async function findExportStart(site: Site, primary: Site): Promise<DivergencePoint | undefined> {
   if ((await inspectSite(site)).role !== 'standby') return findDivergence(site, primary)
-  const left = await findUnexportedCopy(getRebuildPaths(site.dataDir))
-  return left && (left.note ?? { timeline: 0, lsn: 'unknown' })
+  const copy = await findUnexportedCopy(getRebuildPaths(site.dataDir))
+  return copy && (copy.note ?? { timeline: 0, lsn: 'unknown' })
 }
 
 /**
@@ -185,44 +142,28 @@ function toLostWrites(report: LostWritesReport): LostWrites {
   return { known: true, transactions, tables, exported: files, bytes, warnings }
 }
 
-async function findOldDataDir(site: Site): Promise<{ kept?: string }> {
+async function findOldDataDir(site: Site): Promise<string | undefined> {
   const { kept } = getRebuildPaths(site.dataDir)
-  return (await exists(kept)) ? { kept } : {}
-}
-
-async function resolveRebuildSites(config: Config, input: RebuildSiteInput, context: AttemptContext) {
-  const { group, site } = await resolveGroupAndSite(config, input, context.signal)
-  return {
-    group,
-    site,
-    primary: await resolveSite(group, input.primary, context.signal),
-    epoch: input.epoch,
-    archive: createWalCommands(config, group, site),
-    onProgress: (phase: string) => context.onProgress({ phase }),
-  }
+  return (await exists(kept)) ? kept : undefined
 }
 
 /**
  * Creates the sink for exported rows. They are stored encrypted in the repository of the group's source, under a prefix that is not a
  * recovery point id.
  */
-async function createLostWritesSink(
-  { config, store }: Pick<Services, 'config' | 'store'>,
-  group: FailoverGroupConfig,
-  lsn: string,
-  context: AttemptContext,
-) {
+async function createLostWritesSink({ services, group, signal, onProgress }: SiteJob, lsn: string) {
+  const { config } = services
   const source = group.source ?? Object.keys(config.sources)[0]
   if (!source)
     throw errors.configInvalid('Cannot store the exported rows: the failover group has no source', {
       next: 'set source of the group in failoverGroups to its postgres-physical source',
     })
   return createArtifactSink({
-    store: await store(getSourceConfig(config, source).repository),
+    store: await services.store(getSourceConfig(config, source).repository),
     prefix: `holdfast/v1/${source}/lost-${lsn.replace('/', '-').toLowerCase()}/${formatKeyTimestamp(new Date())}/`,
     attempt: 1,
     recipients: listRecipients(config.encryption),
-    signal: context.signal,
-    onProgress: context.onProgress,
+    signal,
+    onProgress,
   })
 }

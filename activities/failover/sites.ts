@@ -12,6 +12,8 @@ import { resolveSiteBinDir, type Site } from '../../src/failover/site.ts'
 import type { ArchiveGet } from '../../src/failover/wal-files.ts'
 import type { Command } from '../../src/process/command.ts'
 import { run } from '../../src/process/run.ts'
+import { type AttemptContext, withContext } from '../runtime/context.ts'
+import type { Services } from '../runtime/services.ts'
 import { usesPgbackrest } from '../../src/config/schema/sources.ts'
 
 /**
@@ -39,18 +41,10 @@ export async function resolveSite(group: FailoverGroupConfig, name: string, sign
   const site = group.sites[name]
   if (!site)
     throw errors.notFound(`There is no site "${name}"; the failover group has ${Object.keys(group.sites).join(', ')}`, { object: name })
-  const { password, replicationPassword, ...database } = group.database
-  return {
-    ...site,
-    name,
-    binDir: await resolveSiteBinDir(site),
-    database: {
-      ...database,
-      ...(password !== undefined && { password: await resolveSecret(password) }),
-      ...(replicationPassword !== undefined && { replicationPassword: await resolveSecret(replicationPassword) }),
-    },
-    ...(signal && { signal }),
-  }
+  const binDir = await resolveSiteBinDir(site)
+  const password = group.database.password && (await resolveSecret(group.database.password))
+  const replicationPassword = group.database.replicationPassword && (await resolveSecret(group.database.replicationPassword))
+  return { ...site, name, binDir, database: { ...group.database, password, replicationPassword }, signal }
 }
 
 /** Returns the name of the group's other site. */
@@ -62,7 +56,7 @@ export function getOtherSiteName(group: FailoverGroupConfig, name: string): stri
 
 /** Returns the milliseconds that a clean shutdown may take before the processes are killed. */
 export function getStopTimeoutMs({ fence }: FailoverGroupConfig): number {
-  const stopFence = fence.find((one) => one.type === 'stop-instance')
+  const stopFence = fence.find((entry) => entry.type === 'stop-instance')
   return parseDurationSeconds(stopFence?.timeout ?? '10s') * 1000
 }
 
@@ -72,10 +66,33 @@ export interface SiteRef {
   site: string
 }
 
-/** Resolves a `SiteRef` to the group's configuration and the site. */
-export async function resolveGroupAndSite(config: Config, { group, site }: SiteRef, signal?: AbortSignal) {
-  const found = getFailoverGroup(config, group)
-  return { group: found, site: await resolveSite(found, site, signal) }
+/** The dependencies of the steps that act on a site. */
+export type SiteServices = Pick<Services, 'config' | 'store'>
+
+/** The context of a step that acts on one site. */
+export interface SiteJob extends AttemptContext {
+  services: SiteServices
+  group: FailoverGroupConfig
+  site: Site
+  /** Resolves another site of the group. */
+  getSite(name: string): Promise<Site>
+  reportPhase(phase: string): void
+}
+
+type SiteStep = (job: SiteJob, input: never) => Promise<unknown>
+type SiteActivity<Step> = Step extends (job: SiteJob, input: infer Input) => infer Result ? (input: SiteRef & Input) => Result : never
+
+/** Turns steps into activities whose input also names the group and the site. */
+export function createSiteActivities<Steps extends Record<string, SiteStep>>(services: SiteServices, steps: Steps) {
+  const bind = (step: SiteStep) =>
+    withContext(async (input: SiteRef, context) => {
+      const group = getFailoverGroup(services.config, input.group)
+      const getSite = (name: string) => resolveSite(group, name, context.signal)
+      const reportPhase = (phase: string) => context.onProgress({ phase })
+      return step({ ...context, services, group, site: await getSite(input.site), getSite, reportPhase }, input as never)
+    })
+  const activities = Object.entries(steps).map(([name, step]) => [name, bind(step)])
+  return Object.fromEntries(activities) as { [Name in keyof Steps]: SiteActivity<Steps[Name]> }
 }
 
 /** The pgBackRest commands that write and read the WAL archive of a failover group on one site. */
@@ -107,10 +124,7 @@ export function createWalCommands(config: Config, group: FailoverGroupConfig, si
       // pgBackRest exits with 1 if the archive lacks the segment. It also needs the control file, which a fenced site does not have in the
       // usual location.
       const { exitCode } = await withControlFileDir(site, (pgPath) =>
-        run(command([`--pg1-path=${pgPath}`, 'archive-get', segment, into]), {
-          accept: [0, 1],
-          ...(site.signal && { signal: site.signal }),
-        }),
+        run(command([`--pg1-path=${pgPath}`, 'archive-get', segment, into]), { accept: [0, 1], signal: site.signal }),
       )
       return exitCode === 0
     },

@@ -3,10 +3,9 @@ import { readdir } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { errors } from '../../src/core/errors.ts'
 import type { Source } from '../../src/drivers/source.ts'
+import { ifMissing } from '../../src/repository/stores/missing-files.ts'
 import type { AttemptContext } from '../runtime/context.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
-
-type InstanceDestroyer = Pick<Source, 'destroy'>
 
 /**
  * Returns the directory of an instance below the source's scratch directory.
@@ -24,22 +23,22 @@ export function instanceDir(services: Services, source: string, instance: string
 }
 
 /**
- * Runs `fill` with an instance that belongs to this attempt alone, so that a stale attempt cannot delete the instance of a later attempt.
+ * Runs `restore` with an instance that belongs to this attempt alone, so that a stale attempt cannot delete the instance of a later attempt.
  * Removes the instances of earlier attempts first. Removes its own instance if it fails or has become stale.
  */
 export async function withAttemptInstance<T>(
   context: AttemptContext,
-  driver: InstanceDestroyer,
+  driver: Pick<Source, 'destroy'>,
   { dir, instance }: { dir: string; instance: string },
-  fill: (own: { dir: string; instance: string }) => Promise<T>,
+  restore: (own: { dir: string; instance: string }) => Promise<T>,
 ): Promise<T> {
   const attemptSuffix = (attempt: number) => (attempt > 1 ? `-${attempt}` : '')
   for (let earlier = 1; earlier < context.attempt; earlier += 1) await driver.destroy({ dir: `${dir}${attemptSuffix(earlier)}` })
   const own = { dir: `${dir}${attemptSuffix(context.attempt)}`, instance: `${instance}${attemptSuffix(context.attempt)}` }
   try {
-    const filled = await fill(own)
+    const result = await restore(own)
     await context.requireCurrent()
-    return filled
+    return result
   } catch (error) {
     await driver.destroy({ dir: own.dir })
     throw error
@@ -49,15 +48,7 @@ export async function withAttemptInstance<T>(
 /** Lists the existing directories of an instance, one per attempt. */
 export async function listInstanceDirs(dir: string): Promise<string[]> {
   const name = basename(dir)
-  const entries = await readdir(dirname(dir)).catch((error: NodeJS.ErrnoException) => {
-    if (error.code === 'ENOENT') return [] as string[]
-    throw error
-  })
+  const entries = await readdir(dirname(dir)).catch(ifMissing([]))
   const isRetryDir = (entry: string) => entry.startsWith(`${name}-`) && /^\d+$/.test(entry.slice(name.length + 1))
   return entries.filter((entry) => entry === name || isRetryDir(entry)).map((entry) => join(dirname(dir), entry))
-}
-
-/** Stops and removes the instances of all attempts. */
-export async function destroyInstances(driver: InstanceDestroyer, dir: string): Promise<void> {
-  for (const folder of await listInstanceDirs(dir)) await driver.destroy({ dir: folder })
 }

@@ -3,7 +3,7 @@ import { errors } from '../../src/core/errors.ts'
 import type { Command } from '../../src/process/command.ts'
 import { markerEnv, stopMarked } from '../../src/process/find-processes.ts'
 import { run } from '../../src/process/run.ts'
-import { type AttemptContext, withProgress } from '../runtime/context.ts'
+import { type AttemptContext, withContext, withProgress } from '../runtime/context.ts'
 import { refuseSelfRestore } from './restore.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 
@@ -44,25 +44,25 @@ export function createMigrateActivities(services: Services) {
     },
 
     /** Must not be retried, because a partial run may have had side effects. */
-    async runMigration(migration: MigrationRequest): Promise<{ output: string }> {
-      return withProgress((context) => runCommand(getMigration(migration).run, migration, context))
-    },
+    runMigration: withContext((migration: MigrationRequest, context) => runCommand(getMigration(migration).run, migration, context)),
 
-    async checkMigration(migration: MigrationRequest): Promise<{ output: string }> {
+    checkMigration: withContext(async (migration: MigrationRequest, context) => {
       const { check } = getMigration(migration)
-      return check ? withProgress((context) => runCommand(check, migration, context)) : { output: '' }
-    },
+      return check ? runCommand(check, migration, context) : { output: '' }
+    }),
 
     /** Stops any processes of the migration that are still running, for example after their worker died or timed out. */
     async endMigration(): Promise<void> {
       await withProgress((context) => stopMarked(getProcessMarker(context)))
     },
 
-    async liveFingerprint({ source }: { source: string }): Promise<{ fingerprint: string }> {
-      return { fingerprint: await withProgress((await requireInPlaceSupport(source)).fingerprint) }
-    },
+    liveFingerprint: withContext(async ({ source }: { source: string }, context) => {
+      const inPlace = await requireInPlaceSupport(source)
+      return { fingerprint: await inPlace.fingerprint(context) }
+    }),
   }
 }
+
 /** The activities of the migration workflow. */
 export type MigrateActivities = ReturnType<typeof createMigrateActivities>
 

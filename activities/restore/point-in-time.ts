@@ -2,118 +2,81 @@
 import { mapConcurrently } from '../../src/process/concurrency.ts'
 import type { CatalogProblem } from '../../src/repository/catalog/signed-records.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
-import type { PitrTarget } from '../../src/contract/inputs.ts'
+import type { ParsedInput, PitrTarget } from '../../src/contract/inputs.ts'
 import type { RecoveryReport } from '../../src/contract/results.ts'
 import { FALLBACK_ERROR_CODES } from '../../src/core/replicas.ts'
 import { errors, HoldfastError } from '../../src/core/errors.ts'
 import { newestFirst, listPointWarnings } from '../../src/core/select-point.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { withProgress } from '../runtime/context.ts'
+import { type AttemptContext, withContext } from '../runtime/context.ts'
 import { prepareCopyBack } from './copy-back.ts'
-import { destroyInstances, instanceDir, listInstanceDirs, withAttemptInstance } from './instances.ts'
+import { type PointOrigin, type RepositoryListing, searchRepositories } from '../../src/repository/replicas.ts'
+import { instanceDir, listInstanceDirs, withAttemptInstance } from './instances.ts'
 import { listSourceHosts } from '../backup/source-host.ts'
 import { markPointIfDamaged } from '../verify/record-result.ts'
-import { openSourceRepository, type RepositoryDriver, type Services } from '../runtime/services.ts'
-import { type PointOrigin, type RepositoryListing, searchRepositories } from '../../src/repository/replicas.ts'
+import { openRecoveryPoint, type RepositoryDriver, type Services } from '../runtime/services.ts'
 
-interface RecoverToPointInput {
-  source: string
-  target: PitrTarget
-  into: string
-  tables: string[]
+interface RecoverToPointInput extends ParsedInput<'pointInTimeRecovery'> {
   base: SelectedBaseBackup
-  /** The replica repository of the base backup, if it is not read from the source's own repository. */
-  repository?: string
   instance: string
-  workflowId: string
-  runId: string
+}
+
+interface InstanceRef {
+  source: string
+  instance: string
 }
 
 /** Creates the activities for point-in-time recovery and for managing restored instances. */
 export function createPitrActivities(services: Services) {
-  const { config } = services
+  const listDirs = ({ source, instance }: InstanceRef) => listInstanceDirs(instanceDir(services, source, instance))
   return {
     /** Selects the base backup and its repository. Prefers the source's own repository. */
-    async planRecovery(query: BaseBackupQuery): Promise<SelectedBaseBackup & PointOrigin> {
-      return withProgress(({ host }) => findBaseBackup(services, query, host))
-    },
+    planRecovery: withContext((query: BaseBackupQuery, { host }) => findBaseBackup(services, query, host)),
 
-    async recoverToPoint(input: RecoverToPointInput): Promise<RecoveryReport> {
-      return withProgress(async (context) => {
-        const started = Date.now()
-        const { source, target, base } = input
-        const { store, catalog } = await openSourceRepository(services, source, input.repository)
-        const { manifest } = await catalog.readManifest(source, base.id)
-        const driver = await services.repositoryDriver(source, context.host)
-        const dir = instanceDir(services, source, input.instance)
-        const artifacts = createArtifactSource({
-          store,
-          identityFile: config.encryption.identityFile,
-          headersOf: catalog.headers(),
-          signal: context.signal,
-        })
-        return withAttemptInstance(context, driver, { dir, instance: input.instance }, async (own) => {
-          const restored = await driver
-            .restore(context, manifest, artifacts, {
-              dir: own.dir,
-              to: { timeline: base.timeline, ...target },
-              promote: input.into === 'new-instance',
-            })
-            .catch(async (error: unknown) => {
-              throw await markPointIfDamaged(services, context, error, { manifest, repository: input.repository, kind: 'point-in-time' })
-            })
-          if (!restored.stoppedAt)
-            throw errors.targetNotReached('Cannot tell which moment was recovered: the database does not report where replay stopped', {
-              object: source,
-            })
-          const { connection, database } = restored.target
-          const preview = await prepareCopyBack(services, {
-            source,
-            instance: own.instance,
-            connection,
-            tables: input.tables,
-            signal: context.signal,
-          })
-          return {
-            source,
-            instance: own.instance,
-            ...(context.host !== undefined && { host: context.host }),
-            base: manifest.id,
-            target,
-            stoppedAt: restored.stoppedAt,
-            connection,
-            database,
-            walSwitched: base.walSwitched,
-            tables: preview.tables,
-            ...(restored.notes && { notes: restored.notes }),
-            warnings: [...base.warnings, ...(restored.warnings ?? []), ...preview.warnings],
-            seconds: (Date.now() - started) / 1000,
-          }
-        })
-      })
-    },
+    recoverToPoint: withContext((input: RecoverToPointInput, context) => recoverToPoint(services, context, input)),
 
     /**
      * Lists the hosts that may have instances of a source. In a failover group these are both sites, because instances do not move with the
      * primary.
      */
-    async listInstanceHosts({ source }: { source: string }): Promise<{ hosts: string[] }> {
-      return { hosts: listSourceHosts(config, source) }
-    },
+    listInstanceHosts: async ({ source }: { source: string }) => ({ hosts: listSourceHosts(services.config, source) }),
 
     /** Checks whether this host has the instance, from any attempt. */
-    async findInstance({ source, instance }: { source: string; instance: string }): Promise<{ found: boolean }> {
-      return { found: (await listInstanceDirs(instanceDir(services, source, instance))).length > 0 }
-    },
+    findInstance: async (instance: InstanceRef) => ({ found: (await listDirs(instance)).length > 0 }),
 
-    async discardInstance({ source, instance }: { source: string; instance: string }): Promise<void> {
-      await withProgress(async ({ host }) =>
-        destroyInstances(await services.repositoryDriver(source, host), instanceDir(services, source, instance)),
-      )
-    },
+    /** Stops and removes the instances of all attempts. */
+    discardInstance: withContext(async (instance: InstanceRef, { host }) => {
+      const driver = await services.repositoryDriver(instance.source, host)
+      for (const dir of await listDirs(instance)) await driver.destroy({ dir })
+    }),
   }
 }
+
+async function recoverToPoint(services: Services, context: AttemptContext, input: RecoverToPointInput): Promise<RecoveryReport> {
+  const started = Date.now()
+  const { source, target, base, repository } = input
+  const { host, signal } = context
+  const { manifest, artifacts } = await openRecoveryPoint(services, { source, id: base.id, repository }, signal)
+  const driver = await services.repositoryDriver(source, host)
+  const requested = { dir: instanceDir(services, source, input.instance), instance: input.instance }
+  return withAttemptInstance(context, driver, requested, async ({ dir, instance }) => {
+    const request = { dir, to: { timeline: base.timeline, ...target }, promote: input.into === 'new-instance' }
+    const restored = await driver.restore(context, manifest, artifacts, request).catch(async (error: unknown) => {
+      throw await markPointIfDamaged(services, context, error, { manifest, repository, kind: 'point-in-time' })
+    })
+    const { stoppedAt, notes } = restored
+    if (!stoppedAt)
+      throw errors.targetNotReached('Cannot tell which moment was recovered: the database does not report where replay stopped', {
+        object: source,
+      })
+    const { connection, database } = restored.target
+    const preview = await prepareCopyBack(services, { source, instance, connection, tables: input.tables, signal })
+    const warnings = [...base.warnings, ...(restored.warnings ?? []), ...preview.warnings]
+    const recovery = { source, base: base.id, target, stoppedAt, walSwitched: base.walSwitched, seconds: (Date.now() - started) / 1000 }
+    return { ...recovery, instance, host, connection, database, tables: preview.tables, notes, warnings }
+  })
+}
+
 /** The activities for point-in-time recovery and for managing restored instances. */
 export type PitrActivities = ReturnType<typeof createPitrActivities>
 
@@ -216,12 +179,7 @@ async function findBaseBackupIn(
  * Runs the driver's planner. Recovery points in a replica may have lost their WAL with the original repository; this reports it before the
  * restore starts.
  */
-async function runPlanner(
-  plan: RecoveryPlanner,
-  query: BaseBackupQuery,
-  repository: string,
-  manifests: Manifest[],
-): ReturnType<RecoveryPlanner> {
+async function runPlanner(plan: RecoveryPlanner, query: BaseBackupQuery, repository: string, manifests: Manifest[]) {
   try {
     return await plan(query.target, manifests)
   } catch (error) {
@@ -232,17 +190,12 @@ async function runPlanner(
   }
 }
 
-function toWalUnavailableError(
-  error: HoldfastError,
-  { source, target }: BaseBackupQuery,
-  repository: string,
-  manifests: Manifest[],
-): WalUnavailableError {
+function toWalUnavailableError(error: HoldfastError, { source, target }: BaseBackupQuery, repository: string, manifests: Manifest[]) {
   const until = target.time === undefined ? Number.POSITIVE_INFINITY : Date.parse(target.time)
   const sorted = manifests.toSorted(newestFirst)
   const nearest = sorted.find(({ createdAt }) => Date.parse(createdAt) <= until) ?? (sorted[0] as Manifest)
   return new WalUnavailableError(error.code, `Cannot read the log of ${source}, and no copy has it: ${error.message}`, {
-    ...(error.object !== undefined && { object: error.object }),
+    object: error.object,
     next: `restore the state at ${nearest.createdAt}: holdfast restore ${source} ${nearest.id} --repository ${repository}; or wait until the log can be read again`,
     retryable: error.retryable,
     cause: error,

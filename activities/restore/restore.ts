@@ -5,20 +5,15 @@ import { errors } from '../../src/core/errors.ts'
 import { withOmissions } from '../../src/drivers/kit/confirm.ts'
 import type { InPlaceCommitResult } from '../../src/drivers/driver.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
-import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { type SourceDependents, listSourceDependents } from './applications.ts'
-import { getActivityHost, type AttemptContext, withProgress } from '../runtime/context.ts'
+import { getActivityHost, type AttemptContext, withContext } from '../runtime/context.ts'
 import { prepareCopyBack } from './copy-back.ts'
 import { instanceDir, withAttemptInstance } from './instances.ts'
 import { markPointIfDamaged } from '../verify/record-result.ts'
 import { trySwitchWal } from './point-in-time.ts'
-import { getSourceConfig, openSourceRepository, type Services } from '../runtime/services.ts'
+import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
 
-interface RestorePointRef {
-  source: string
-  id: string
-  /** A replica repository. Defaults to the source's own repository. */
-  repository?: string
+interface RestorePointRef extends RecoveryPointRef {
   options?: DriverRestoreOptions
 }
 interface RestoreStepInput extends RestorePointRef {
@@ -45,8 +40,8 @@ export function createRestoreActivities(services: Services) {
   }
   return {
     /** Validates the request before anything changes. For a restore in place, also checks the confirmation. */
-    checkRestore: (input: RestorePointRef & { target: RestoreTarget; confirm?: string }) =>
-      withProgress(async (context): Promise<RestorePreconditions> => {
+    checkRestore: withContext(
+      async (input: RestorePointRef & { target: RestoreTarget; confirm?: string }, context): Promise<RestorePreconditions> => {
         const { source, target, confirm = '', options = {} } = input
         if (options.tables) requireTableRestoreSupport(getSourceConfig(config, source), source, target)
         // Runs before the manifest is read, so that an unsupported restore is refused even if the repository is unreachable.
@@ -65,11 +60,12 @@ export function createRestoreActivities(services: Services) {
         const all = listSourceDependents(config, source)
         const dependents = all && inPlace.restoresProjections(options) ? { ...all, projections: [] } : all
         return { fingerprint: confirm, dependents, postChecks: inPlace.postChecks.map(({ name }) => name) }
-      }),
+      },
+    ),
 
     /** Restores to a new instance, or stages the data for a restore in place. */
-    stageRestore: (step: RestoreStepInput & { target: RestoreTarget }) =>
-      withProgress(async (context): Promise<RestoreReport & { staged?: unknown }> => {
+    stageRestore: withContext(
+      async (step: RestoreStepInput & { target: RestoreTarget }, context): Promise<RestoreReport & { staged?: unknown }> => {
         const { source, id, repository, instance, target } = step
         const request = { ...(await openPoint(services, context, step)), dir: instanceDir(services, source, instance) }
         try {
@@ -81,35 +77,33 @@ export function createRestoreActivities(services: Services) {
           const kind = target === 'new-instance' && Object.keys(request.options).length === 0 ? 'plain' : 'other'
           throw await markPointIfDamaged(services, context, error, { manifest: request.manifest, repository, kind })
         }
-      }),
+      },
+    ),
 
     /** Commits a restore in place: replaces the live data with the staged data. */
-    commitRestore: (step: RestoreStepInput & { confirm: string; staged?: unknown }) =>
-      withProgress(async (context): Promise<InPlaceCommitResult> => {
+    commitRestore: withContext(
+      async (step: RestoreStepInput & { confirm: string; staged?: unknown }, context): Promise<InPlaceCommitResult> => {
         const { inPlace, request } = await openInPlace(context, step)
         return inPlace.commit(request, step.confirm, step.staged)
-      }),
+      },
+    ),
 
     /** Rolls back a restore in place by removing the staged data. */
-    rollBackRestore: (step: RestoreStepInput) =>
-      withProgress(async (context) => {
-        const { inPlace, request } = await openInPlace(context, step)
-        await inPlace.rollback(request)
-      }),
+    rollBackRestore: withContext(async (step: RestoreStepInput, context) => {
+      const { inPlace, request } = await openInPlace(context, step)
+      await inPlace.rollback(request)
+    }),
 
     /** Runs one of the driver's checks after a restore in place. Throws if the check fails. */
-    async runPostCheck({ source, name }: { source: string; name: string }): Promise<void> {
+    runPostCheck: withContext(async ({ source, name }: { source: string; name: string }, context) => {
       const { postChecks } = await requireInPlaceSupport(services, source)
-      await withProgress(async (context) => postChecks.find((check) => check.name === name)?.run(context))
-    },
+      await postChecks.find((check) => check.name === name)?.run(context)
+    }),
   }
 }
 
-async function openPoint(services: Services, context: AttemptContext, { source, id, repository, options = {} }: RestorePointRef) {
-  const { store, catalog } = await openSourceRepository(services, source, repository)
-  const { manifest } = await catalog.readManifest(source, id)
-  const { identityFile } = services.config.encryption
-  const artifacts = createArtifactSource({ store, identityFile, headersOf: catalog.headers(), signal: context.signal })
+async function openPoint(services: Services, context: AttemptContext, { options = {}, ...point }: RestorePointRef) {
+  const { manifest, artifacts } = await openRecoveryPoint(services, point, context.signal)
   return { context, manifest, artifacts, options }
 }
 

@@ -8,8 +8,8 @@ import { errors } from '../../src/core/errors.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { findArchiveClass } from '../../src/core/storage-classes.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
-import { withProgress } from '../runtime/context.ts'
-import { openSourceRepository, resolveRepositoryName, type Services } from '../runtime/services.ts'
+import { withContext } from '../runtime/context.ts'
+import { openSourceRepository, type RecoveryPointRef, resolveRepositoryName, type Services } from '../runtime/services.ts'
 
 /** The progress of retrieving one recovery point. */
 export interface RetrievalStatus {
@@ -22,42 +22,32 @@ export interface RetrievalStatus {
   pollSeconds: number
 }
 
-interface RetrievalTarget {
-  source: string
-  id: string
-  repository?: string
-}
-
 /** Creates the activity that requests and polls a retrieval. */
 export function createRetrievalActivities(services: Services) {
   const { config } = services
-  const getRetrievalSettings = (repository: string) => {
-    const found = config.repositories[repository]
-    return retrievalSchema.unwrap().parse((found?.type === 's3' && found.retrieval) || {})
-  }
   return {
     /**
      * Reports how much of a recovery point is readable. With `request`, also requests the remaining objects. Idempotent.
      *
      * @throws INTEGRITY if an object is missing.
      */
-    async retrievePoint({ source, id, repository, request }: RetrievalTarget & { request: boolean }): Promise<RetrievalStatus> {
-      return withProgress(async (context) => {
-        const { tier, days, look: pollInterval } = getRetrievalSettings(resolveRepositoryName(config, source, repository))
-        const { store, catalog } = await openSourceRepository(services, source, repository)
-        const { manifest } = await catalog.readManifest(source, id)
-        const states = await mapConcurrently(manifest.artifacts, async ({ key }) => {
-          context.signal.throwIfAborted()
-          const info = await store.head(key)
-          if (!info) throw errors.integrity(`${key} is missing from the repository`, { object: key })
-          if (request && info.retrieve === 'none') await store.classes?.retrieve(key, { tier, days })
-          return info.retrieve
-        })
-        const archived = states.filter((state) => state !== undefined)
-        const remaining = archived.filter((state) => state !== 'readable').length
-        return { archived: archived.length, remaining, tier, pollSeconds: parseDurationSeconds(pollInterval) }
+    retrievePoint: withContext(async (input: RecoveryPointRef & { request: boolean }, { signal }): Promise<RetrievalStatus> => {
+      const { source, id, repository, request } = input
+      const configured = config.repositories[resolveRepositoryName(config, source, repository)]
+      const { tier, days, look: pollInterval } = retrievalSchema.unwrap().parse((configured?.type === 's3' && configured.retrieval) || {})
+      const { store, catalog } = await openSourceRepository(services, source, repository)
+      const { manifest } = await catalog.readManifest(source, id)
+      const states = await mapConcurrently(manifest.artifacts, async ({ key }) => {
+        signal.throwIfAborted()
+        const info = await store.head(key)
+        if (!info) throw errors.integrity(`${key} is missing from the repository`, { object: key })
+        if (request && info.retrieve === 'none') await store.classes?.retrieve(key, { tier, days })
+        return info.retrieve
       })
-    },
+      const archived = states.filter((state) => state !== undefined)
+      const remaining = archived.filter((state) => state !== 'readable').length
+      return { archived: archived.length, remaining, tier, pollSeconds: parseDurationSeconds(pollInterval) }
+    }),
   }
 }
 

@@ -18,30 +18,21 @@ export interface AuditRecordInput {
  */
 export function createAuditActivities(services: Services) {
   const { config } = services
-  const selectRepository = (input: AuditRecordInput): string => {
-    const source = input.source ?? (input.group ? config.failoverGroups[input.group]?.source : undefined)
-    const repository = source ? getSourceConfig(config, source).repository : Object.keys(config.repositories)[0]
-    if (!repository) throw errors.configInvalid('Cannot write the record of this run: no repository is configured')
-    return repository
-  }
   return {
-    async writeAuditRecord(input: AuditRecordInput): Promise<{ writer: string; number: number }> {
-      const { workflowExecution } = Context.current().info
-      const catalog = await services.catalog(selectRepository(input))
+    async writeAuditRecord({ source, group, workflow, outcome, report }: AuditRecordInput): Promise<{ writer: string; number: number }> {
+      const owner = source ?? (group && config.failoverGroups[group]?.source)
+      const repository = owner ? getSourceConfig(config, owner).repository : Object.keys(config.repositories)[0]
+      if (!repository) throw errors.configInvalid('Cannot write the record of this run: no repository is configured')
+      const { workflowId = '', runId = '' } = Context.current().info.workflowExecution ?? {}
+      const catalog = await services.catalog(repository)
       const writer = hostname()
         .toLowerCase()
         .replace(/[^a-z0-9-]/g, '-')
-      const number = await catalog.appendAuditRecord(writer, {
-        at: new Date().toISOString(),
-        workflow: input.workflow,
-        workflowId: workflowExecution?.workflowId ?? '',
-        runId: workflowExecution?.runId ?? '',
-        outcome: input.outcome,
-        report: input.report,
-      })
-      return { writer, number }
+      const record = { at: new Date().toISOString(), workflow, workflowId, runId, outcome, report }
+      return { writer, number: await catalog.appendAuditRecord(writer, record) }
     },
   }
 }
+
 /** The activity that appends to the audit log. */
 export type AuditActivities = ReturnType<typeof createAuditActivities>

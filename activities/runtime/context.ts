@@ -45,6 +45,12 @@ export async function withProgress<T>(body: (context: AttemptContext) => Promise
   return withHeartbeats(activity, () => body(context))
 }
 
+/** Turns a function that needs the context of its attempt into an activity. */
+export const withContext =
+  <Input, Result>(body: (input: Input, context: AttemptContext) => Promise<Result>) =>
+  (input: Input): Promise<Result> =>
+    withProgress((context) => body(input, context))
+
 const HEARTBEAT_INTERVAL_MS = 1_000
 const progressByActivity = new WeakMap<Context, Progress>()
 

@@ -7,20 +7,12 @@ import { asFailure, HoldfastError, messageOf } from '../../src/core/errors.ts'
 /** Converts an error to an `ApplicationFailure` that keeps its code, object and next step. Unknown errors become a retryable UNEXPECTED. */
 export function toFailure(error: unknown): unknown {
   if (error instanceof ApplicationFailure || error instanceof CancelledFailure || error instanceof CompleteAsyncError) return error
-  if (error instanceof HoldfastError) {
-    return ApplicationFailure.create({
-      type: error.code,
-      nonRetryable: !error.retryable,
-      ...asFailure(error.message, { object: error.object, next: error.next, ...error.details }),
-      ...(error.cause instanceof Error && { cause: error.cause }),
-    })
-  }
-  return ApplicationFailure.create({
-    type: 'UNEXPECTED',
-    nonRetryable: false,
-    message: messageOf(error),
-    ...(error instanceof Error && { cause: error }),
-  })
+  const asCause = (cause: unknown) => (cause instanceof Error ? cause : undefined)
+  if (!(error instanceof HoldfastError))
+    return ApplicationFailure.create({ type: 'UNEXPECTED', message: messageOf(error), cause: asCause(error) })
+  const { code, message, object, next, details, retryable, cause } = error
+  const failure = asFailure(message, { object, next, ...details })
+  return ApplicationFailure.create({ type: code, nonRetryable: !retryable, ...failure, cause: asCause(cause) })
 }
 
 /** Applies `toFailure` to the errors of every activity, and reports a cancelled activity as cancelled. */

@@ -41,8 +41,7 @@ export function createNotifyActivities(services: Services): NotifyActivities {
       return planNotifications({ overview, reasons }, config, before ?? (await readLastNotifyState(services.client)))
     },
     async sendMessage(message) {
-      const problem = await send(config, message, Context.current().cancellationSignal)
-      return problem === undefined ? {} : { problem }
+      return { problem: await send(config, message, Context.current().cancellationSignal) }
     },
     ping: (about) => sendPing(config, about),
   }
@@ -53,10 +52,8 @@ export function createNotifyActivities(services: Services): NotifyActivities {
  * every incident would be reported again each minute.
  */
 async function readLastNotifyState({ workflow }: Client): Promise<NotifyState | undefined> {
-  for await (const { workflowId, runId } of workflow.list({
-    query: "WorkflowType = 'notify' AND ExecutionStatus = 'Completed'",
-    pageSize: 1,
-  }))
+  const query = "WorkflowType = 'notify' AND ExecutionStatus = 'Completed'"
+  for await (const { workflowId, runId } of workflow.list({ query, pageSize: 1 }))
     return (await workflow.getHandle(workflowId, runId).result()) as WorkflowResult<'notify'>
   return undefined
 }

@@ -5,6 +5,7 @@ import { getSourceConfig, selectRepositories } from '../../src/config/lookup.ts'
 import type { Config, SourceConfig } from '../../src/config/schema.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import type { BandwidthLimiter } from '../../src/repository/stream/upload.ts'
+import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import type { Semaphore } from '../../src/repository/stream/semaphore.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
 
@@ -39,13 +40,25 @@ export interface Services {
 export { getSourceConfig }
 
 /** Opens the store and catalog of a source's own repository, or of the named replica repository. */
-export async function openSourceRepository(
-  services: Services,
-  source: string,
-  replica?: string,
-): Promise<{ store: Store; catalog: Catalog }> {
+export async function openSourceRepository(services: Services, source: string, replica?: string) {
   const repository = resolveRepositoryName(services.config, source, replica)
   return { store: await services.store(repository), catalog: await services.catalog(repository) }
+}
+
+/** Identifies a recovery point. */
+export interface RecoveryPointRef {
+  source: string
+  id: string
+  /** A replica repository. Defaults to the source's own repository. */
+  repository?: string
+}
+
+/** Reads the manifest of a recovery point, and opens a reader for its artifacts. Throws NOT_FOUND, SIGNATURE_INVALID or INTEGRITY. */
+export async function openRecoveryPoint(services: Services, { source, id, repository }: RecoveryPointRef, signal: AbortSignal) {
+  const { store, catalog } = await openSourceRepository(services, source, repository)
+  const { manifest, digest } = await catalog.readManifest(source, id)
+  const readOptions = { store, identityFile: services.config.encryption.identityFile, headersOf: catalog.headers(), signal }
+  return { store, catalog, manifest, digest, readOptions, artifacts: createArtifactSource(readOptions) }
 }
 
 /**

@@ -2,15 +2,15 @@
 import { hostname } from 'node:os'
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { writeIfPossible } from '../../src/repository/catalog/signed-records.ts'
-import { HoldfastError, messageOf } from '../../src/core/errors.ts'
-import type { Manifest, VerificationRecord } from '../../src/core/records.ts'
+import { amendError, HoldfastError, messageOf } from '../../src/core/errors.ts'
+import type { Manifest, VerificationDepth, VerificationRecord } from '../../src/core/records.ts'
 import type { AttemptContext } from '../runtime/context.ts'
 import { openSourceRepository, type Services } from '../runtime/services.ts'
 
 interface FailedRestore {
   manifest: Manifest
   /** The replica repository that was read, if it was not the repository of the source. */
-  repository?: string | undefined
+  repository?: string
   /** `plain`: the whole recovery point to a new instance, as a verification restores it. `point-in-time`: as a base backup. */
   kind: 'plain' | 'point-in-time' | 'other'
 }
@@ -22,18 +22,12 @@ interface FailedRestore {
  *
  * @returns The error to throw. If the mark could not be written, the message includes that.
  */
-export async function markPointIfDamaged(
-  services: Services,
-  context: AttemptContext,
-  error: unknown,
-  restore: FailedRestore,
-): Promise<unknown> {
+export async function markPointIfDamaged(services: Services, context: AttemptContext, error: unknown, restore: FailedRestore) {
   if (!(error instanceof HoldfastError)) return error
   const { manifest, kind } = restore
   const isDamaged = isDamageOf(manifest, error)
   if (!isDamaged && !(kind === 'plain' && error.details['isDataAtFault'] === true)) return error
   const { source, id } = manifest
-  const { code, object, details } = error
   const list = `holdfast point list ${source}`
   // Point-in-time recovery selects its base backup by time, even if that backup is marked as failed.
   const retry =
@@ -47,36 +41,23 @@ export async function markPointIfDamaged(
       next: `name another recovery point from: ${list}`,
     }),
   )
-  return new HoldfastError(code, message, { ...(object !== undefined && { object }), details, next, retryable: false, cause: error })
+  return amendError(error, { message, next, retryable: false })
 }
 
 /** Writes a record that counts as a failed verification until a verification of at least this `depth` passes. */
 async function recordFailure(
   services: Services,
-  { workflowId, runId }: AttemptContext,
-  { manifest: { source, id }, repository }: FailedRestore,
-  depth: 'read' | 'restore',
+  context: AttemptContext,
+  restore: FailedRestore,
+  depth: VerificationDepth,
   problem: string,
-): Promise<void> {
-  const { catalog } = await openSourceRepository(services, source, repository)
-  const { digest } = await catalog.readManifest(source, id)
-  const at = new Date().toISOString()
-  const writeError = await recordVerification(catalog, {
-    format: 'holdfast/v1',
-    type: 'verification',
-    source,
-    id,
-    depth,
-    ok: false,
-    startedAt: at,
-    completedAt: at,
-    seconds: 0,
-    where: hostname(),
-    manifestDigest: digest,
-    checks: [{ name: 'restore', ok: false, expected: 'a whole recovery point', actual: problem }],
-    workflowId,
-    runId,
-  })
+) {
+  const { source, id } = restore.manifest
+  const { workflowId, runId } = context
+  const { catalog } = await openSourceRepository(services, source, restore.repository)
+  const { digest: manifestDigest } = await catalog.readManifest(source, id)
+  const checks = [{ name: 'restore', ok: false, expected: 'a whole recovery point', actual: problem }]
+  const writeError = await recordVerification(catalog, { source, id, depth, manifestDigest, checks, workflowId, runId, seconds: 0 })
   if (writeError) throw writeError
 }
 
@@ -87,15 +68,24 @@ async function recordFailure(
 const isDamageOf = ({ artifacts, reference }: Manifest, { object, details }: HoldfastError): boolean =>
   details['isDamaged'] === true && (object === reference?.stanza || artifacts.some(({ key }) => key === object))
 
+type FinishedVerification = Pick<
+  VerificationRecord,
+  'source' | 'id' | 'depth' | 'seconds' | 'manifestDigest' | 'checks' | 'workflowId' | 'runId'
+>
+
 /**
- * Appends a verification record. Idempotent: a retried attempt does not add a second record for the same run.
+ * Appends the record of a verification that has just ended. Idempotent: a retried attempt does not add a second record for the same run.
  *
  * @returns The error if the record could not be written, otherwise undefined.
  * @throws SIGNATURE_INVALID or INTEGRITY if an existing record of the recovery point was altered.
  */
-export async function recordVerification(catalog: Catalog, verification: VerificationRecord): Promise<HoldfastError | undefined> {
-  const before = await catalog.listVerifications(verification.source, verification.id)
-  if (before.some((one) => one.runId === verification.runId && one.depth === verification.depth && one.ok === verification.ok))
-    return undefined
-  return (await writeIfPossible(() => catalog.appendVerification(verification))).error
+export async function recordVerification(catalog: Catalog, verification: FinishedVerification): Promise<HoldfastError | undefined> {
+  const { source, id, depth, runId, checks, seconds } = verification
+  const ok = checks.every((check) => check.ok)
+  const now = Date.now()
+  const times = { startedAt: new Date(now - seconds * 1000).toISOString(), completedAt: new Date(now).toISOString() }
+  const record: VerificationRecord = { format: 'holdfast/v1', type: 'verification', ...verification, ...times, ok, where: hostname() }
+  const existing = await catalog.listVerifications(source, id)
+  if (existing.some((other) => other.runId === runId && other.depth === depth && other.ok === ok)) return undefined
+  return (await writeIfPossible(() => catalog.appendVerification(record))).error
 }

@@ -1,118 +1,107 @@
 /** Verifies a recovery point by checking its objects or by restoring and comparing it, and records the result. */
 import { mkdir, rm } from 'node:fs/promises'
-import { hostname } from 'node:os'
 import { basename, join } from 'node:path'
 import type { VerificationResult } from '../../src/contract/results.ts'
-import { HoldfastError } from '../../src/core/errors.ts'
-import type { Manifest, VerificationCheck, VerificationDepth, VerificationRecord } from '../../src/core/records.ts'
-import type { Source } from '../../src/drivers/source.ts'
-import type { DriverContext } from '../../src/core/progress.ts'
-import { type ArtifactSourceOptions, createArtifactSource, readAndDiscardArtifact } from '../../src/repository/stream/artifact-source.ts'
-import type { RotatedHeaderLookup } from '../../src/repository/stream/rotated-header.ts'
-import type { Store } from '../../src/repository/stores/store.ts'
-import { withProgress, type AttemptContext } from '../runtime/context.ts'
-import { createPointSelectionActivities } from '../restore/select-point.ts'
-import { recordVerification } from './record-result.ts'
-import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
+import { hasErrorCode, HoldfastError } from '../../src/core/errors.ts'
+import type { VerificationCheck, VerificationDepth } from '../../src/core/records.ts'
+import { readAndDiscardArtifact } from '../../src/repository/stream/artifact-source.ts'
 import { createRetrievalActivities } from '../restore/retrieve.ts'
+import { createPointSelectionActivities } from '../restore/select-point.ts'
+import { type AttemptContext, withContext } from '../runtime/context.ts'
+import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
+import { recordVerification } from './record-result.ts'
 
-interface VerifyPointInput {
-  source: string
-  id: string
-  repository?: string
+interface VerifyPointInput extends RecoveryPointRef {
   depth: VerificationDepth
   keep: boolean
   workflowId: string
   runId: string
 }
 
+interface VerificationJob extends VerifyPointInput, Awaited<ReturnType<typeof openRecoveryPoint>> {
+  services: Services
+  context: AttemptContext
+}
+
+type CheckResults = Pick<VerificationResult, 'kept' | 'instance' | 'notes'> & { checks: VerificationCheck[] }
+
+/** Maximum number of problems in the result. A lost disk can cause thousands. */
+const MAX_PROBLEMS_LISTED = 20
+
+/** The activities that select, retrieve and verify recovery points. */
+export type VerifyActivities = ReturnType<typeof createVerifyActivities>
+
 /** Creates the activities that select, retrieve and verify recovery points. */
 export function createVerifyActivities(services: Services) {
-  const { config } = services
   return {
     ...createPointSelectionActivities(services),
     ...createRetrievalActivities(services),
 
     /** Verifies a recovery point at the given depth. Failed checks are returned with `ok: false` instead of thrown. */
-    async verifyPoint(input: VerifyPointInput): Promise<VerificationResult> {
-      return withProgress(async (context) => {
-        const { store, catalog } = await openSourceRepository(services, input.source, input.repository)
-        const started = Date.now()
-        const { manifest, digest } = await catalog.readManifest(input.source, input.id)
-        const { checks: found, ...kept } = await runVerificationChecks(input, manifest, { store, headersOf: catalog.headers() }, context)
-        const checks = failIfNoChecks(found)
-        const failures = checks.filter((one) => !one.ok).map((one) => `${one.name}: expected ${one.expected}, found ${one.actual}`)
-        const seconds = (Date.now() - started) / 1000
-        const verification: VerificationRecord = {
-          format: 'holdfast/v1',
-          type: 'verification',
-          source: input.source,
-          id: input.id,
-          depth: input.depth,
-          ok: failures.length === 0,
-          startedAt: new Date(started).toISOString(),
-          completedAt: new Date().toISOString(),
-          seconds,
-          where: hostname(),
-          manifestDigest: digest,
-          checks,
-          workflowId: input.workflowId,
-          runId: input.runId,
-        }
-        await context.requireCurrent()
-        const writeError = await recordVerification(catalog, verification)
-        return {
-          ok: verification.ok,
-          source: input.source,
-          id: input.id,
-          depth: input.depth,
-          seconds,
-          checks: checks.length,
-          passed: checks.length - failures.length,
-          failures: failures.slice(0, 20),
-          ...kept,
-          ...(writeError && { notRecorded: { code: writeError.code, message: writeError.message } }),
-        }
+    verifyPoint: withContext(async (input: VerifyPointInput, context): Promise<VerificationResult> => {
+      const { source, id, depth, workflowId, runId } = input
+      const started = Date.now()
+      const job = { ...input, ...(await openRecoveryPoint(services, input, context.signal)), services, context }
+      const results = depth === 'list' || depth === 'read' ? await checkIntegrity(job) : await restoreAndCompare(job, depth)
+      // A verification without checks must not pass.
+      const checks =
+        results.checks.length > 0
+          ? results.checks
+          : [failedCheck('something to check', 'at least one check', 'none: it has neither artifacts nor a reference')]
+      const seconds = (Date.now() - started) / 1000
+      await context.requireCurrent()
+      const error = await recordVerification(job.catalog, {
+        source,
+        id,
+        depth,
+        seconds,
+        manifestDigest: job.digest,
+        checks,
+        workflowId,
+        runId,
       })
-    },
-  }
-
-  async function runVerificationChecks(
-    input: VerifyPointInput,
-    manifest: Manifest,
-    { store, headersOf }: Pick<ArtifactSourceOptions, 'store' | 'headersOf'> & { store: Store },
-    context: AttemptContext,
-  ): Promise<Pick<VerificationResult, 'kept' | 'instance' | 'notes'> & { checks: VerificationCheck[] }> {
-    const { identityFile } = config.encryption
-    const openDriver = () => services.repositoryDriver(input.source, context.host)
-    if (input.depth === 'list' || input.depth === 'read')
+      const failures = checks.filter(({ ok }) => !ok).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
       return {
-        checks: await runIntegrityChecks({ store, identityFile, headersOf, driver: openDriver }, context, manifest, input.depth),
+        ...results,
+        ok: failures.length === 0,
+        source,
+        id,
+        depth,
+        seconds,
+        checks: checks.length,
+        passed: checks.length - failures.length,
+        failures: failures.slice(0, MAX_PROBLEMS_LISTED),
+        notRecorded: error && { code: error.code, message: error.message },
       }
-    const source = getSourceConfig(config, input.source)
-    const driver = await openDriver()
-    const root = services.scratchRoot(source)
-    // Uses only the end of the run id, because a Unix socket path is limited to 107 bytes.
-    const dirOf = (attempt: number) => join(root, `verify-${input.runId.slice(-12)}-${attempt}`)
-    // Removes the directories of earlier attempts. A stale attempt that resumes then fails.
-    for (let earlier = 1; earlier < context.attempt; earlier += 1) await driver.destroy({ dir: dirOf(earlier) })
-    const dir = dirOf(context.attempt)
-    await mkdir(dir, { recursive: true, mode: 0o755 })
-    let keep = false
-    try {
-      const artifacts = createArtifactSource({ store, identityFile, headersOf, signal: context.signal })
-      const restored = await driver.restore(context, manifest, artifacts, { dir }).catch(toFailedRestoreCheck)
-      if ('refused' in restored) return { checks: [restored.refused] }
-      const { target, warnings: notes } = restored
-      const named = source.verify.checks.map(withDefaultName)
-      const checks = await driver.verify(context, manifest, target, { depth: input.depth, checks: named })
-      keep = input.keep
-      return { checks, ...(notes && { notes }), ...(keep && { kept: target.connection, instance: basename(dir) }) }
-    } finally {
-      if (!keep) {
-        await driver.destroy({ dir })
-        await rm(dir, { recursive: true, force: true })
-      }
+    }),
+  }
+}
+
+const failedCheck = (name: string, expected: string, actual: string): VerificationCheck => ({ name, ok: false, expected, actual })
+
+/** Restores to a scratch instance, and has the driver compare it with the manifest. */
+async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'): Promise<CheckResults> {
+  const { services, context, manifest, artifacts } = job
+  const source = getSourceConfig(services.config, job.source)
+  const driver = await services.repositoryDriver(job.source, context.host)
+  // Uses only the end of the run id, because a Unix socket path is limited to 107 bytes.
+  const getDir = (attempt: number) => join(services.scratchRoot(source), `verify-${job.runId.slice(-12)}-${attempt}`)
+  // Removes the directories of earlier attempts. A stale attempt that resumes then fails.
+  for (let earlier = 1; earlier < context.attempt; earlier += 1) await driver.destroy({ dir: getDir(earlier) })
+  const dir = getDir(context.attempt)
+  await mkdir(dir, { recursive: true, mode: 0o755 })
+  let isKept = false
+  try {
+    const restored = await driver.restore(context, manifest, artifacts, { dir }).catch(toFailedRestoreCheck)
+    if ('checks' in restored) return restored
+    const { target, warnings: notes } = restored
+    const checks = await driver.verify(context, manifest, target, { depth, checks: source.verify.checks.map(withDefaultName) })
+    isKept = job.keep
+    return isKept ? { checks, notes, kept: target.connection, instance: basename(dir) } : { checks, notes }
+  } finally {
+    if (!isKept) {
+      await driver.destroy({ dir })
+      await rm(dir, { recursive: true, force: true })
     }
   }
 }
@@ -121,60 +110,62 @@ export function createVerifyActivities(services: Services) {
  * Returns a fault of the recovery point as a failed check, and rethrows a fault of the worker. `details.isDataAtFault` distinguishes them
  * if the error code does not. Errors about damaged or missing objects are rethrown, so that the workflow falls back to a replica.
  */
-function toFailedRestoreCheck(error: unknown): { refused: VerificationCheck } {
+function toFailedRestoreCheck(error: unknown): { checks: VerificationCheck[] } {
   if (!(error instanceof HoldfastError) || error.retryable) throw error
   if (!(error.details['isDataAtFault'] ?? error.code === 'PROCESS_FAILED')) throw error
-  return { refused: { name: 'restore', ok: false, expected: 'everything comes back', actual: error.message } }
+  return { checks: [failedCheck('restore', 'everything comes back', error.message)] }
 }
 
 /** Derives a name from the values of an unnamed check. */
-function withDefaultName<T extends { name?: string | undefined }>(check: T): T & { name: string } {
+function withDefaultName<T extends { name?: string }>(check: T): T & { name: string } {
   const { name, ...definition } = check
   const words = Object.values(definition).map((word) => (typeof word === 'string' ? word : JSON.stringify(word)))
   return { ...check, name: name ?? words.join(' ') }
-}
-/** The activities that select, retrieve and verify recovery points. */
-export type VerifyActivities = ReturnType<typeof createVerifyActivities>
-
-export interface IntegrityCheckOptions {
-  store: Store
-  identityFile: string | undefined
-  headersOf?: RotatedHeaderLookup | undefined
-  /** Called only for recovery points that reference an engine's own repository. */
-  driver(): Promise<Pick<Source, 'kind' | 'externalRepository'>>
 }
 
 /**
  * Verifies a recovery point without restoring it. Depth `list` checks sizes and checksums; depth `read` also reads all data. Damaged and
  * missing objects are returned as failed checks.
  */
-async function runIntegrityChecks(
-  options: IntegrityCheckOptions,
-  context: DriverContext,
-  manifest: Manifest,
-  depth: 'list' | 'read',
-): Promise<VerificationCheck[]> {
-  const listed = await checkObjectMetadata(options.store, manifest)
-  const read = depth === 'read' ? await checkObjectContents(options, manifest, context) : []
-  return [...listed, ...(manifest.reference ? await checkEngineRepository(options, context, manifest, depth) : []), ...read]
+async function checkIntegrity(job: VerificationJob): Promise<CheckResults> {
+  const metadata = await checkObjectMetadata(job)
+  const contents = job.depth === 'read' ? await checkObjectContents(job) : []
+  const engine = job.manifest.reference ? await checkEngineRepository(job) : []
+  return { checks: [...metadata, ...engine, ...contents] }
 }
 
-/** Replaces an empty list of checks with a failed check, because a verification without checks must not pass. */
-function failIfNoChecks(checks: VerificationCheck[]): VerificationCheck[] {
-  if (checks.length > 0) return checks
-  return [
-    { name: 'something to check', ok: false, expected: 'at least one check', actual: 'none: it has neither artifacts nor a reference' },
-  ]
+async function checkObjectMetadata({ store, manifest }: VerificationJob): Promise<VerificationCheck[]> {
+  const checks: VerificationCheck[] = []
+  for (const { key, part, storedBytes, storeChecksum } of manifest.artifacts) {
+    const object = await store.head(key)
+    const hasSameChecksum = !object?.crc32 || !storeChecksum || object.crc32 === storeChecksum.value
+    checks.push({
+      name: `object ${part}`,
+      ok: object?.size === storedBytes && hasSameChecksum,
+      expected: `${storedBytes} bytes, crc32 ${storeChecksum?.value ?? 'not kept'}`,
+      actual: object ? `${object.size} bytes, crc32 ${object.crc32 ?? 'not kept'}` : 'absent',
+    })
+  }
+  return checks
 }
 
-async function checkEngineRepository(
-  options: IntegrityCheckOptions,
-  context: DriverContext,
-  manifest: Manifest,
-  depth: 'list' | 'read',
-): Promise<VerificationCheck[]> {
-  const { kind, externalRepository } = await options.driver()
-  if (!externalRepository) return [unsupportedCheck(kind)]
+async function checkObjectContents({ store, manifest, readOptions }: VerificationJob): Promise<VerificationCheck[]> {
+  const checks: VerificationCheck[] = []
+  for (const artifact of manifest.artifacts) {
+    try {
+      await readAndDiscardArtifact(store, artifact, readOptions)
+      checks.push({ name: `read ${artifact.part}`, ok: true, expected: artifact.blake3, actual: artifact.blake3 })
+    } catch (error) {
+      if (!hasErrorCode(error, 'INTEGRITY', 'NOT_FOUND')) throw error
+      checks.push(failedCheck(`read ${artifact.part}`, artifact.blake3, error.message))
+    }
+  }
+  return checks
+}
+
+async function checkEngineRepository({ services, context, source, manifest, depth }: VerificationJob): Promise<VerificationCheck[]> {
+  const { kind, externalRepository } = await services.repositoryDriver(source, context.host)
+  if (!externalRepository) return [failedCheck('engine', 'the state of the referenced backup', `the driver ${kind} cannot check it`)]
   const listed = await externalRepository.check(context, manifest)
   // Skips the expensive read if the listing has already failed.
   if (depth === 'list' || listed.some(({ ok }) => !ok)) return listed
@@ -182,44 +173,4 @@ async function checkEngineRepository(
   const { ok, problems } = await externalRepository.verify(context, manifest)
   const actual = ok ? 'no problems' : problems.slice(0, MAX_PROBLEMS_LISTED).join('; ') || 'not reported as ok'
   return [...listed, { name: 'engine repository', ok, expected: 'no problems', actual }]
-}
-/** Maximum number of problems in the result. A lost disk can cause thousands. */
-const MAX_PROBLEMS_LISTED = 20
-
-function unsupportedCheck(kind: string): VerificationCheck {
-  return { name: 'engine', ok: false, expected: 'the state of the referenced backup', actual: `the driver ${kind} cannot check it` }
-}
-
-async function checkObjectMetadata(store: Store, manifest: Manifest): Promise<VerificationCheck[]> {
-  const checks: VerificationCheck[] = []
-  for (const artifact of manifest.artifacts) {
-    const found = await store.head(artifact.key)
-    const expected = `${artifact.storedBytes} bytes, crc32 ${artifact.storeChecksum?.value ?? 'not kept'}`
-    const sameSum = !found?.crc32 || !artifact.storeChecksum || found.crc32 === artifact.storeChecksum.value
-    checks.push({
-      name: `object ${artifact.part}`,
-      ok: found?.size === artifact.storedBytes && sameSum,
-      expected,
-      actual: found ? `${found.size} bytes, crc32 ${found.crc32 ?? 'not kept'}` : 'absent',
-    })
-  }
-  return checks
-}
-
-async function checkObjectContents(
-  { store, identityFile, headersOf }: IntegrityCheckOptions,
-  manifest: Manifest,
-  { signal }: DriverContext,
-): Promise<VerificationCheck[]> {
-  const checks: VerificationCheck[] = []
-  for (const artifact of manifest.artifacts) {
-    try {
-      await readAndDiscardArtifact(store, artifact, { identityFile, headersOf, signal })
-      checks.push({ name: `read ${artifact.part}`, ok: true, expected: artifact.blake3, actual: artifact.blake3 })
-    } catch (error) {
-      if (!(error instanceof HoldfastError) || !['INTEGRITY', 'NOT_FOUND'].includes(error.code)) throw error
-      checks.push({ name: `read ${artifact.part}`, ok: false, expected: artifact.blake3, actual: error.message })
-    }
-  }
-  return checks
 }

@@ -98,7 +98,7 @@ export interface PointOrigin {
   /** The replica repository, if it is not the source's own repository. */
   repository?: string
   /** A warning that explains why the source's own repository was not used. */
-  instead?: string
+  fallbackWarning?: string
   /** The archive storage class, if the recovery point must be retrieved before it can be read. */
   archived?: string
 }
@@ -140,8 +140,8 @@ export async function searchRepositories<T extends { id: string }>(
     const request = services.catalog(repository).then((catalog) => catalog.survey(search.source))
     const listing = await (repositories.length > 1 ? withRepositoryTimeout(request, repository) : request)
     const selected = await search.select({ ...listing, repository, onlyId: archived?.id })
-    const instead = first?.repository === own ? search.describeFallback(own, repository, first.error) : undefined
-    const match = { ...selected, ...(repository !== own && { repository }), ...(instead !== undefined && { instead }) }
+    const fallbackWarning = first?.repository === own ? search.describeFallback(own, repository, first.error) : undefined
+    const match = { ...selected, ...(repository !== own && { repository }), ...(fallbackWarning !== undefined && { fallbackWarning }) }
     const archiveClass = findArchiveClass(listing.points.find(({ id }) => id === selected.id) as PointSummary, listing.points)
     if (archiveClass === undefined) return match
     // Continues, because another repository may have the same recovery point in a readable storage class.

@@ -65,7 +65,7 @@ async function runWorkflow<T>(type: string, input: object): Promise<T> {
     ...createImportActivities(services),
     ...createVerifyActivities(services),
     resolveSource: async () => ({ driver: 'postgres-physical' }),
-    windowOf: async () => ({}),
+    checkBackupWindow: async () => ({}),
   }
   return stage.play(fakes as never, async () => {
     const workflowId = `${type}-${++serial}`

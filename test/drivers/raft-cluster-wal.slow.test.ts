@@ -256,12 +256,10 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
       const input = {
         source: 'orders',
         target: to,
-        into: 'new-instance',
+        into: 'new-instance' as const,
         tables: [],
         base,
         instance: 'pitr-copy',
-        workflowId: 'w',
-        runId: 'r',
       }
       return inActivity(() => later.recoverToPoint({ ...input, ...(repository !== undefined && { repository }) }))
     }

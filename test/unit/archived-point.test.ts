@@ -51,7 +51,7 @@ describe('resolving an archived recovery point', () => {
       id: old.id,
       repository: 'dr',
       archived: 'GLACIER',
-      instead: expect.any(String),
+      fallbackWarning: expect.any(String),
     })
   })
 

@@ -52,7 +52,7 @@ describe('base backup selection for a Raft cluster', () => {
   it('uses the replica if the primary and WAL repositories are both lost', async () => {
     await inActivity(() => createReplicationActivities(services(['dr'])).replicateLogs({ source: 'pages', to: 'dr' }))
     for (const repository of ['hot', 'logs']) await lose(repository)
-    expect(await find()).toMatchObject({ id: OLD, repository: 'dr', instead: expect.stringContaining('the copy in dr is used') })
+    expect(await find()).toMatchObject({ id: OLD, repository: 'dr', fallbackWarning: expect.stringContaining('the copy in dr is used') })
   })
 
   it('fails if the lost WAL was not replicated, and suggests the replica closest to the target', async () => {

@@ -56,7 +56,7 @@ it('skips an invalid set record with a warning, and fails only if no valid recor
   await catalogOn(store).publishSet({ ...fields, ...older, members: [], checks: [] })
   await catalogOn(store, stranger).publishSet({ ...fields, ...newer, members: [], checks: [] })
   const repositories = { hot: catalogOn(store).listSets, dr: async () => [] }
-  await expect(findSet(repositories)).resolves.toMatchObject({ id: older.id, unread: [expect.stringContaining(newer.id)] })
+  await expect(findSet(repositories)).resolves.toMatchObject({ id: older.id, warnings: [expect.stringContaining(newer.id)] })
   await expect(findSet(repositories, older.id)).resolves.toMatchObject({ id: older.id })
   await expect(findSet(repositories, newer.id)).rejects.toMatchObject({ code: 'SIGNATURE_INVALID' })
 })

@@ -83,8 +83,8 @@ it('verifies with a signing key if the repository ID is missing', async () => {
 it('records verifications again without a restart once the signing key exists', async () => {
   const file = join(dir, 'signing.pem')
   const services = servicesWith(file)
-  expect(await verify(services)).toHaveProperty('notRecorded')
+  expect((await verify(services)).notRecorded).toBeDefined()
   await writeFile(file, SIGNING.privateKeyPem)
-  expect(await verify(services)).not.toHaveProperty('notRecorded')
+  expect((await verify(services)).notRecorded).toBeUndefined()
   expect(await catalogOn(store).listVerifications('orders', ID)).toHaveLength(1)
 })
