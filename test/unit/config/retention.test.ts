@@ -110,3 +110,14 @@ describe('retention rules', () => {
     expect(problemsOf(line)).toEqual([{ line: 14, path: `sources.orders.${path}`, message: expect.stringMatching(message) }])
   })
 })
+
+describe('the engine of a physical source', () => {
+  it('is one of two names', () => {
+    expect(problemsOf('engine: barman')).toMatchObject([{ message: 'must be one of pgbackrest, basebackup' }])
+  })
+
+  it('decides which keys are known', () => {
+    expect(problemsOf('startFast: true')).toMatchObject([{ message: expect.not.stringContaining('startFast') }])
+    expect(problemsOf('engine: basebackup').map(({ message }) => message)).toContainEqual(expect.stringMatching(/known here: .*startFast/))
+  })
+})

@@ -93,7 +93,7 @@ it('removes the location from every tablespace creation record, and keeps all re
             removed += 1
           }
         } catch (error) {
-          expect((error as Error).message).toMatch(/its end cuts a record/)
+          expect((error as Error).message).toMatch(/it ends inside a record/)
           cut += 1
           return
         }

@@ -45,3 +45,9 @@ it('the message about a shrink names the held recovery point, and not the verifi
   expect(sent[0]?.meaning).toContain(`restore ${ids[1]}`)
   expect(sent[0]?.meaning).not.toContain('could be restored as it was')
 })
+
+it('a change between pgBackRest and pg_basebackup is not a shrink', () => {
+  const earlier = [point(2, { sizeBytes: 1000, label: '20260101-000000F', ...verified })]
+  expect(checkShrink(point(1, { sizeBytes: 100 }), earlier, 0.5)).toEqual({})
+  expect(checkShrink(point(1, { sizeBytes: 100, label: '20260102-000000F' }), earlier, 0.5)).toHaveProperty('shrink')
+})
