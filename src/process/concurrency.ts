@@ -1,11 +1,11 @@
 /** Runs asynchronous work concurrently: over an array, over a stream, or as a fixed group of tasks. */
 
-/** Limits for `mapOrdered`. `width` is the maximum number of pending items. */
+/** Limits for `mapOrdered`. `concurrency` is the maximum number of pending items. */
 export interface MapOrderedLimits<T> {
-  width: number
-  /** The cost of an item, such as its size. The total of all pending items stays within `most`, but a heavier item may run alone. */
+  concurrency: number
+  /** The cost of an item, such as its size. The total of all pending items stays within `maxWeight`, but a heavier item may run alone. */
   weight(item: T): number
-  most: number
+  maxWeight: number
 }
 
 /**
@@ -14,7 +14,7 @@ export interface MapOrderedLimits<T> {
  */
 export async function* mapOrdered<T, R>(
   items: AsyncIterable<T>,
-  { width, weight, most }: MapOrderedLimits<T>,
+  { concurrency, weight, maxWeight }: MapOrderedLimits<T>,
   work: (item: T) => Promise<R>,
 ): AsyncGenerator<R> {
   const pending: { result: Promise<R>; weight: number }[] = []
@@ -27,12 +27,12 @@ export async function* mapOrdered<T, R>(
   }
   try {
     for await (const item of items) {
-      const own = weight(item)
-      while (pending.length > 0 && (pending.length >= width || pendingWeight() + own > most)) yield* first()
+      const itemWeight = weight(item)
+      while (pending.length > 0 && (pending.length >= concurrency || pendingWeight() + itemWeight > maxWeight)) yield* first()
       const result = work(item)
       // Avoid an unhandled rejection. The error is thrown when this result is due.
       result.catch(() => {})
-      pending.push({ result, weight: own })
+      pending.push({ result, weight: itemWeight })
     }
     while (pending.length > 0) yield* first()
   } finally {

@@ -44,9 +44,9 @@ export function backUpToPacks(job: BucketBackupJob): Promise<BackupOutput> {
     const listed = filterItems(listObjects(bucket), ({ key }) => isSelected(key))
     const rows = filterItems(joinByKey<KeyState>({ listed, base: base.entries, resumed: resumed.entries }), (row) => 'listed' in row)
     const limits = {
-      width: config.concurrency,
+      concurrency: config.concurrency,
       weight: (row: JoinedRow<KeyState>) => (findStoredEntry(row) ? 0 : (row.listed?.size ?? 0)),
-      most: config.concurrency * MAX_BUFFERED_BYTES,
+      maxWeight: config.concurrency * MAX_BUFFERED_BYTES,
     }
     const usedPacks = new Set<string>()
     /** Number of objects that were overwritten after they were listed and before they were read. */

@@ -50,7 +50,7 @@ async function syncBuckets(job: BackupJob<BucketSourceConfig>, sync: BucketSync)
   )
   const partBytes = parseSizeBytes(config.partSize)
   const weight = ({ listed }: JoinedRow<KeyState>) => Math.min(listed?.size ?? 0, partBytes)
-  const entries = mapOrdered(rows, { width: config.concurrency, weight, most: 4 * partBytes }, (row) => syncObject(sync, row))
+  const entries = mapOrdered(rows, { concurrency: config.concurrency, weight, maxWeight: 4 * partBytes }, (row) => syncObject(sync, row))
   const output = await storeIndex(job, entries, omissions)
 
   const warnings = [...base.warnings, ...warnAboutUnlistedObjects(from)]

@@ -99,7 +99,7 @@ async function exportRuns(job: TemporalBackupJob, session: NamespaceSession) {
 
   async function* fetchHistories(group: RunGroup, query: string): AsyncGenerator<FetchedHistory> {
     const weight = ({ historySizeBytes }: ExecutionInfo) => Number(historySizeBytes ?? 0)
-    const limits = { width: config.concurrency, weight, most: MAX_IN_FLIGHT_BYTES }
+    const limits = { concurrency: config.concurrency, weight, maxWeight: MAX_IN_FLIGHT_BYTES }
     for await (const history of mapOrdered(listRuns(session, query), limits, (info) => fetchHistory(session, info))) {
       if (history && fetched++ % 50 === 0) job.onProgress({ phase: `${group} runs`, parts: fetched })
       if (history) yield history

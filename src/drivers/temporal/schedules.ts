@@ -28,7 +28,7 @@ const FETCH_CONCURRENCY = 16
 
 /** Yields all schedules in list order, skipping any that are deleted during the iteration. */
 export async function* readSchedules(session: NamespaceSession): AsyncGenerator<ScheduleRecord> {
-  const limits = { width: FETCH_CONCURRENCY, weight: () => 1, most: FETCH_CONCURRENCY }
+  const limits = { concurrency: FETCH_CONCURRENCY, weight: () => 1, maxWeight: FETCH_CONCURRENCY }
   for await (const record of mapOrdered(listSchedules(session), limits, ({ id }) => findSchedule(session, id))) if (record) yield record
 }
 

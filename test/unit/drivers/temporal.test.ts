@@ -23,10 +23,10 @@ const all = async <T>(items: AsyncIterable<T>): Promise<T[]> => {
 
 /** Creates tasks that the test completes by hand, and tracks their peak concurrency. */
 function work() {
-  const state = { running: 0, most: 0, open: new Map<number, () => void>() }
+  const state = { running: 0, peak: 0, open: new Map<number, () => void>() }
   const start = async (item: number): Promise<number> => {
     state.running += 1
-    state.most = Math.max(state.most, state.running)
+    state.peak = Math.max(state.peak, state.running)
     await new Promise<void>((resolve) => state.open.set(item, resolve))
     state.running -= 1
     return item
@@ -37,13 +37,13 @@ function work() {
 describe('mapOrdered', () => {
   it('yields results in input order, and respects the concurrency limit', async () => {
     const { state, start } = work()
-    const results = all(mapOrdered(from([1, 2, 3, 4, 5]), { width: 2, weight: () => 0, most: 1 }, start))
+    const results = all(mapOrdered(from([1, 2, 3, 4, 5]), { concurrency: 2, weight: () => 0, maxWeight: 1 }, start))
     for (const wanted of [2, 1, 4, 3, 5]) {
       await expect.poll(() => state.open.has(wanted)).toBe(true)
       state.open.get(wanted)?.()
     }
     expect(await results).toEqual([1, 2, 3, 4, 5])
-    expect(state.most).toBe(2)
+    expect(state.peak).toBe(2)
   })
 
   it('runs an item alone if it exceeds the weight limit', async () => {
@@ -56,7 +56,7 @@ describe('mapOrdered', () => {
       running -= 1
       return item
     }
-    expect(await all(mapOrdered(from([1, 9, 1, 1]), { width: 4, weight: (item) => item, most: 5 }, heavy))).toEqual([1, 9, 1, 1])
+    expect(await all(mapOrdered(from([1, 9, 1, 1]), { concurrency: 4, weight: (item) => item, maxWeight: 5 }, heavy))).toEqual([1, 9, 1, 1])
     expect(seen[1]).toBe(1)
   })
 
@@ -67,7 +67,7 @@ describe('mapOrdered', () => {
     }
     const seen: number[] = []
     const failed = async () => {
-      for await (const item of mapOrdered(from([1, 2, 3]), { width: 3, weight: () => 0, most: 1 }, failing)) seen.push(item)
+      for await (const item of mapOrdered(from([1, 2, 3]), { concurrency: 3, weight: () => 0, maxWeight: 1 }, failing)) seen.push(item)
     }
     await expect(failed()).rejects.toThrow('two')
     expect(seen).toEqual([1])
@@ -75,7 +75,7 @@ describe('mapOrdered', () => {
     const { state, start } = work()
     const early = mapOrdered(
       from([1, 2, 3], () => (ended = true)),
-      { width: 2, weight: () => 0, most: 1 },
+      { concurrency: 2, weight: () => 0, maxWeight: 1 },
       start,
     )
     const first = early.next()

@@ -202,7 +202,7 @@ export async function storePieces({ stages, folder, sink, reusable, signal, onSt
     return { ...artifact, part, plainBytes: bytes, contentBlake3: blake3, ...(blocks.length > 0 && { blocks }) }
   }
   try {
-    const order = { width: TRANSFER_CONCURRENCY, weight: () => 1, most: TRANSFER_CONCURRENCY }
+    const order = { concurrency: TRANSFER_CONCURRENCY, weight: () => 1, maxWeight: TRANSFER_CONCURRENCY }
     const artifacts = await Array.fromAsync(mapOrdered(parsePieceLines(chain.stdout), order, store))
     await chain.done
     onStderr(chain.ended()[0]?.stderr ?? '')
