@@ -33,10 +33,12 @@ export function createPointSelectionActivities(services: Services) {
       return searchRepositories(services, {
         source,
         repository,
-        select({ points, problems, onlyId: wanted = recoveryPoint }) {
-          if (!points.some(({ id }) => id === wanted)) refuseUntrusted(problems, wanted)
-          const candidates = readable && isPointAlias(wanted) ? preferReadable(points) : points
-          return (usable && wanted === 'latest' && chooseForRestore(candidates, Date.now())) || choosePoint(candidates, source, wanted)
+        select({ points, problems, onlyId: requested = recoveryPoint }) {
+          if (!points.some(({ id }) => id === requested)) refuseUntrusted(problems, requested)
+          const candidates = readable && isPointAlias(requested) ? preferReadable(points) : points
+          return (
+            (usable && requested === 'latest' && chooseForRestore(candidates, Date.now())) || choosePoint(candidates, source, requested)
+          )
         },
         describeFallback: (own, replica, failure) => describeFallback(own, replica, failure, recoveryPoint),
       })
@@ -61,12 +63,12 @@ export function createPointSelectionActivities(services: Services) {
   }
 }
 
-const isPointAlias = (wanted: string) => wanted === 'latest' || wanted === 'random'
+const isPointAlias = (requested: string) => requested === 'latest' || requested === 'random'
 
 /** Excludes recovery points in an archive storage class, unless that would exclude all of them. */
 function preferReadable(points: PointSummary[]): PointSummary[] {
-  const found = points.filter((point) => findArchiveClass(point, points) === undefined)
-  return found.length > 0 ? found : points
+  const readable = points.filter((point) => findArchiveClass(point, points) === undefined)
+  return readable.length > 0 ? readable : points
 }
 
 /** Reports a recovery point with an altered record as damaged instead of missing. */
@@ -79,10 +81,10 @@ function refuseUntrusted(problems: readonly CatalogProblem[], id: string): void 
 /**
  * Returns the warning for a read from a replica. None is needed if a recovery point that was requested by id exists only in the replica.
  */
-function describeFallback(own: string, place: string, { code, object, message }: HoldfastError, wanted: string): string | undefined {
-  const none = code === 'NOT_FOUND' && object === wanted
-  if (none && !isPointAlias(wanted)) return undefined
-  return `${none ? `${own} has no recovery point of it` : `Cannot read the recovery point from ${own} (${message})`}: the copy in ${place} is used`
+function describeFallback(own: string, replica: string, { code, object, message }: HoldfastError, requested: string): string | undefined {
+  const isMissing = code === 'NOT_FOUND' && object === requested
+  if (isMissing && !isPointAlias(requested)) return undefined
+  return `${isMissing ? `${own} has no recovery point of it` : `Cannot read the recovery point from ${own} (${message})`}: the copy in ${replica} is used`
 }
 
 /**
@@ -90,17 +92,15 @@ function describeFallback(own: string, place: string, { code, object, message }:
  *
  * @throws NOT_FOUND if none matches.
  */
-export function choosePoint(points: PointSummary[], source: string, wanted: string, random = Math.random): PointSelection {
-  const sorted = [...points].sort(newestFirst)
-  const chosen =
-    wanted === 'latest'
-      ? findNewestPoint(points)
-      : wanted === 'random'
-        ? sorted[Math.floor(random() * sorted.length)]
-        : sorted.find((point) => point.id === wanted)
+function choosePoint(points: PointSummary[], source: string, requested: string): PointSelection {
+  const sorted = points.toSorted(newestFirst)
+  const id = requested === 'random' ? sorted[Math.floor(Math.random() * sorted.length)]?.id : requested
+  const chosen = requested === 'latest' ? findNewestPoint(points) : sorted.find((point) => point.id === id)
   if (chosen) return { id: chosen.id, warnings: listPointWarnings(chosen, points) }
   throw errors.notFound(
-    sorted.length === 0 ? `${source} has no recovery point` : `${source} has no recovery point "${wanted}"; its newest is ${sorted[0]?.id}`,
-    { object: wanted, next: sorted.length === 0 ? `holdfast backup ${source}` : `holdfast point list ${source}` },
+    sorted.length === 0
+      ? `${source} has no recovery point`
+      : `${source} has no recovery point "${requested}"; its newest is ${sorted[0]?.id}`,
+    { object: requested, next: sorted.length === 0 ? `holdfast backup ${source}` : `holdfast point list ${source}` },
   )
 }

@@ -11,7 +11,7 @@ import { parseDurationSeconds } from '../core/format.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { diffManifests, type PointDifference } from '../core/manifest-diff.ts'
 import { findUnclearedFailures, newestFirst } from '../core/select-point.ts'
-import type { Omission, PointSummary } from '../core/records.ts'
+import { isRestoreDepth, type Omission, type PointSummary } from '../core/records.ts'
 import { computeRepositoryUsage, type RepositoryUsage } from '../core/quota.ts'
 import { readWithReplicaFallback, tryRepositories } from '../repository/replicas.ts'
 
@@ -204,7 +204,7 @@ export async function readRestoreSeconds(
 ): Promise<number | undefined> {
   const repository = config.sources[source]?.repository
   const verifications = repository === undefined ? [] : await (await catalog(repository)).listVerifications(source, id)
-  return verifications.findLast(({ ok, depth }) => ok && (depth === 'restore' || depth === 'full'))?.seconds
+  return verifications.findLast(({ ok, depth }) => ok && isRestoreDepth(depth))?.seconds
 }
 
 /** Compares the manifests of two recovery points. Reads only the repositories, and falls back to replicas with a warning. */

@@ -5,7 +5,7 @@ import { getSourceConfig } from '../../config/lookup.ts'
 import { VERIFICATION_DEPTHS } from '../../contract/constants.ts'
 import type { MigrationResult, VerificationResult } from '../../contract/results.ts'
 import { errors, EXIT } from '../../core/errors.ts'
-import type { PointSummary, VerificationDepth } from '../../core/records.ts'
+import { isRestoreDepth, type PointSummary, type VerificationDepth } from '../../core/records.ts'
 import { getDepthRank, newestFirst } from '../../core/select-point.ts'
 import { doubleQuote } from '../../core/shell.ts'
 import { findArchiveClass } from '../../core/storage-classes.ts'
@@ -168,4 +168,4 @@ function listPointsToVerify(context: CommandContext, { source, repository }: Bul
  * restore.
  */
 const isVerifiedAtDepth = ({ verified, verification }: PointSummary, depth: VerificationDepth): boolean =>
-  depth === 'restore' || depth === 'full' ? verified : verification?.ok === true && getDepthRank(verification) >= getDepthRank({ depth })
+  isRestoreDepth(depth) ? verified : verification?.ok === true && getDepthRank(verification) >= getDepthRank({ depth })

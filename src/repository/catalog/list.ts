@@ -1,6 +1,6 @@
 /** Lists and summarizes recovery points from one store listing, using the index to avoid reading unchanged records. */
 import { clearsFailure, getDepthRank, type VerificationOutcome } from '../../core/select-point.ts'
-import type { Hold, Manifest, Omission, PointSummary, VerificationRecord } from '../../core/records.ts'
+import { type Hold, isRestoreDepth, type Manifest, type Omission, type PointSummary, type VerificationRecord } from '../../core/records.ts'
 import { findShrinkHold } from '../../core/shrink.ts'
 import { type StoreReader, compareKeys } from '../stores/store.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
@@ -184,7 +184,7 @@ function summarizePoint(manifest: Manifest, verifications: VerificationRecord[],
     shrinkAcceptedUpTo: holds.some(({ acceptsShrink }) => acceptsShrink) ? manifest.createdAt : manifest.shrinkAcceptedUpTo,
     held: hasManualHold(holds),
     verification,
-    verified: verification?.ok === true && (verification.depth === 'restore' || verification.depth === 'full'),
+    verified: verification?.ok === true && isRestoreDepth(verification.depth),
     signers: [...new Set([manifest, ...verifications, ...holds].flatMap(({ signature }) => signature?.keyId ?? []))].sort(),
   }
 }

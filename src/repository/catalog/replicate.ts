@@ -6,7 +6,7 @@
  */
 import { z } from 'zod'
 import { errors } from '../../core/errors.ts'
-import { VERIFICATION_DEPTHS } from '../../core/records.ts'
+import { isRestoreDepth, VERIFICATION_DEPTHS } from '../../core/records.ts'
 import { readObject, type Store, abortPendingUploads, compareKeys, listObjects, type StoreReader } from '../stores/store.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
 import { type ReplicateObjectsOptions, type ReplicationTotals, replicateObjects } from './replicate-objects.ts'
@@ -130,9 +130,6 @@ export async function replicateAnnotations(from: CatalogReadContext, to: Store, 
 }
 
 const ANNOTATION_KEY = /\/(verifications|holds|keys)\/[^/]+\.json$/
-/** Verification depths that restore the data. Their result applies to every replica; the other depths test only one repository. */
-const RESTORING_DEPTHS: readonly string[] = ['restore', 'full']
-
 const annotationSchema = z.looseObject({
   source: z.string(),
   id: z.string(),
@@ -155,7 +152,8 @@ async function copyAnnotations(from: CatalogReadContext, to: Store, point: Point
     requireAnnotationKey(key, { ...point, prefix }, record, at)
     if (record.manifestDigest !== undefined && record.manifestDigest !== point.digest)
       throw misplacedRecordError(key, 'it belongs to another manifest')
-    if (record.depth === undefined || RESTORING_DEPTHS.includes(record.depth)) await putAnnotation(to, prefix, at, bytes)
+    // The result of a restore applies to every replica. The other depths test only one repository.
+    if (record.depth === undefined || isRestoreDepth(record.depth)) await putAnnotation(to, prefix, at, bytes)
   }
   await mapConcurrently(keys, (key) => readOrReport(problems, key, () => copy(key)))
   return problems.sort((a, b) => compareKeys(a.key, b.key))
