@@ -157,6 +157,15 @@ describe('restoring a lens in place', () => {
     expect(await run(`select last_value::int as at from lens_graph.edge_id_seq`)).toEqual([{ at: 500 }])
   })
 
+  it('upsert mode restores a column whose name contains a comma', async () => {
+    await run(`alter table lens_emo.emo add "a, ""b" text default 'old'`)
+    const driver = driverOf({ parts: ['database', 'watermarks', 'lenses'], lenses: { lens_emo: { projector: 'emo' } } })
+    manifest = await takePoint(driver, repository, nextRequest())
+    await run(`update lens_emo.emo set "a, ""b" = 'new'`)
+    await load(['lens_emo'], 'upsert')
+    expect(await run('select distinct "a, ""b" as value from lens_emo.emo')).toEqual([{ value: 'old' }])
+  })
+
   it('upsert mode is rejected for tables without a primary key', async () => {
     await run('alter table lens_emo.emo drop constraint emo_pkey')
     await expect(load(['lens_emo'], 'upsert')).rejects.toMatchObject({

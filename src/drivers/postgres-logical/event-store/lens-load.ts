@@ -187,8 +187,8 @@ function upsertHooks({ tables }: SelectedLens): CopyHooks {
     after(name, columns) {
       const key = tables.find((table) => table.name === name)?.key
       const list = columns.slice(1, -1)
-      const set = list
-        .split(', ')
+      // A quoted column name may contain the separator.
+      const set = (list.match(/"(?:[^"]|"")+"|[^\s,]+/g) ?? [])
         .filter((column) => !key?.columns.includes(column))
         .map((column) => `${column} = excluded.${column}`)
       const act = set.length > 0 ? `update set ${set.join(', ')}` : 'nothing'
