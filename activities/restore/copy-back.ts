@@ -29,17 +29,25 @@ export function createCopyBackActivities(services: Services) {
       return withProgress(async ({ signal, runId, requireCurrent, onProgress }) => {
         const dir = instanceDir(services, source, instance)
         const config = getSourceConfig(services.config, source)
-        const note = JSON.parse(await readFile(join(dir, METADATA_FILE), 'utf8').catch(() => '{}')) as InstanceMetadata
-        if (!isPostgres(config) || note.source !== source)
+        const metadata = JSON.parse(await readFile(join(dir, METADATA_FILE), 'utf8').catch(() => '{}')) as InstanceMetadata
+        if (!isPostgres(config) || metadata.source !== source)
           throw errors.inputInvalid(`Cannot copy back from ${instance}: it is not a restored PostgreSQL database of ${source}`, {
             object: instance,
             next: 'use the command that the restore printed',
           })
         onProgress({ phase: 'copy back' })
         const copied = await copyTablesBack({
-          ...{ restored: note.connection, live: () => services.liveConnection(source), binDir: config.binDir },
-          ...{ tables, restoredTables: note.restoredTables, into, triggers, suffix: getTableSuffix(instance) },
-          ...{ signal, receipt: join(dir, `copy-back-${runId}.json`), beforeCommit: requireCurrent },
+          restored: metadata.connection,
+          restoredTables: metadata.restoredTables,
+          live: () => services.liveConnection(source),
+          binDir: config.binDir,
+          tables,
+          into,
+          triggers,
+          suffix: getTableSuffix(instance),
+          receipt: join(dir, `copy-back-${runId}.json`),
+          beforeCommit: requireCurrent,
+          signal,
         })
         return { source, instance, ...copied }
       })
@@ -74,8 +82,8 @@ export async function prepareCopyBack(
     ? await previewTables({ ...databases, live: () => services.liveConnection(source) }, restored.tables)
     : { tables: [], unknown: [] }
   const isPartial = restored.tables && (await services.driver(source)).restoreOptions.includes('tables')
-  const note: InstanceMetadata = { source, connection, ...(isPartial && { restoredTables: tables.map(({ name }) => name) }) }
-  await writeFile(join(instanceDir(services, source, instance), METADATA_FILE), JSON.stringify(note))
+  const metadata: InstanceMetadata = { source, connection, restoredTables: isPartial ? tables.map(({ name }) => name) : undefined }
+  await writeFile(join(instanceDir(services, source, instance), METADATA_FILE), JSON.stringify(metadata))
   return {
     tables: tables.map((table) => ({ ...table, copyBack: formatCopyBackCommand(source, instance, [table.name]) })),
     warnings: unknown.map(describeUnknownTable),

@@ -66,26 +66,15 @@ const unquoted = (name: string): string => name.replaceAll('"', '')
 const FORMATS = { custom: 1, directory: 3 } as const
 
 /** Thrown when the buffered bytes end inside a value. The parser then waits for the next chunk. */
-class NeedMoreBytes extends Error {}
-const NEED_MORE_BYTES = new NeedMoreBytes()
+const NEED_MORE_BYTES = new Error('the TOC is incomplete')
 
 class UnknownArchiveError extends Error {}
 
 /** An archive stores an integer as a sign byte followed by four bytes. */
 export const NUMBER_BYTES = 5
 
-export interface TocParser {
-  /**
-   * Parses the next chunk. Returns the parsed and patched bytes as `head`. Once the TOC is complete, `rest` has the bytes that follow it.
-   */
-  take(chunk: Buffer): { head: Buffer; rest?: Buffer }
-  entries: TocEntry[]
-  /** True if pg_dump compressed the data. */
-  compressed(): boolean
-}
-
 /** Patches the SQL of an entry in place. It cannot change the length. */
-export type PatchSql = (sql: Buffer, kind: string) => void
+type PatchSql = (sql: Buffer, kind: string) => void
 
 /** Returns the file offset of an entry's data, or undefined if the data is absent. Offsets let pg_restore seek instead of scanning. */
 export type DataOffsetLookup = (id: number) => number | undefined
@@ -94,11 +83,12 @@ export type DataOffsetLookup = (id: number) => number | undefined
  * Creates a streaming parser for the header and TOC. It modifies the input buffers to apply `patch` and the data offsets. Its `take` method
  * throws `UnknownArchiveError` for an unsupported format.
  */
-export function createTocParser(patch: PatchSql, findDataOffset: DataOffsetLookup = () => undefined): TocParser {
+export function createTocParser(patch: PatchSql, findDataOffset: DataOffsetLookup = () => undefined) {
   const entries: TocEntry[] = []
   let pending: Buffer = Buffer.alloc(0)
   let archive: ArchiveHeader | undefined
 
+  /** Parses a chunk. Returns the parsed and patched bytes as `head`. Once the TOC is complete, `rest` has the bytes that follow it. */
   const take = (chunk: Buffer): { head: Buffer; rest?: Buffer } => {
     pending = pending.length === 0 ? chunk : Buffer.concat([pending, chunk])
     let at = 0
@@ -122,13 +112,13 @@ export function createTocParser(patch: PatchSql, findDataOffset: DataOffsetLooku
     }
     return { head: pending.subarray(0, at), rest: pending.subarray(at) }
   }
-  return { take, entries, compressed: () => archive?.compressed ?? false }
+  return { take, entries, isCompressed: () => archive?.isCompressed ?? false }
 }
 
 interface ArchiveHeader {
   minor: number
   format: number
-  compressed: boolean
+  isCompressed: boolean
   /** Number of TOC entries. */
   expected: number
 }
@@ -139,7 +129,7 @@ function createCursor(bytes: Buffer, from: number) {
   const cursor = {
     at: from,
     /** Skips an entry's data offset field, and overwrites it if `at` is given. The flag value 2 marks a known offset. */
-    place(at: number | undefined): void {
+    dataOffset(at: number | undefined): void {
       const start = cursor.skip(1 + OFFSET_BYTES)
       if (at === undefined) return
       bytes[start] = 2
@@ -178,10 +168,10 @@ function readArchiveHeader(cursor: Cursor): ArchiveHeader {
   if (magic !== 'PGDMP' || major !== 1 || minor < 14 || numberBytes !== NUMBER_BYTES - 1)
     throw new UnknownArchiveError(`this archive of pg_dump cannot be read: ${JSON.stringify(magic)}, format ${major}.${minor}`)
   // The compression field is a single byte since format 1.15.
-  const compressed = (minor >= 15 ? cursor.byte() : cursor.number()) !== 0
+  const isCompressed = (minor >= 15 ? cursor.byte() : cursor.number()) !== 0
   for (let field = 0; field < 7; field += 1) cursor.number()
   for (const _ of ['database', 'server version', 'pg_dump version']) cursor.text()
-  return { minor, format, compressed, expected: cursor.number() }
+  return { minor, format, isCompressed, expected: cursor.number() }
 }
 
 function readEntry(cursor: Cursor, { minor, format }: ArchiveHeader, patch: PatchSql, findDataOffset: DataOffsetLookup): TocEntry {
@@ -204,7 +194,7 @@ function readEntry(cursor: Cursor, { minor, format }: ArchiveHeader, patch: Patc
   const needs: number[] = []
   for (let other = cursor.text(); other !== ''; other = cursor.text()) needs.push(Number(other))
   const file = format === FORMATS.directory ? cursor.text() : ''
-  if (format === FORMATS.custom) cursor.place(findDataOffset(id))
+  if (format === FORMATS.custom) cursor.dataOffset(findDataOffset(id))
   return { id, oid, kind, name, schema, owner, sql, copy, file, needs, drop, tablespace, ...(section && { section }) }
 }
 

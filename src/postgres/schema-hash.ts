@@ -35,7 +35,7 @@ export async function hashSchema({ connection, binDir, snapshot, selection = {},
  * Removes the differences between dumps of equal databases: comments, session settings, the random `\restrict` key, the order of objects,
  * and the form of array casts.
  */
-export function normaliseSchema(ddl: string): string {
+function normaliseSchema(ddl: string): string {
   const statements = ddl.split(/^--\n-- (?:Name|Data for Name): .*\n--$/m)
   return statements
     .map((statement) => statement.split('\n').filter(isDefinitionLine).map(normaliseArrayCasts).join('\n'))

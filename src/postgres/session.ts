@@ -70,7 +70,7 @@ const BEGIN_SESSION_SQL = `select pg_catalog.set_config('holdfast.schemas', pg_c
 export const NO_EVENT_TRIGGERS = 'set session_replication_role = replica'
 
 /** Returns the connection's `options` value with `settings` appended, so that they override the user's. */
-export function appendSettings({ options }: ConnectionParams, settings: Readonly<Record<string, string>>): string {
+function appendSettings({ options }: ConnectionParams, settings: Readonly<Record<string, string>>): string {
   return [...(options ? [options] : []), ...Object.entries(settings).map(([name, value]) => `-c ${name}=${value}`)].join(' ')
 }
 

@@ -12,19 +12,20 @@ import { advanceSequences, requireNoReusedKeys } from './sequences.ts'
 import { countRows, type TableRestoreSessions, toSuperuserConnection, withLiveSession, withRestoredSession } from './sessions.ts'
 import { requireLiveDiskSpace, type RowsToCopy, selectRowsToCopy, stageRows } from './stage-rows.ts'
 import { findTable, listUserTables, type TableInfo } from './table-info.ts'
-import { type CopiedTables, findCommittedResult, INTO_HINT, type PreparedTable, writeReceipt, writeTables } from './transaction.ts'
+import {
+  type CopiedTables,
+  findCommittedResult,
+  INTO_HINT,
+  type PreparedTable,
+  type TransactionOptions,
+  writeTables,
+} from './transaction.ts'
 
-export interface CopyTablesOptions extends TableRestoreDatabases, NewTableNaming, SchemaDumpOptions {
+export interface CopyTablesOptions extends TableRestoreDatabases, NewTableNaming, SchemaDumpOptions, TransactionOptions {
   /** Table names as the user typed them. */
   tables: readonly string[]
   /** Set if only these tables were restored. All other tables are empty in the restored instance. */
   restoredTables?: readonly string[] | undefined
-  /** If false, triggers do not fire. That requires a superuser. */
-  triggers: boolean
-  /** Path of the commit receipt file. It must be the same for all attempts of a run. */
-  receipt: string
-  /** Throwing from this hook prevents the commit. */
-  beforeCommit(): Promise<void>
 }
 
 /**
@@ -38,19 +39,21 @@ export interface CopyTablesOptions extends TableRestoreDatabases, NewTableNaming
 export async function copyTablesBack(given: CopyTablesOptions): Promise<CopiedTables> {
   const options = { ...given, restored: await toSuperuserConnection(given.restored) }
   return withRestoredSession(options.restored, options.signal, async (restored) =>
-    withLiveSession(await options.live(), options.signal, async (live) => {
-      const sessions = { restored, live }
-      const tables = await resolveTables(restored, options)
-      const copied =
-        (await findCommittedResult<CopiedTables>(live, options.receipt)) ??
-        (await planAndWrite(sessions, tables, options).catch(rethrowDatabaseError(options)))
-      const recreated = tables.filter(({ name }) => copied.tables.some((result) => result.name === name && result.way === 'recreate'))
-      for (const table of recreated)
-        copied.warnings.push(...(await addForeignKeys(sessions, table)), ...(await validateCheckConstraints(live, table)))
-      for (const table of recreated) copied.warnings.push(...(await warnAboutLostDependents(live, table, options.restored)))
-      return copied
-    }),
+    withLiveSession(await options.live(), options.signal, (live) => copyTables({ restored, live }, options)),
   )
+}
+
+async function copyTables(sessions: TableRestoreSessions, options: CopyTablesOptions): Promise<CopiedTables> {
+  const { restored, live } = sessions
+  const tables = await resolveTables(restored, options)
+  const copied =
+    (await findCommittedResult(live, options.receipt)) ??
+    (await planAndWrite(sessions, tables, options).catch(rethrowDatabaseError(options)))
+  const recreated = tables.filter(({ name }) => copied.tables.some((result) => result.name === name && result.way === 'recreate'))
+  for (const table of recreated)
+    copied.warnings.push(...(await addForeignKeys(sessions, table)), ...(await validateCheckConstraints(live, table)))
+  for (const table of recreated) copied.warnings.push(...(await warnAboutLostDependents(live, table, options.restored)))
+  return copied
 }
 
 /** Resolves the table names, removes duplicates, and sorts each table after the tables that it references. */
@@ -74,11 +77,7 @@ async function resolveTables(restored: Client, { tables: names, restoredTables }
   return [...found.keys()].flatMap(take)
 }
 
-async function planAndWrite(
-  sessions: TableRestoreSessions,
-  tables: readonly TableInfo[],
-  options: CopyTablesOptions,
-): Promise<CopiedTables> {
+async function planAndWrite(sessions: TableRestoreSessions, tables: readonly TableInfo[], options: CopyTablesOptions) {
   const { live } = sessions
   const { triggers } = options
   const isSuperuser = (await queryValue(live, 'show is_superuser')) === 'on'
@@ -101,11 +100,7 @@ async function planAndWrite(
   for (const { selections, ...table } of planned)
     all.push({ ...table, rows: await Array.fromAsync(selections, (rows) => stageRows(sessions, rows)) })
   for (const { plan } of all) await advanceSequences(sessions, plan)
-  const beforeCommit = async (copied: CopiedTables) => {
-    await options.beforeCommit()
-    await writeReceipt(live, options.receipt, copied)
-  }
-  return writeTables(live, all, { isSuperuser, triggers, beforeCommit })
+  return writeTables(live, all, { ...options, isSuperuser })
 }
 
 async function warnAboutLostDependents(live: Client, { name, dependents }: TableInfo, restored: string): Promise<string[]> {
@@ -148,7 +143,7 @@ export interface TableRestoreDatabases {
   signal: AbortSignal
 }
 
-export interface TablePreview {
+interface TablePreview {
   name: string
   rows: number
   changes: string[]
@@ -160,10 +155,7 @@ export interface TablePreview {
  *
  * @returns The previews, and in `unknown` the names that match no restored table.
  */
-export async function previewTables(
-  given: TableRestoreDatabases,
-  names: readonly string[],
-): Promise<{ tables: TablePreview[]; unknown: string[] }> {
+export async function previewTables(given: TableRestoreDatabases, names: readonly string[]) {
   const databases = { ...given, restored: await toSuperuserConnection(given.restored) }
   return withRestoredSession(databases.restored, given.signal, async (restored) => {
     const tables: TablePreview[] = []

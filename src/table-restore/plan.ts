@@ -13,7 +13,7 @@ export type TableRestorePlan = { table: TableInfo; target: string } & (
   /** `reason` explains why the rows cannot be merged. It is absent if the user asked for a new table. */
   | { way: 'new table'; reason?: string }
 )
-export type MergePlan = Extract<TableRestorePlan, { way: 'merge' }>
+type MergePlan = Extract<TableRestorePlan, { way: 'merge' }>
 
 export interface NewTableNaming {
   /** The name of the new table, as the user typed it. */

@@ -10,7 +10,7 @@ import { quoteIdentifier } from '../postgres/sql.ts'
 import { generateTempName } from './sessions.ts'
 
 /** Both options require a superuser. */
-export interface RunAsOwnerOptions {
+interface RunAsOwnerOptions {
   /** If true, enables triggers for these statements in a session that has them disabled. */
   wakeTriggers?: boolean
   /** If true, bypasses row-level security through a role that is dropped before the commit. Disabling the policies would lock the table. */

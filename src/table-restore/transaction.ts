@@ -18,12 +18,16 @@ export interface PreparedTable extends TableDdl {
   rows: StagedRows[]
 }
 
-interface WriteTablesOptions {
-  isSuperuser: boolean
+export interface TransactionOptions {
+  /** If false, triggers do not fire. That requires a superuser. */
   triggers: boolean
+  /** Path of the commit receipt file. It must be the same for all attempts of a run. */
+  receipt: string
   /** Throwing from this hook prevents the commit. */
-  beforeCommit(copied: CopiedTables): Promise<void>
+  beforeCommit(): Promise<void>
 }
+
+type WriteTablesOptions = TransactionOptions & { isSuperuser: boolean }
 
 export const INTO_HINT = 'To get all rows in a new table, add --into NAME'
 
@@ -43,7 +47,8 @@ export async function writeTables(live: Client, all: readonly PreparedTable[], o
     await runAsOwner(live, getTargetOwner(table.plan), table.afterRows)
     copied.warnings.push(...table.warnings, ...(await applyGrants(live, table)))
   }
-  await options.beforeCommit(copied)
+  await options.beforeCommit()
+  await writeReceipt(live, options.receipt, copied)
   for (const { plan, attach } of all) {
     if (attach.length > 0 && plan.table.attachBlocksOthers) await live.query(`set local statement_timeout = '${LIVE_LOCK_TIMEOUT}'`)
     await runAsOwner(live, getTargetOwner(plan), attach)
@@ -92,15 +97,15 @@ async function applyGrants(live: Client, { relations, grants }: PreparedTable): 
  * Records the open transaction's ID and result in a file. Call it before the commit: if the worker dies, the next attempt asks the server
  * whether that transaction committed.
  */
-export async function writeReceipt(live: Client, file: string, result: unknown): Promise<void> {
+async function writeReceipt(live: Client, file: string, result: CopiedTables): Promise<void> {
   const [transaction] = await queryColumn(live, 'select txid_current()')
   await writeFile(`${file}.${transaction}`, JSON.stringify({ transaction, result }), { flush: true })
   await rename(`${file}.${transaction}`, file)
 }
 
 /** Returns the result of an earlier attempt if it committed. Throws SOURCE_LOCKED while its transaction is still open. */
-export async function findCommittedResult<T>(live: Client, file: string): Promise<T | undefined> {
-  const receipt = await readJson<{ transaction: string; result: T }>(file)
+export async function findCommittedResult(live: Client, file: string): Promise<CopiedTables | undefined> {
+  const receipt = await readJson<{ transaction: string; result: CopiedTables }>(file)
   if (!receipt) return undefined
   const { transaction, result } = receipt
   const [status] = await queryColumn(live, 'select txid_status($1)', transaction)

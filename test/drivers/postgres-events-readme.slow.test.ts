@@ -66,3 +66,12 @@ describe('the README of the event store', () => {
     expect(next).toEqual({ n: 31 })
   })
 })
+
+it.each([
+  ['tables', { events: {}, tables: ['event_core.outbox'] }],
+  ['parts', { parts: ['database', 'lenses'] }],
+  ['verify', { verify: { checks: [{ run: ['true'] }] } }],
+])('rejects %s if it does not fit the presence of the section events', (key, settings) => {
+  const { error } = sourceSchema.safeParse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', ...settings })
+  expect(error?.issues.map(({ path }) => path)).toEqual([[key]])
+})

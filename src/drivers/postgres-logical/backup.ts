@@ -34,7 +34,7 @@ import {
 import { findReusablePieces } from './dump/split-archive.ts'
 
 /** The snapshot of a running backup, from which the event store adds its parts. */
-export interface BackupSnapshot extends Pick<DumpJob, 'signal' | 'onWarning'> {
+interface BackupSnapshot extends Pick<DumpJob, 'signal' | 'onWarning'> {
   omissions: OmissionCollector
   /** Runs `use` with a short-lived session that reads from the snapshot, so that its table locks end soon. */
   read<T>(use: (client: Client) => Promise<T>): Promise<T>
@@ -158,10 +158,10 @@ function recordMissingParts(omissions: OmissionCollector, config: LogicalSourceC
   if (parts.every((part) => part === 'schema' || part === 'globals')) omissions.add(excludedBy('parts'), ['the rows of all tables'])
   if (!parts.includes('globals')) omissions.add(excludedBy('parts'), ['roles and tablespaces'])
   else if (!config.rolePasswords) omissions.add(excludedBy('rolePasswords'), ['role passwords'])
-  else if (!superuser)
-    omissions.add({ cause: 'unavailable', reason: 'only a superuser may read them', next: 'To accept this, set rolePasswords: false' }, [
-      'role passwords',
-    ])
+  else if (!superuser) {
+    const next = 'To accept this, set rolePasswords: false'
+    omissions.add({ cause: 'unavailable', reason: 'only a superuser may read them', next }, ['role passwords'])
+  }
 }
 
 /** Starts all dumps together. If a TRUNCATE queued behind the first dump, a later dump would find the table empty. */
@@ -176,12 +176,7 @@ function startDumps(job: DumpJob): RunningDump[] {
 }
 
 /** Stores the globals, which cannot be read from the snapshot, and the parts of `extend`. */
-async function storeExtraParts(
-  job: DumpJob,
-  reader: Client,
-  omissions: OmissionCollector,
-  extend?: BackupExtension,
-): ReturnType<BackupExtension> {
+async function storeExtraParts(job: DumpJob, reader: Client, omissions: OmissionCollector, extend?: BackupExtension) {
   const { connection, config, applicationName, snapshot, signal, onWarning } = job
   const globals = listParts(config).includes('globals') ? [await storeGlobals(job)] : []
   const read: BackupSnapshot['read'] = (use) =>

@@ -40,7 +40,7 @@ export function createArchiveReader(onContents: (entries: readonly TocEntry[]) =
   const head = createTocParser(blankAttverOptions)
   const objects = createLargeObjectDigest()
   const tables = new Map<number, RowDigest>()
-  let inHead = true
+  let isInToc = true
   let bytes = 0
   let state: ParserState = 'block'
   let kind = 0
@@ -119,22 +119,22 @@ export function createArchiveReader(onContents: (entries: readonly TocEntry[]) =
     /** Parses a chunk and returns the patched bytes to pass on. TOC bytes may be held back until their entry is complete. */
     push(chunk: Buffer): Buffer {
       bytes += chunk.length
-      if (!inHead) {
+      if (!isInToc) {
         readData(chunk)
         return chunk
       }
       const taken = head.take(chunk)
       visitor?.contents(taken.head)
       if (!taken.rest) return taken.head
-      if (head.compressed()) throw new Error('the archive was compressed by pg_dump itself')
-      inHead = false
+      if (head.isCompressed()) throw new Error('the archive was compressed by pg_dump itself')
+      isInToc = false
       onContents(head.entries)
       readData(taken.rest)
       return Buffer.concat([taken.head, taken.rest])
     },
     /** Returns the statistics. Throws `TruncatedArchiveError` if the archive is incomplete. */
     end(): DumpStats {
-      if (inHead || state !== 'block' || digits > 0) throw new TruncatedArchiveError('the archive is cut off')
+      if (isInToc || state !== 'block' || digits > 0) throw new TruncatedArchiveError('the archive is cut off')
       return { ...measureSchema(head.entries), tables: groupDigestsByTable(head.entries, tables), largeObjects: objects.all(), bytes }
     },
   }
@@ -229,7 +229,7 @@ export function measureDirectoryDump(folder: string, onContents: (entries: reado
   return { ...measureSchema(contents), tables: groupDigestsByTable(contents, tables), largeObjects: objects.all(), bytes }
 }
 
-export interface SchemaStats {
+interface SchemaStats {
   /** SHA-256 of the definitions, stable across a dump and restore. Empty for a data-only archive. */
   schema: string
   /** Sequence state by SQL name. */
@@ -323,12 +323,8 @@ function parseSequenceValues(entries: readonly TocEntry[]): SchemaStats['sequenc
 const SETVAL = /setval\('((?:[^']|'')+)', (-?\d+), (true|false)\)/
 
 function parseSequenceIncrements(entries: readonly TocEntry[]): SchemaStats['increments'] {
-  return Object.fromEntries(
-    entries.flatMap(({ kind, sql }) => {
-      const [, name, increment] = (kind === 'SEQUENCE' && SEQUENCE_DEFINITION.exec(sql)) || []
-      return name !== undefined && increment !== undefined ? [[name, increment]] : []
-    }),
-  )
+  const matches = entries.filter(({ kind }) => kind === 'SEQUENCE').map(({ sql }) => SEQUENCE_DEFINITION.exec(sql))
+  return Object.fromEntries(matches.flatMap((match) => (match ? [match.slice(1, 3)] : [])))
 }
 
 /** Matches a standalone sequence or the sequence of an identity column. */

@@ -11,20 +11,21 @@ import { buffer } from 'node:stream/consumers'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { parsePointId } from '../../../core/ids.ts'
 import type { Artifact, DumpBlock, Manifest } from '../../../core/records.ts'
-import { createTocParser, type DataOffsetLookup, type TocEntry, type TocParser } from '../../../postgres/dump-toc.ts'
+import { createTocParser, type DataOffsetLookup, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { startChain } from '../../../process/chain.ts'
 import type { Command } from '../../../process/command.ts'
 import { mapConcurrently, mapOrdered } from '../../../process/concurrency.ts'
 import { parsePointKey } from '../../../repository/catalog/layout.ts'
 import type { ArtifactSink } from '../../../repository/stream/artifact-sink.ts'
 import type { ArtifactSource } from '../../../repository/stream/artifact-source.ts'
+import { parseLines } from '../../kit/sorted-index.ts'
 import type { SplitSizes } from '../config.ts'
 import type { ArchiveVisitor } from './archive-reader.ts'
 
 export const DEFAULT_SPLIT_SIZES: SplitSizes = { own: 4 * 1024 ** 2, object: 64 * 1024 ** 2 }
 
 /** A piece of the archive in a temporary file, which is deleted after it is stored. */
-export interface ArchivePiece {
+interface ArchivePiece {
   file: string
   /** `archive` is an entire small archive, `contents` is the TOC, and `data` is table or large object data. */
   holds: 'archive' | 'contents' | 'data'
@@ -177,7 +178,7 @@ export function findReusablePieces(base: Manifest | undefined, now: Date): Reusa
   return new Map(young.flatMap((artifact) => (artifact.contentBlake3 === undefined ? [] : [[artifact.contentBlake3, artifact]])))
 }
 
-export interface StorePiecesOptions {
+interface StorePiecesOptions {
   /** The pipeline, whose last stage splits the archive. */
   stages: Command[]
   /** The folder that the last stage writes its pieces to. */
@@ -202,22 +203,14 @@ export async function storePieces({ stages, folder, sink, reusable, signal, onSt
     return { ...artifact, part, plainBytes: bytes, contentBlake3: blake3, ...(blocks.length > 0 && { blocks }) }
   }
   try {
+    const pieces = parseLines(chain.stdout, (line) => JSON.parse(line) as ArchivePiece)
     const order = { concurrency: TRANSFER_CONCURRENCY, weight: () => 1, maxWeight: TRANSFER_CONCURRENCY }
-    const artifacts = await Array.fromAsync(mapOrdered(parsePieceLines(chain.stdout), order, store))
+    const artifacts = await Array.fromAsync(mapOrdered(pieces, order, store))
     await chain.done
     onStderr(chain.ended()[0]?.stderr ?? '')
     return artifacts
   } finally {
     await chain.stop()
-  }
-}
-
-async function* parsePieceLines(stdout: AsyncIterable<Buffer>): AsyncGenerator<ArchivePiece> {
-  let line = ''
-  for await (const chunk of stdout) {
-    const lines = (line + chunk.toString('utf8')).split('\n')
-    line = lines.pop() ?? ''
-    for (const complete of lines) yield JSON.parse(complete) as ArchivePiece
   }
 }
 
@@ -249,13 +242,9 @@ interface AssembleOptions {
  *
  * @returns The length of the header and TOC in bytes.
  */
-export async function assembleArchive(
-  { contents, data }: Pick<SplitArchive, 'contents' | 'data'>,
-  { source, file, choose, gap = 0 }: AssembleOptions,
-): Promise<number> {
+export async function assembleArchive({ contents, data }: SplitArchive, { source, file, choose, gap = 0 }: AssembleOptions) {
   const head = await readArtifact(source, contents)
-  const { entries } = parseToc(head)
-  const chosen = choose?.(entries)
+  const chosen = choose?.(parseToc(head))
   const offsets = new Map<number, number>()
   const reading: { artifact: Artifact; slices: Slice[] }[] = []
   let end = head.length + gap
@@ -294,7 +283,7 @@ export async function assembleArchive(
 }
 
 export const readTocEntries = async ({ contents }: SplitArchive, source: ArtifactSource): Promise<TocEntry[]> =>
-  parseToc(await readArtifact(source, contents)).entries
+  parseToc(await readArtifact(source, contents))
 
 /** Maps each entry id to the number of bytes that the entry has in each of its objects. */
 export function sizesByEntry(data: readonly Artifact[]): Map<number, number[]> {
@@ -308,10 +297,11 @@ export function sizesByEntry(data: readonly Artifact[]): Map<number, number[]> {
   return found
 }
 
-function parseToc(bytes: Buffer, findDataOffset?: DataOffsetLookup): TocParser {
-  const head = createTocParser(() => {}, findDataOffset)
-  head.take(bytes)
-  return head
+/** Returns the entries of a complete TOC. With `findDataOffset`, also writes the data offsets into `bytes`. */
+function parseToc(bytes: Buffer, findDataOffset?: DataOffsetLookup): TocEntry[] {
+  const parser = createTocParser(() => {}, findDataOffset)
+  parser.take(bytes)
+  return parser.entries
 }
 
 interface Slice {

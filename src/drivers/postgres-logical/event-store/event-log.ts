@@ -2,7 +2,7 @@
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors } from '../../../core/errors.ts'
 import type { Inventory, Manifest } from '../../../core/records.ts'
-import { type Client, queryRow, queryValue, withClient } from '../../../postgres/client.ts'
+import { type Client, queryRow, queryRows, queryValue, withClient } from '../../../postgres/client.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
 import type { Job } from '../../job.ts'
 import type { EventStoreConfig } from '../config.ts'
@@ -10,12 +10,12 @@ import type { EventsConfig } from './config.ts'
 import { columnAsText, quoteQualifiedName } from './sql.ts'
 
 /** An inclusive range of missing event numbers. */
-export interface EventGap {
+interface EventGap {
   from: bigint
   to: bigint
 }
 
-export interface EventLogState {
+interface EventLogState {
   events: number
   max: bigint
   /** Every event up to this number is in the snapshot or will never be committed. */
@@ -109,7 +109,7 @@ export interface SettledSequence {
   unsure?: string
 }
 
-export interface EventSequence {
+interface EventSequence {
   oid: string
   cache: string
   increment: string
@@ -164,15 +164,16 @@ export async function waitForSettledSequence({ connection, config, signal }: Job
 
 /** Lists the transactions that use the sequence or write to the log. The latter may insert an explicit number. */
 async function listEventWriters(client: Client, sequence: string, { table }: EventsConfig): Promise<{ id: string; label: string }[]> {
-  const { rows } = await client.query<{ id: string; label: string }>(
+  return queryRows(
+    client,
     `select distinct l.virtualtransaction as id,
        case when l.pid is null then 'a prepared transaction' else format('the session %s', l.pid) end || coalesce(' since ' || to_char(a.xact_start at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'), '') as label
      from pg_locks l left join pg_stat_activity a on a.pid = l.pid
      where l.database = (select oid from pg_database where datname = current_database()) and l.granted and l.mode = 'RowExclusiveLock'
        and (l.relation = $1::oid or l.relation in (select $2::regclass::oid union select relid from pg_partition_tree($2::regclass)))`,
-    [sequence, quoteQualifiedName(table)],
+    sequence,
+    quoteQualifiedName(table),
   )
-  return rows
 }
 
 /** Returns the lowest and highest watermark of each projector, which may have one watermark per world. */

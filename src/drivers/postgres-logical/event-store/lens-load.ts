@@ -67,14 +67,11 @@ async function selectLens(client: Client, { config, manifest }: LensJob, lens: s
   const relations = await listRelations(client, { schemas: [`"${lens}"`] })
   const recorded = filterTablesBySchema(lens, Object.keys(manifest.content?.tables ?? {}))
   const missing = recorded.filter((table) => !relations.some(({ name }) => name === table))
-  if (relations.length === 0 || missing.length > 0)
-    throw errors.sourceUnfit(
-      `Cannot restore ${lens} into the live database: it has no ${missing.join(', ') || `tables in ${lens}`}, and a part holds only rows`,
-      {
-        object: lens,
-        next: 'create the tables first (the part schema of the recovery point defines them), or restore the whole recovery point',
-      },
-    )
+  if (relations.length === 0 || missing.length > 0) {
+    const reason = `it has no ${missing.join(', ') || `tables in ${lens}`}, and a part holds only rows`
+    const next = 'create the tables first (the part schema of the recovery point defines them), or restore the whole recovery point'
+    throw errors.sourceUnfit(`Cannot restore ${lens} into the live database: ${reason}`, { object: lens, next })
+  }
   const tables: LensTable[] = []
   for (const { name, kind } of relations.toSorted((a, b) => (a.name < b.name ? -1 : 1)))
     if (kind === 'table') tables.push({ name, key: (await queryRows<PrimaryKey>(client, PRIMARY_KEY_SQL, name))[0] })

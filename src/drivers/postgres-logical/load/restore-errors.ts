@@ -13,7 +13,7 @@ import { run } from '../../../process/run.ts'
 import { type LoadTarget, withLoadSession } from './load-job.ts'
 import { deleteLoadedRows, hasNoLoadedRows, type MissingObject, queryByName, type RejectedDefinition } from './retry-failed.ts'
 
-export interface RestoreRejection {
+interface RestoreRejection {
   error: string
   /** The rejected statement. Undefined if table data was rejected. */
   statement?: string
