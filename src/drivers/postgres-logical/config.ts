@@ -8,15 +8,22 @@ import { type EventsConfig, eventsSchema } from './event-store/config.ts'
 const DUMP_PARTS = ['database', 'globals', 'schema', 'data', 'plain'] as const
 const EVENT_PARTS = ['eventlog', 'watermarks', 'lenses'] as const
 
-const userCheck = z.union([
-  z.strictObject({ name: checkNameSchema, sql: z.string().describe('query on the restored database that returns true if all is well') }),
-  z.strictObject({
+/** One object instead of a union, so that a misspelled key gets a suggestion. */
+const userCheck = z
+  .strictObject({
     name: checkNameSchema,
-    run: command.describe(
-      'with events only: command that exits with 0 if all is well; PG* and DATABASE_URL point to the restored database',
-    ),
-  }),
-])
+    sql: z.string().optional().describe('query on the restored database that returns true if all is well'),
+    run: command
+      .optional()
+      .describe(
+        'with events, in place of sql: command that exits with 0 if all is well; PG* and DATABASE_URL point to the restored database',
+      ),
+  })
+  .refine(({ sql, run }) => (sql === undefined) !== (run === undefined), {
+    path: ['sql'],
+    message: 'a check needs either sql or run',
+    when: ({ value }) => typeof value === 'object' && value !== null,
+  })
 
 /** Schema of a source with `driver: postgres-logical`. */
 export const logicalSource = z
