@@ -31,6 +31,8 @@ export interface Driver<C> {
 
   /** The options of a restore to a new instance. The core refuses all others. */
   restoreOptions?: readonly RestoreOption[]
+  /** What the restore option `parts` selects, for the restore form, such as `collections`. */
+  partsHint?: string
   /** True if the driver takes backups of the kinds `incremental` and `differential`. */
   isIncremental?: boolean
   /** True if a recovery point may reuse objects of `BackupRequest.base`. An incremental driver does so only for incremental backups. */
@@ -69,6 +71,8 @@ export interface RequiredProgram {
   purpose: string
   /** The arguments that print its version. Defaults to `--version`. */
   args?: string[]
+  /** Replaces `args` for a program that may not print its version. Returns undefined if it runs but the version is unknown. */
+  readVersion?(signal: AbortSignal): Promise<string | undefined>
 }
 
 /**

@@ -215,6 +215,7 @@ export function fromLegacy(old: SourceDriver | Source): Source {
     isIncremental: old.capabilities.incremental,
     sharesObjects: old.capabilities.sharesObjects ?? false,
     restoreOptions,
+    partsHint: undefined,
     requireOptions,
     preflight: old.preflight,
     mark: async (context, label) => old.mark?.(context, label),

@@ -113,7 +113,9 @@ export function createOverviewCollector({ config, services, client }: CollectorO
 /** Provides the drivers that report the recovery windows of archived WAL. */
 export interface LogDrivers {
   /** Returns the part of a driver that only reads the repository. */
-  repositoryDriver(source: string): Promise<{ pointInTime?: { window?(): Promise<RecoveryWindows> }; restoreOptions?: readonly string[] }>
+  repositoryDriver(
+    source: string,
+  ): Promise<{ pointInTime?: { window?(): Promise<RecoveryWindows> }; restoreOptions?: readonly string[]; partsHint?: string }>
 }
 
 export interface WalInspection {

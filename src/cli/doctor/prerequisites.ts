@@ -47,7 +47,7 @@ export async function listRecoveryPrerequisites(config: Config, configFile: stri
   }
 
   const postgres = await findBinDir({ server: true }).catch(() => '')
-  const programs = [...findUserPrograms(config, []), ...listRequiredTools(config, postgres)]
+  const programs = [...findUserPrograms(config, []), ...(await listRequiredTools(config, postgres))]
   for (const [program, purpose] of new Map(programs.map(({ program, purpose }) => [program, purpose])))
     add('program', program, purpose, findProgram({ program }) !== undefined)
 

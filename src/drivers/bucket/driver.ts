@@ -18,6 +18,7 @@ export const driver: Driver<BucketSourceConfig> = {
   restore,
   verify,
   restoreOptions: ['parts'],
+  partsHint: 'keys or prefixes, like invoices/2026/',
   isIncremental: true,
   sharesObjects: true,
   inPlace,

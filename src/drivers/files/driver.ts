@@ -12,6 +12,7 @@ export const driver: Driver<FilesSourceConfig> = {
   restore,
   verify,
   restoreOptions: ['parts', 'into', 'mode'],
+  partsHint: 'files or folders, like etc/nginx',
   inPlace,
   programs: ({ git, gpg }) => [
     { program: 'tar', purpose: 'archives and unpacks folders' },

@@ -14,6 +14,7 @@ export const driver: Driver<NatsSourceConfig> = {
   verify,
   inPlace,
   restoreOptions: ['parts'],
+  partsHint: 'streams',
   startsServers: true,
   programs: ({ programs }) => [
     { program: programs.server, purpose: 'verifies and compares' },

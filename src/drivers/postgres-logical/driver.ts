@@ -41,6 +41,7 @@ const databaseDriver: Driver<LogicalSourceConfig> = {
 const createEventStoreDriver = ({ table, outbox, watermarks }: EventsConfig): Driver<EventStoreConfig> => ({
   ...common,
   restoreOptions: ['toSequence'],
+  partsHint: 'lenses',
   preflight: preflightEventStore,
   backup: backUpEventStore,
   restore: restoreEventStore,

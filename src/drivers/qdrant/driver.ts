@@ -16,5 +16,6 @@ export const driver: Driver<QdrantSourceConfig> = {
   cleanup,
   inPlace,
   restoreOptions: ['parts', 'mode'],
+  partsHint: 'collections',
   snapshots: { create: createSnapshots, remove: removeSnapshots },
 }

@@ -1,6 +1,7 @@
 /** Driver for Redis and FalkorDB, which backs up an RDB file, the ACL users and a Cypher export of each graph. */
 import type { Driver } from '../driver.ts'
 import { backup, snapshots } from './backup.ts'
+import { checkProgramVersion } from './client.ts'
 import type { RedisSourceConfig } from './config.ts'
 import { inPlace } from './in-place.ts'
 import { preflight } from './preflight.ts'
@@ -15,6 +16,13 @@ export const driver: Driver<RedisSourceConfig> = {
   snapshots,
   inPlace,
   restoreOptions: ['parts', 'into'],
+  partsHint: 'graphs',
   startsServers: true,
-  programs: ({ programs }) => Object.values(programs).map((program) => ({ program, purpose: 'backs up, checks and verifies' })),
+  programs: ({ programs }) =>
+    Object.values(programs).map((program) => ({
+      program,
+      purpose: 'backs up, checks and verifies',
+      readVersion:
+        program === programs.checkRdb ? async (signal) => Object.values(await checkProgramVersion(program, signal))[0] : undefined,
+    })),
 }

@@ -14,6 +14,7 @@ export const driver: Driver<TemporalSourceConfig> = {
   verify,
   inPlace,
   restoreOptions: ['parts'],
+  partsHint: 'namespaces',
   isIncremental: true,
   sharesObjects: true,
   startsServers: true,

@@ -10,11 +10,12 @@ import { renderPage } from './components.ts'
 /** The data that the restore page shows. */
 export interface RestorePageData {
   source: string
-  driver: string
   /** Newest first. */
   points: readonly PointSummary[]
-  /** True if the driver can restore individual parts of a recovery point. */
-  hasParts: boolean
+  /** Set if the driver can restore individual parts of a recovery point: what these parts are. */
+  partsHint?: string
+  /** True if tables can be restored and copied back. */
+  hasTables?: boolean
   /** The point-in-time recovery windows, if the source archives WAL. */
   windows?: RecoveryWindows | undefined
   /** The error message if the windows could not be read. */
@@ -26,16 +27,6 @@ const RESTORE_TARGETS = [
   ['new-instance', 'To a new instance. The live system is not touched'],
   ['in-place', 'In place. You see what would be replaced, and confirm it, before anything happens'],
 ] as const
-/** The description of a source's parts, by driver. */
-const PART_HINTS: Record<string, string> = {
-  files: 'files or folders, like etc/nginx',
-  bucket: 'keys or prefixes, like invoices/2026/',
-  redis: 'graphs',
-  qdrant: 'collections',
-  nats: 'streams',
-  temporal: 'namespaces',
-  'postgres-logical': 'lenses',
-}
 
 /** Renders the complete restore page. The forms appear only for users who may start a restore. */
 export function restorePage(restorable: RestorePageData, act: FormContext): string {
@@ -50,17 +41,15 @@ export function restorePage(restorable: RestorePageData, act: FormContext): stri
 
 const canRestore = (act: FormContext): boolean => hasRole(act.person, roleToStart('restore'))
 
-function renderRestoreForm({ source, driver, points, hasParts }: RestorePageData, act: FormContext): string {
+function renderRestoreForm({ source, points, partsHint, hasTables }: RestorePageData, act: FormContext): string {
   if (points.length === 0 || !canRestore(act)) return ''
   const verified = points.find(({ verified }) => verified)
   const offered = [...(verified ? [verified] : []), ...points.filter((point) => point !== verified)].slice(0, MAX_POINTS_OFFERED)
   const choices = offered.map((point) => [point.id, pointLabel(point)] as const)
-  const hint = `${PART_HINTS[driver] ?? 'names of its parts'}, separated by commas. Empty: everything.`
-  const fields = [
-    radioGroup('recoveryPoint', 'From when', choices),
-    hasParts ? inputField('parts[]', 'What', { hint }) : driver.startsWith('postgres-') ? tablesField() : '',
-    radioGroup('target', 'Where to', RESTORE_TARGETS),
-  ]
+  const fields = [radioGroup('recoveryPoint', 'From when', choices)]
+  if (partsHint) fields.push(inputField('parts[]', 'What', { hint: `${partsHint}, separated by commas. Empty: everything.` }))
+  else if (hasTables) fields.push(tablesField())
+  fields.push(radioGroup('target', 'Where to', RESTORE_TARGETS))
   return html`<h2>Restore a recovery point</h2><section class="card">!${startForm(act, 'restore', 'Restore', { source }, fields.join(''))}</section>`
 }
 

@@ -2,6 +2,7 @@
 import type { FastifyInstance } from 'fastify'
 import { roleToStart, roleToUpdate, type UpdateName } from '../auth/roles.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
+import { isPostgres } from '../../config/schema.ts'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
 import { UPDATES } from '../../contract/messages.ts'
 import { errors, messageOf } from '../../core/errors.ts'
@@ -38,9 +39,9 @@ export function addPageRoutes(server: FastifyInstance, { state, config, services
 
   server.get<{ Params: { name: string } }>('/sources/:name/restore', async ({ params, person }, reply) => {
     const { name: source } = params
-    const { driver } = getConfigEntry('source', config.sources, source)
+    const hasTables = isPostgres(getConfigEntry('source', config.sources, source))
     const [{ points }, choices] = await Promise.all([listRecoveryPoints(services, config, source), getRestoreChoices(source)])
-    const restorable = { source, driver, points: points.toSorted(newestFirst), ...choices }
+    const restorable = { source, hasTables, points: points.toSorted(newestFirst), ...choices }
     return sendHtml(reply, restorePage(restorable, { person, once: new Date().toISOString() }))
   })
 
@@ -65,13 +66,13 @@ export function addPageRoutes(server: FastifyInstance, { state, config, services
   })
   addEventsRoute(server, state)
 
-  async function getRestoreChoices(source: string): Promise<Pick<RestorePageData, 'hasParts' | 'windows' | 'windowProblem'>> {
+  async function getRestoreChoices(source: string): Promise<Pick<RestorePageData, 'partsHint' | 'windows' | 'windowProblem'>> {
     const driver = await services.repositoryDriver(source)
-    const hasParts = driver.restoreOptions?.includes('parts') ?? false
+    const partsHint = driver.restoreOptions?.includes('parts') ? (driver.partsHint ?? 'names of its parts') : undefined
     try {
-      return { hasParts, windows: await driver.pointInTime?.window?.() }
+      return { partsHint, windows: await driver.pointInTime?.window?.() }
     } catch (error) {
-      return { hasParts, windowProblem: messageOf(error) }
+      return { partsHint, windowProblem: messageOf(error) }
     }
   }
 }

@@ -189,14 +189,14 @@ describe('doctor secret checks', () => {
 
 describe('other doctor checks', () => {
   it('require only the tools that the configuration needs', async () => {
-    const programs = listRequiredTools(config, '/usr/lib/postgresql/15/bin').map(({ program }) => program)
+    const programs = (await listRequiredTools(config, '/usr/lib/postgresql/15/bin')).map(({ program }) => program)
     expect(programs).toEqual(expect.arrayContaining(['age', 'zstd', 'pgbackrest', '/usr/lib/postgresql/15/bin/pg_dump']))
     expect(programs).not.toContain('nsupdate')
     expect(programs).not.toContain('ssh')
     const far: Config = { ...config, repositories: { far: { type: 'ssh', host: 'vault', path: '/srv' } } }
-    expect(listRequiredTools(far).map(({ program }) => program)).toContain('ssh')
+    expect((await listRequiredTools(far)).map(({ program }) => program)).toContain('ssh')
     const cache = redisSource.parse({ driver: 'redis', url: 'redis://cache', repository: 'hot', programs: { checkRdb: '/opt/check' } })
-    const ofCache = listRequiredTools({ ...config, sources: { cache } }).map(({ program }) => program)
+    const ofCache = (await listRequiredTools({ ...config, sources: { cache } })).map(({ program }) => program)
     expect(ofCache).toEqual(expect.arrayContaining(['redis-server', 'redis-cli', '/opt/check']))
     const missing = { ...config, sources: { orders: { ...config.sources['orders'], binDir: '/nowhere' } } } as Config
     expect(failedChecks(await runChecks(checkTools, missing))).toContainEqual(

@@ -23,10 +23,10 @@ const windows: RecoveryWindows = {
 
 describe('the restore page', () => {
   it('offers parts only if the driver supports them, and a target time only if there is WAL', () => {
-    const files = restorePage({ source: 'etc', driver: 'files', points: [point], hasParts: true }, act)
+    const files = restorePage({ source: 'etc', points: [point], partsHint: 'files' }, act)
     expect(files).toContain('name="parts[]"')
     expect(files).not.toContain('name="target.time"')
-    const database = restorePage({ source: 'orders', driver: 'postgres-physical', points: [point], hasParts: false, windows }, act)
+    const database = restorePage({ source: 'orders', points: [point], hasTables: true, windows }, act)
     expect(database).not.toContain('name="parts[]"')
     expect(database).toContain('name="target.time"')
     expect(database).toContain('The log has 1 gap.')
@@ -74,7 +74,7 @@ it('escapes HTML on the run, failover group and restore pages', () => {
   const pages = [
     runPage(run, act, `javascript:"${EVIL}`),
     groupPage(overviewOf({ groups: [group] }), group, act),
-    restorePage({ source: EVIL, driver: EVIL, points: [point], hasParts: true, windowProblem: EVIL }, act),
+    restorePage({ source: EVIL, points: [point], partsHint: EVIL, windowProblem: EVIL }, act),
   ]
   for (const page of pages) expect(page).not.toContain('<img')
 })
