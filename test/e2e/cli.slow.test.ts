@@ -136,7 +136,7 @@ describe('backup and verify', { timeout: 300_000 }, () => {
   it('backup prints each step once as a plain line, and then the recovery point', async () => {
     const { code, stdout, stderr } = await runCli('backup', LOGICAL, '--tag', 'first', '--description', 'by hand')
     expect(code, stderr).toBe(0)
-    taken.push(/^Recovery point (\d{8}_\d{6}_manual): \S+ \S+ in \S+ s$/.exec(stdout.trim())?.[1] ?? 'none')
+    taken.push(/^Recovery point (\d{8}_\d{6}_manual): \S+ \S+ stored in \d.+$/.exec(stdout.trim())?.[1] ?? 'none')
     const lines = stderr.trim().split('\n')
     expect(new Set(lines).size).toBe(lines.length)
     expect(stderr).not.toContain('\r')
@@ -201,7 +201,7 @@ describe('a running backup', { timeout: 300_000 }, () => {
   it('continues after Ctrl-C, makes a second backup fail with BUSY, and leaves no recovery point if cancelled', async () => {
     await withClient(stack.pair.primary.connection(), {}, async (client) => {
       await client.query('begin; lock table writes in access exclusive mode')
-      const left = await interrupt(on('backup', LOGICAL), /capture/)
+      const left = await interrupt(on('backup', LOGICAL), /^backup: /m)
       expect(left.code).toBe(130)
       const id = /^(\S+) continues in the background$/m.exec(left.stdout)?.[1] ?? 'none'
       expect(left.stdout).toContain(`holdfast run cancel ${id}`)
@@ -225,7 +225,7 @@ describe('in a terminal', { timeout: 300_000 }, () => {
       await client.query('begin; lock table writes in access exclusive mode')
       const started = inTerminal(on('backup', LOGICAL))
       // The progress line shows the current step, followed by the phase from the driver's heartbeat.
-      await until(() => /<replaced>capture: \w+: \w/.test(started.text()), { timeoutMs: 120_000, what: 'a live line with a heartbeat' })
+      await until(() => /<replaced>backup: \w+: \w/.test(started.text()), { timeoutMs: 120_000, what: 'a live line with a heartbeat' })
       await client.query('rollback')
       return started
     })
