@@ -2,7 +2,6 @@
 import { isCancellation } from '@temporalio/workflow'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { PruneSummary, RetentionReport } from '../src/contract/results.ts'
-import type { LogPrunePlan } from '../src/core/log-segments.ts'
 import { isRetentionDegraded } from '../src/core/retention.ts'
 import { control, findRepositoryWorker } from './lib/activities.ts'
 import { writeAuditRecord } from './lib/audit.ts'
@@ -10,6 +9,7 @@ import { defineWorkflow } from './lib/define-workflow.ts'
 import { workflowFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
 import { type Run, unlessEmpty } from './lib/run.ts'
+import type { WalPruneReport } from '../src/core/wal-retention.ts'
 
 /**
  * Applies the retention rules to one or all sources. Builds a plan first, and deletes no recovery point that the plan does not list.
@@ -75,11 +75,11 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
 
   // WAL is pruned last, so that only the remaining recovery points protect it.
   const prunedIds = listDeleted(report).map(({ id }) => id)
-  const logs: LogPrunePlan[] = []
+  const logs: WalPruneReport[] = []
   for (const { archive, keep } of keepLogs) {
     const request = { source, repository, archive, keep }
     // Planning is a separate activity, so the recorded numbers are unaffected by retries of the deletion.
-    const log = await worker.planLog({ ...request, leaving: dryRun ? prunedIds : [] }, `log ${archive} of before the last ${keep}`)
+    const log = await worker.planLog({ ...request, prunedIds: dryRun ? prunedIds : [] }, `log ${archive} of before the last ${keep}`)
     if (!dryRun && log.last !== undefined) {
       Object.assign(log, await worker.removeLog({ ...request, last: log.last }, `${log.segments} segments of ${archive}`))
       await record({ source, repository, log })
@@ -88,7 +88,7 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
   }
 
   if (pitrWindow !== undefined) {
-    report.archive = await worker.expireArchive({ source, leaving: prunedIds, dryRun }, `WAL of ${source} before the last ${pitrWindow}`)
+    report.archive = await worker.expireArchive({ source, prunedIds, dryRun }, `WAL of ${source} before the last ${pitrWindow}`)
     if (!dryRun && report.archive.segments > 0) await record({ source, archive: report.archive })
   }
   return { ...report, logs: unlessEmpty(logs) }
@@ -112,9 +112,9 @@ function describeReport(report: RetentionReport, dryRun: boolean): string {
     const mismatched = moved?.unlike ? `, ${moved.unlike.objects} objects not moved: ${moved.unlike.first}` : ''
     parts.push(`${move.length} ${moved ? `moved (${moved.objects} objects)` : 'would move'} to another storage class${locked}${mismatched}`)
   }
-  if (archive) parts.push(archive.left === undefined ? `${archive.segments} WAL segments ${deleted}` : `no WAL: ${archive.left}`)
+  if (archive) parts.push(archive.skipReason === undefined ? `${archive.segments} WAL segments ${deleted}` : `no WAL: ${archive.skipReason}`)
   for (const log of logs) {
-    if (log.left !== undefined) parts.push(`none of ${log.archive}: ${log.left}`)
+    if (log.skipReason !== undefined) parts.push(`none of ${log.archive}: ${log.skipReason}`)
     else if (log.locked !== undefined) parts.push(`${log.archive} only up to ${log.locked}, which is locked`)
     else parts.push(`${log.segments} segments of ${log.archive} ${deleted}`)
   }

@@ -6,14 +6,7 @@ import { resolveRetentionRules } from '../../src/config/retention-rules.ts'
 import { selectPointsToReplicate, type ReplicationSelection } from '../../src/core/replicas.ts'
 import { errors, HoldfastError } from '../../src/core/errors.ts'
 import { replicateWal } from '../../src/repository/wal/replicate.ts'
-import {
-  analyzeWalArchive,
-  type AssessedPoint,
-  mergeInventories,
-  readFormerSourcePoints,
-  readPointInventory,
-  type WalArchiveAnalysis,
-} from '../retention/prune-wal.ts'
+import { analyzeWalArchive, type AssessedPoint, readFormerSourcePoints, readPointInventory, type WalArchiveAnalysis } from '../retention/prune-wal.ts'
 import { type AttemptContext, withProgress } from '../runtime/context.ts'
 import { getSourceConfig, openSourceRepository, type Services } from '../runtime/services.ts'
 import { partitionByReadability, type PendingRetrieval } from '../restore/retrieve.ts'
@@ -53,8 +46,6 @@ export function createReplicationActivities(services: Services) {
   }
   const openSourceCatalog = (source: string) => services.catalog(getSourceConfig(config, source).repository)
   return {
-    ...createWalReplicationActivities(services),
-
     /**
      * Returns the replica repository `to`, or by default all replica repositories of the source.
      *
@@ -97,18 +88,22 @@ export function createReplicationActivities(services: Services) {
     },
 
     async replicatePoint({ source, to, id, again = false }: ReplicationRoute & { id: string; again?: boolean }): Promise<ReplicatedPoint> {
+      return withProgress(async ({ signal, onProgress, requireCurrent }) => {
+        const options = { signal, onProgress, requireCurrent, again, bandwidth: services.limits(to).bandwidth }
+        return (await openSourceCatalog(source)).replicatePoint(await services.store(to), source, id, options)
+      })
+    },
+
+    /** Replicates the missing WAL segments that the recovery points in the repository `to` need. */
+    async replicateLogs({ source, to }: ReplicationRoute): Promise<WalArchiveReplicationReport[]> {
       return withProgress(async (context) => {
-        const { signal } = context
-        const onProgress = context.onProgress.bind(context)
-        const { bandwidth } = services.limits(to)
-        const requireCurrent = () => context.requireCurrent()
-        return (await openSourceCatalog(source)).replicatePoint(await services.store(to), source, id, {
-          signal,
-          onProgress,
-          bandwidth,
-          again,
-          requireCurrent,
-        })
+        const reports: WalArchiveReplicationReport[] = []
+        const { points } = await readPointInventory(services, source, to)
+        for (const archive of listReplicatedArchives(config, getSourceConfig(config, source), to)) {
+          const former = await readFormerSourcePoints(services, { source, archive }, to)
+          reports.push(await replicateWalArchive(services, { source, to, archive }, [...points, ...former.points], context))
+        }
+        return reports
       })
     },
 
@@ -125,13 +120,8 @@ export function createReplicationActivities(services: Services) {
 /** The activities of the replication workflow. */
 export type ReplicationActivities = ReturnType<typeof createReplicationActivities>
 
-interface WalRoute {
-  source: string
-  to: string
-}
-
 /** The result of replicating one `holdfast wal push` archive. */
-export interface WalArchiveReplicationReport {
+interface WalArchiveReplicationReport {
   archive: string
   segments: number
   bytes: number
@@ -139,63 +129,40 @@ export interface WalArchiveReplicationReport {
   problems?: string[]
 }
 
-function createWalReplicationActivities(services: Services) {
-  const { config } = services
-  return {
-    /** Replicates the missing WAL segments that the recovery points in the repository `to` need. */
-    async replicateLogs({ source, to }: WalRoute): Promise<WalArchiveReplicationReport[]> {
-      return withProgress(async (context) => {
-        const done: WalArchiveReplicationReport[] = []
-        const own = await readPointInventory(services, source, to)
-        for (const archive of listReplicatedArchives(config, getSourceConfig(config, source), to)) {
-          const { points } = mergeInventories([own, await readFormerSourcePoints(services, { source, archive }, to)])
-          done.push(await replicateWalArchive(services, { source, to, archive }, points, context))
-        }
-        return done
-      })
-    },
-  }
-}
-
 /** Replicates one archive from its own repository. Falls back to other replicas for damaged or missing segments. */
 async function replicateWalArchive(
   services: Services,
-  { source, to, archive }: WalRoute & { archive: string },
+  { source, to, archive }: ReplicationRoute & { archive: string },
   points: AssessedPoint[],
-  context: AttemptContext,
+  { signal, onProgress }: AttemptContext,
 ): Promise<WalArchiveReplicationReport> {
-  const { signal, host } = context
   // No `before` is passed, so even recent segments are skipped if no recovery point needs them.
-  const analyze = (repository: string) => analyzeWalArchive(services, { source, archive, repository }, { points, host })
+  const analyze = (repository: string) => analyzeWalArchive(services, { source, archive, repository }, points)
   const verifier = createVerifier(services.config.signing.publicKeys)
-  const options = { signal, onProgress: context.onProgress.bind(context), bandwidth: services.limits(to).bandwidth }
+  const options = { signal, onProgress, bandwidth: services.limits(to).bandwidth }
   const damaged = new Map<string, string>()
-  const done: WalArchiveReplicationReport = { archive, segments: 0, bytes: 0 }
+  const report: WalArchiveReplicationReport = { archive, segments: 0, bytes: 0 }
   let destination = await analyze(to)
-  const [own, ...others] = listArchiveRepositories(services.config, archive).filter((place) => place !== to)
-  for (const place of own === undefined || destination.left !== undefined ? [] : [own, ...others]) {
-    const origin = place === own ? await analyze(place) : await analyze(place).catch(ignoreReplicaError)
+  const [own, ...others] = listArchiveRepositories(services.config, archive).filter((repository) => repository !== to)
+  for (const repository of own === undefined || destination.skipReason !== undefined ? [] : [own, ...others]) {
+    const origin = repository === own ? await analyze(repository) : await analyze(repository).catch(ignoreReplicaError)
     if (!origin) continue
-    const sent = await replicateWal(
-      { archive, store: origin.store, verifier },
-      destination.store,
-      listMissingSegments(origin, destination),
-      options,
-    )
-    done.segments += sent.segments
-    done.bytes += sent.bytes
+    const missing = listMissingSegments(origin, destination)
+    const sent = await replicateWal({ archive, store: origin.store, verifier }, destination.store, missing, options)
+    report.segments += sent.segments
+    report.bytes += sent.bytes
     for (const { name, message } of sent.unusable) damaged.set(name, damaged.get(name) ?? message)
     if (sent.segments > 0) destination = await analyze(to)
-    for (const { name } of destination.held) damaged.delete(name)
+    for (const { name } of destination.files) damaged.delete(name)
     if (damaged.size === 0 && !destination.missing) break
   }
   const problems = describeWalProblems(archive, destination, damaged)
-  return { ...done, ...(problems.length > 0 && { problems }) }
+  return { ...report, ...(problems.length > 0 && { problems }) }
 }
 
 function listMissingSegments(origin: WalArchiveAnalysis, destination: WalArchiveAnalysis): string[] {
-  const settled = new Set([...origin.go, ...destination.held.map(({ name }) => name)])
-  return origin.held.map(({ name }) => name).filter((name) => !settled.has(name))
+  const settled = new Set([...origin.prunable, ...destination.files.map(({ name }) => name)])
+  return origin.files.map(({ name }) => name).filter((name) => !settled.has(name))
 }
 
 /** Ignores the failure of another replica, which is only a fallback. */
@@ -207,11 +174,11 @@ function ignoreReplicaError(error: unknown): undefined {
 const MAX_PROBLEMS_LISTED = 20
 
 function describeWalProblems(archive: string, { missing }: WalArchiveAnalysis, unusable: ReadonlyMap<string, string>): string[] {
-  const lost = [...unusable].map(([name, message]) => `Cannot copy ${name} of ${archive}: ${message}`)
+  const damaged = [...unusable].map(([name, message]) => `Cannot copy ${name} of ${archive}: ${message}`)
   const gaps = missing?.gaps.map(
     ({ from, to }) => `entries ${from} to ${to} of ${archive} are missing: later moments cannot be recovered from ${missing.after}`,
   )
-  return [lost, gaps ?? []].flatMap((all) => [
+  return [damaged, gaps ?? []].flatMap((all) => [
     ...all.slice(0, MAX_PROBLEMS_LISTED),
     ...(all.length > MAX_PROBLEMS_LISTED ? [`and ${all.length - MAX_PROBLEMS_LISTED} more of ${archive}`] : []),
   ])

@@ -17,7 +17,7 @@ import {
   parseShrinkThreshold,
 } from '../../src/core/shrink.ts'
 import { planTransitions } from '../../src/core/storage-classes.ts'
-import { createArchivePruneActivities, createWalPruneActivities, getPitrWindow, readPointInventory } from './prune-wal.ts'
+import { createWalPruneActivities, getPitrWindow, readPointInventory } from './prune-wal.ts'
 import { withProgress } from '../runtime/context.ts'
 import { createStorageClassActivities, getTransitions } from './storage-class.ts'
 import { getSourceConfig, type RepositoryDriver, resolveRepositoryName, type Services } from '../runtime/services.ts'
@@ -31,7 +31,6 @@ export function createRetentionActivities(services: Services) {
   const openCatalog = (source: string, replica?: string) => services.catalog(resolveRepositoryName(config, source, replica))
   return {
     ...createStorageClassActivities(services),
-    ...createArchivePruneActivities(services),
     ...createWalPruneActivities(services),
 
     async listSources(): Promise<string[]> {

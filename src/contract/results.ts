@@ -1,6 +1,5 @@
 /** Result types of the workflows, shared by the CLI, parent workflows and readers of the workflow history. */
 import type { PointKind } from '../core/ids.ts'
-import type { LogPrunePlan } from '../core/log-segments.ts'
 import type { Omission, VerificationDepth } from '../core/records.ts'
 import type { SetMember } from '../core/sets.ts'
 import type { TransitionPlan } from '../core/storage-classes.ts'
@@ -9,6 +8,7 @@ import type { FailbackReport, FailoverReport, FailoverPlan, StandbyReport } from
 import type { PitrTarget, WorkflowType } from './inputs.ts'
 import type { RunCompletion } from './messages.ts'
 import type { NotifyState } from './notify.ts'
+import type { WalPruneReport } from '../core/wal-retention.ts'
 
 /** The result of one backup. */
 export interface BackupResult {
@@ -242,7 +242,7 @@ export interface ArchiveExpiry {
   segments: number
   bytes: number
   /** The reason why nothing can be pruned. `unhealthy` is set if waiting will not resolve it. */
-  left?: string
+  skipReason?: string
   unhealthy?: true
 }
 
@@ -277,7 +277,7 @@ export interface RetentionReport {
   archive?: ArchiveExpiry
   /** The `holdfast wal push` archives that have a retention period. `logs` has the pruning plan of each. */
   keepLogs?: { archive: string; keep: string }[]
-  logs?: LogPrunePlan[]
+  logs?: WalPruneReport[]
   /** The retention period of the engine's snapshots on the source host. */
   keepSnapshots?: string
   snapshots?: SnapshotExpiry

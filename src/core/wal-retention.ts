@@ -1,4 +1,9 @@
-/** Decides which WAL can be pruned from a pgBackRest archive without affecting the recovery window or any backup. */
+/**
+ * Decides which WAL can be pruned without affecting the recovery window or any backup.
+ *
+ * Holdfast deletes the files of a `holdfast wal push` archive itself (`planArchivePruning`). pgBackRest deletes its own WAL by a count of
+ * full backups, so `planWalExpiry` computes that count and predicts its effect.
+ */
 import { listBasesInRange, isInTimelineHistory, type PitrBase } from './pitr-plan.ts'
 import {
   type WalArchiveListing,
@@ -9,6 +14,65 @@ import {
   listContiguousRanges,
   listTimelineSpans,
 } from './wal.ts'
+import type { EntryGap } from './log-segments.ts'
+
+/** The files to prune from a `holdfast wal push` archive. */
+export interface WalPrunePlan {
+  /** File names, oldest first. */
+  prunable: string[]
+  /** The number of expired segments that are kept, and the recovery point that needs them. */
+  needed?: { segments: number; by: string }
+  /** The reason why nothing can be pruned. */
+  skipReason?: string
+  /** Gaps in the WAL after the recovery point `after`. Replay from that recovery point cannot pass them. */
+  missing?: { gaps: EntryGap[]; after: string }
+}
+
+/** The summary of a `WalPrunePlan` in a retention report. */
+export interface WalPruneReport extends Pick<WalPrunePlan, 'needed' | 'skipReason'> {
+  archive: string
+  keep: string
+  segments: number
+  bytes: number
+  /** `first` and `last` are the names of the first and last segment to prune. */
+  first?: string
+  last?: string
+  /** Set if waiting will not resolve the `skipReason`. */
+  unhealthy?: true
+  /** The segment whose object lock stopped the pruning. Only the segments before it were deleted. */
+  locked?: string
+}
+
+interface ArchivePruneRules {
+  /** Files that were archived before this time have expired. */
+  before: Date
+  /** The recovery point that reaches furthest back, and the first position that it needs. Absent if none uses the archive. */
+  oldest?: { id: string; position: number }
+  /** True if the source still writes to the archive. */
+  isCurrent: boolean
+}
+
+/**
+ * Selects the leading files that have expired and that no recovery point needs.
+ *
+ * @param files - In WAL order. `position` is the last position in a file, in the driver's unit, such as a segment or entry number.
+ */
+export function planArchivePruning(
+  files: readonly { name: string; position: number; archivedAt: Date }[],
+  { before, oldest, isCurrent }: ArchivePruneRules,
+): WalPrunePlan {
+  // An unused archive from before a restore can be pruned entirely, but the current one may be about to get its first recovery point.
+  if (!oldest && isCurrent) return { prunable: [], skipReason: 'no recovery point uses it yet' }
+  const expired = takeWhile(files, ({ archivedAt }) => archivedAt < before)
+  const prunable = takeWhile(expired, ({ position }) => !oldest || position < oldest.position).map(({ name }) => name)
+  const segments = expired.length - prunable.length
+  return { prunable, needed: oldest && segments > 0 ? { segments, by: oldest.id } : undefined }
+}
+
+function takeWhile<T>(items: readonly T[], predicate: (item: T) => boolean): readonly T[] {
+  const end = items.findIndex((item) => !predicate(item))
+  return end < 0 ? items : items.slice(0, end)
+}
 
 /** A backup in the pgBackRest repository, whether or not a recovery point references it. */
 export interface ArchivedBackup extends PitrBase {
@@ -30,34 +94,34 @@ export type WalExpiry =
       /** Labels of the backups that keep only the WAL that makes them consistent. */
       alone: string[]
     }
-  | { left: string; unhealthy?: true }
+  | { skipReason: string; unhealthy?: true }
 
 /**
- * Plans the pruning of a WAL archive.
+ * Plans the pruning of a pgBackRest archive.
  *
  * @param backups - Oldest first.
  * @param windowStart - The earliest time that must remain recoverable, in epoch milliseconds.
- * @returns The plan, or in `left` the reason why nothing can be pruned.
+ * @returns The plan, or in `skipReason` the reason why nothing can be pruned.
  */
 export function planWalExpiry(archive: WalArchiveListing, backups: readonly ArchivedBackup[], windowStart: number): WalExpiry {
-  if (new Set(backups.map(({ systemId }) => systemId)).size > 1) return { left: 'the backups belong to more than one database system' }
-  const live = listBranchTimelines(archive).filter((timeline) => isTimelineInWindow(timeline, archive, windowStart))
-  if (live.length === 0) return { left: 'nothing was archived within the window' }
+  if (new Set(backups.map(({ systemId }) => systemId)).size > 1) return { skipReason: 'the backups belong to more than one database system' }
+  const timelines = listBranchTimelines(archive).filter((timeline) => isTimelineInWindow(timeline, archive, windowStart))
+  if (timelines.length === 0) return { skipReason: 'nothing was archived within the window' }
   const needed: RequiredWal[] = []
-  for (const timeline of live) {
+  for (const timeline of timelines) {
     const base = findBaseBeforeWindow(windowStart, timeline, archive, backups)
-    if (!base) return { left: `no recovery point on timeline ${timeline} is older than the window` }
+    if (!base) return { skipReason: `no recovery point on timeline ${timeline} is older than the window` }
     const from = toSegmentNumber(base.walStart, archive)
-    const run = listContiguousRanges(timeline, archive).at(-1)
-    if (!run || run.first.number > from) return { left: `WAL is missing on timeline ${timeline} after ${base.walStart}`, unhealthy: true }
+    const range = listContiguousRanges(timeline, archive).at(-1)
+    if (!range || range.first.number > from) return { skipReason: `WAL is missing on timeline ${timeline} after ${base.walStart}`, unhealthy: true }
     needed.push({ timeline, from, base })
   }
   const root = Math.min(...needed.map(({ base }) => backups.findIndex(({ label }) => label === (base.needs[0] ?? base.label))))
-  if (root < 0) return { left: 'pgBackRest does not list the full backup that a recovery point needs', unhealthy: true }
+  if (root < 0) return { skipReason: 'pgBackRest does not list the full backup that a recovery point needs', unhealthy: true }
   const segments = listExpiredSegments(backups, root, archive)
   const lost = segments.find((wal) => needed.some((need) => isNeeded(wal, need, archive)))
   if (lost !== undefined)
-    return { left: `${lost} is needed to recover to a moment of the window, but is older than a backup on another timeline` }
+    return { skipReason: `${lost} is needed to recover to a moment of the window, but is older than a backup on another timeline` }
   return {
     keepFulls: backups.slice(root).filter(({ type }) => type === 'full').length,
     segments,
@@ -75,9 +139,9 @@ export function listWindowBaseLabels(archive: WalArchiveListing, backups: readon
   const points = backups.filter(({ base }) => base)
   const needed = listBranchTimelines(archive).flatMap((timeline) =>
     listContiguousRanges(timeline, archive)
-      .filter((run) => isRangeInWindow(run, windowStart))
-      .flatMap((run) => {
-        const bases = listBasesInRange(run, timeline, archive, points)
+      .filter((range) => isRangeInWindow(range, windowStart))
+      .flatMap((range) => {
+        const bases = listBasesInRange(range, timeline, archive, points)
         return bases.findLast((base) => endedBefore(base, windowStart)) ?? bases[0] ?? []
       }),
   )
@@ -129,5 +193,5 @@ function listExpiredSegments(backups: readonly ArchivedBackup[], root: number, a
 function isNeeded(wal: string, { timeline, from }: RequiredWal, archive: WalArchiveListing): boolean {
   const segment = parseSegmentName(wal, archive.segmentBytes)
   if (!segment || segment.number < from) return false
-  return listTimelineSpans(timeline, archive).some((stretch) => stretch.timeline === segment.timeline && segment.number <= stretch.to)
+  return listTimelineSpans(timeline, archive).some((span) => span.timeline === segment.timeline && segment.number <= span.to)
 }

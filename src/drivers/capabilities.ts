@@ -1,12 +1,12 @@
 /** The optional capabilities of a driver, other than the restore in place. */
 import type { ArchiveExpiry, SnapshotExpiry } from '../contract/results.ts'
 import type { PointKind } from '../core/ids.ts'
-import type { EntryGap } from '../core/log-segments.ts'
 import type { RecoveryWindows } from '../core/pitr-plan.ts'
 import type { Manifest, VerificationCheck } from '../core/records.ts'
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArchivedWalFile } from '../repository/wal/list.ts'
 import type { BackupOutput, BackupRequest, Job, ReplayStopTarget, SnapshotHandle, SourceContext } from './job.ts'
+import type { WalPrunePlan } from '../core/wal-retention.ts'
 
 /** For engines that first write a file or snapshot. `backup` uploads it in a separate activity, so a retry does not repeat the snapshot. */
 export interface Snapshots<C> {
@@ -35,7 +35,7 @@ export interface PointInTime<C> {
   /** Returns the labels of the base backups that the recovery window needs. */
   findBases?(source: SourceContext<C>, retention: Pick<WalRetentionRequest, 'window' | 'points'>): Promise<string[]>
   /** Selects the segments of a Holdfast WAL archive that no recovery point needs. It deletes nothing. */
-  planWalPruning?(source: SourceContext<C>, retention: LogRetentionRequest): LogRetentionPlan
+  planWalPruning?(source: SourceContext<C>, retention: WalPruneRequest): WalPrunePlan
   /**
    * Prunes the engine's own archive up to the recovery window, except the WAL that makes each recovery point consistent. With `dryRun`, it
    * only reports the amount. If nothing can be pruned, the reason is returned, not thrown.
@@ -98,32 +98,20 @@ export interface WalRetentionRequest {
   /** The recovery points of all sources that use the archive. `usable` means no failed verification, so replay may start from it. */
   points: readonly { manifest: Manifest; usable: boolean }[]
   /** In a dry run: the recovery points that a real run would already have deleted. */
-  leaving?: readonly Manifest[]
+  pruned?: readonly Manifest[]
   dryRun: boolean
 }
 
-/** The input for planning the pruning of a `holdfast wal push` archive. `held` lists its segments. */
-export interface LogRetentionRequest {
+/** The input for planning the pruning of a `holdfast wal push` archive. `files` lists its segments. */
+export interface WalPruneRequest {
   archive: string
-  held: readonly ArchivedWalFile[]
+  files: readonly ArchivedWalFile[]
   /** All retained recovery points, regardless of their archive. */
   points: readonly Manifest[]
   /** IDs of the recovery points that failed verification, or whose dependency did. */
   unusable?: readonly string[]
   /** Segments that were archived at or after this time are kept. */
   before: Date
-}
-
-/** The segments to prune from a `holdfast wal push` archive. */
-export interface LogRetentionPlan {
-  /** Segment names, oldest first. Pruning them never leaves a gap. */
-  go: string[]
-  /** The number of expired segments that are kept, and the recovery point that needs them. */
-  needed?: { segments: number; by: string }
-  /** The reason why nothing can be pruned. */
-  left?: string
-  /** Gaps in the log after the recovery point `after`. Replay from that recovery point cannot pass them. */
-  missing?: { gaps: EntryGap[]; after: string }
 }
 
 /** A backup that was taken without Holdfast and can be imported. */

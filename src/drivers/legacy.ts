@@ -10,8 +10,8 @@ import type {
   BackupDueResult,
   ImportableBackup,
   ImportScanResult,
-  LogRetentionPlan,
-  LogRetentionRequest,
+  
+  WalPruneRequest,
   SnapshotRetentionRequest,
   WalRetentionRequest,
 } from './capabilities.ts'
@@ -29,6 +29,7 @@ import type {
 } from './job.ts'
 import { errors } from '../core/errors.ts'
 import type { Source } from './source.ts'
+import type { WalPrunePlan } from '../core/wal-retention.ts'
 
 /** The artifacts, scratch directory and options for the commit step of a restore in place. */
 export interface InPlaceCommitContext {
@@ -178,7 +179,7 @@ export interface SourceDriver {
   /** Returns the labels of the base backups that the recovery window needs. */
   findBases?(retention: Pick<WalRetentionRequest, 'window' | 'points'>): Promise<string[]>
   /** Selects the segments of a `holdfast wal push` archive that no recovery point needs. It deletes nothing. */
-  planLog?(retention: LogRetentionRequest): LogRetentionPlan
+  planLog?(retention: WalPruneRequest): WalPrunePlan
   /** Decides whether enough was written since the newest recovery point to take another. */
   due?(context: DriverContext, newest: Manifest | undefined): Promise<BackupDueResult>
   /** Prunes the engine's snapshots on the source host, but only those whose content is in a verified recovery point. */

@@ -96,7 +96,7 @@ test('prunes no WAL if a retained recovery point has no bundled WAL', async () =
   const before = await archived()
   const older = { ...points.old, artifacts: [] }
   const kept = [older, points.oldIncremental, points.base, points.newest].map((manifest) => ({ manifest, usable: true }))
-  expect(await expire({ points: kept })).toMatchObject({ segments: 0, left: expect.stringContaining(older.id) })
+  expect(await expire({ points: kept })).toMatchObject({ segments: 0, skipReason: expect.stringContaining(older.id) })
   expect(await archived()).toEqual(before)
 })
 
@@ -104,7 +104,7 @@ test('prunes no WAL if no verified recovery point is older than the window', asy
   const doubted = all().map((manifest) => ({ manifest, usable: manifest === points.newest }))
   expect(await expire({ points: doubted })).toMatchObject({
     segments: 0,
-    left: expect.stringMatching(/no recovery point .* older than the window/),
+    skipReason: expect.stringMatching(/no recovery point .* older than the window/),
   })
 })
 
@@ -118,7 +118,7 @@ test('prunes less WAL if the base backup completed only after the window began',
 test('prunes the segments that a dry run reports and keeps the WAL that makes each backup consistent', async () => {
   const before = await archived()
   const dry = await expire({ dryRun: true })
-  expect(dry.left).toBeUndefined()
+  expect(dry.skipReason).toBeUndefined()
   expect(dry.segments).toBeGreaterThan(5)
   expect(dry.bytes).toBeGreaterThan(0)
   expect(await archived()).toEqual(before)

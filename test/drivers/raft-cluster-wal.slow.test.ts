@@ -145,7 +145,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     const { shop, taken } = await shipped()
     const late = new Date(Date.now() + 3_600_000)
     const copy = createMemoryStore({ now: () => late })
-    const { held } = await listWalFiles(shop)
+    const { files: held } = await listWalFiles(shop)
     await replicateWal(shop, copy, namesOf(held), {})
     const wiring = { source: 'orders', archive: async () => ({ ...shop, store: copy, copyIn: 'dr' }) }
     const named = openTestSource(raftDriver, source.config({ wal: { archive: 'shop' } }), wiring)
@@ -164,7 +164,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
   it('falls back to a replica for a corrupt segment with a warning, and fails if the replica is corrupt too', async () => {
     const { shop, taken } = await shipped()
     const copy = createMemoryStore()
-    const { held } = await listWalFiles(shop)
+    const { files: held } = await listWalFiles(shop)
     await replicateWal(shop, copy, namesOf(held), {})
     const [key = ''] = held.at(-1)?.objects ?? []
     const damage = async (store: MemoryStore) => store.overwrite(key, (await readObject(store, key)).fill(0, 9, 12))
@@ -195,20 +195,20 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     const { shop, named, taken } = await shipped()
     expect(await named.pointInTime?.window?.()).toMatchObject({ windows: [{}], gaps: [] })
     await restoredOn(named, taken)
-    const { held } = await listWalFiles(shop)
-    const keeping = { archive: 'shop', held, points: [taken], before: new Date(Date.now() + 1000) }
-    const { go = [], needed } = named.pointInTime?.planWalPruning?.(keeping) ?? {}
-    expect(go.length).toBeGreaterThan(0)
-    expect(needed).toEqual({ segments: held.length - go.length, by: taken.id })
-    const files = held.filter(({ name }) => go.includes(name))
+    const { files: held } = await listWalFiles(shop)
+    const keeping = { archive: 'shop', files: held, points: [taken], before: new Date(Date.now() + 1000) }
+    const { prunable = [], needed } = named.pointInTime?.planWalPruning?.(keeping) ?? {}
+    expect(prunable.length).toBeGreaterThan(0)
+    expect(needed).toEqual({ segments: held.length - prunable.length, by: taken.id })
+    const files = held.filter(({ name }) => prunable.includes(name))
     expect(await deleteWalFiles(shop, files)).toBeUndefined()
     expect(await named.pointInTime?.window?.()).toMatchObject({
-      windows: [{ from: { label: held.find(({ name }) => !go.includes(name))?.name } }],
+      windows: [{ from: { label: held.find(({ name }) => !prunable.includes(name))?.name } }],
       gaps: [],
     })
     await restoredOn(named, taken)
     // Deleting one more segment makes recovery impossible.
-    const [needle] = held.filter(({ name }) => !go.includes(name))
+    const [needle] = held.filter(({ name }) => !prunable.includes(name))
     await deleteWalFiles(shop, needle ? [needle] : [])
     await expect(named.pointInTime?.plan({ latest: true }, [taken])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
   })

@@ -81,7 +81,7 @@ describe('base backup selection for a Raft cluster', () => {
     await catalogOn(await store('hot')).deletePoint('pages', OLD)
     const logs = { archive: 'pages', store: await store('logs') }
     await pushWal(under.on(logs.store, 'pages'), await under.file('21-30.wal', 'new'))
-    const { held } = await listWalFiles(logs)
+    const { files: held } = await listWalFiles(logs)
     await deleteWalFiles(
       logs,
       held.filter(({ name }) => name !== '21-30.wal'),

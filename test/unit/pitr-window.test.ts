@@ -98,7 +98,7 @@ class Cluster {
     this.taken = this.taken.filter(({ summary }) => !gone.some(({ id }) => id === summary.id))
     const oldest = this.taken[0]?.backup.walStart ?? ''
     if (gone.length > 0) this.keepWal((name) => name >= oldest)
-    const plan = healthy ? planWalExpiry(this.archive, this.backups(), begins) : { left: 'unhealthy' }
+    const plan = healthy ? planWalExpiry(this.archive, this.backups(), begins) : { skipReason: 'unhealthy' }
     // Pruning WAL between backups creates gaps, which a plan without the archive cannot see.
     if (asksArchive && 'segments' in plan) this.keepWal((name) => !plan.segments.includes(name))
     return gone.length

@@ -82,7 +82,7 @@ test('prunes archived WAL after the recovery points, and writes audit records fo
   await stage.play(sourceFakes({ planRetention: withWindow, expireArchive }), async () => {
     const run = await start('retention', { source: 'orders' })
     expect(await run.result()).toMatchObject([{ delete: OLD, archive: { segments: 3, bytes: 48 } }])
-    expect(asked).toEqual([{ source: 'orders', leaving: OLD.map(({ id }) => id), dryRun: false }])
+    expect(asked).toEqual([{ source: 'orders', prunedIds: OLD.map(({ id }) => id), dryRun: false }])
     expect(stage.ran.filter((name) => /deletePoints|expireArchive|writeAuditRecord/.test(name))).toEqual([
       'deletePoints',
       'writeAuditRecord',
@@ -95,8 +95,8 @@ test('prunes archived WAL after the recovery points, and writes audit records fo
 
 test('does not prune the WAL of an expired recovery point that is held, locked or still needed', async () => {
   const [first, second] = OLD.map(({ id }) => id)
-  const asked: { leaving: string[] }[] = []
-  const expireArchive = async (request: { leaving: string[] }) => {
+  const asked: { prunedIds: string[] }[] = []
+  const expireArchive = async (request: { prunedIds: string[] }) => {
     asked.push(request)
     return { segments: 0, bytes: 0 }
   }
@@ -104,7 +104,7 @@ test('does not prune the WAL of an expired recovery point that is held, locked o
     const deletePoints = async (report: object) => ({ ...report, ...stayed })
     await stage.play(sourceFakes({ planRetention: withWindow, deletePoints, expireArchive }), async () => {
       await (await start('retention', { source: 'orders' })).result()
-      expect(asked.at(-1)?.leaving, JSON.stringify(stayed)).toEqual([second])
+      expect(asked.at(-1)?.prunedIds, JSON.stringify(stayed)).toEqual([second])
     })
   }
 })
@@ -120,14 +120,14 @@ test('a dry run reports how much WAL would be pruned, and writes no audit record
 })
 
 test('ends as degraded if WAL is kept because the archive is unhealthy, and succeeds if it is healthy', async () => {
-  const kept = (unhealthy: boolean) => async () => ({ segments: 0, bytes: 0, left: 'why', ...(unhealthy && { unhealthy }) })
+  const kept = (unhealthy: boolean) => async () => ({ segments: 0, bytes: 0, skipReason: 'why', ...(unhealthy && { unhealthy }) })
   for (const [unhealthy, outcome] of [
     [true, 'degraded'],
     [false, 'success'],
   ] as const)
     await stage.play(sourceFakes({ planRetention: withWindow, expireArchive: kept(unhealthy) }), async () => {
       const run = await start('retention', { source: 'orders' })
-      expect(await run.result()).toMatchObject([{ archive: { left: 'why' } }])
+      expect(await run.result()).toMatchObject([{ archive: { skipReason: 'why' } }])
       expect(await outcomeOf(run)).toBe(outcome)
     })
 })
@@ -169,8 +169,8 @@ test('prunes engine-shipped WAL after the recovery points, by the rule of each a
       },
     ])
     expect(planned).toEqual([
-      { source: 'orders', archive: 'pages-2', keep: '30d', leaving: [] },
-      { source: 'orders', archive: 'pages-1', keep: '7d', leaving: [] },
+      { source: 'orders', archive: 'pages-2', keep: '30d', prunedIds: [] },
+      { source: 'orders', archive: 'pages-1', keep: '7d', prunedIds: [] },
     ])
     expect(removed).toEqual([{ source: 'orders', archive: 'pages-2', keep: '30d', last: '21-30.wal' }])
     expect(stage.ran.filter((name) => /deletePoints|Log|writeAuditRecord/.test(name))).toEqual([
@@ -201,18 +201,18 @@ test('plans and prunes replicated WAL in the replica repository', async () => {
 })
 
 test('a dry run plans WAL pruning as if the expired recovery points were deleted, and removes nothing', async () => {
-  const leaving: unknown[] = []
+  const prunedIds: unknown[] = []
   const fakes = sourceFakes({
     planRetention: withLogs,
-    planLog: async (request: { archive: string; keep: string; leaving: string[] }) => {
-      leaving.push(request.leaving)
+    planLog: async (request: { archive: string; keep: string; prunedIds: string[] }) => {
+      prunedIds.push(request.prunedIds)
       return planLog(request)
     },
   })
   await stage.play(fakes, async () => {
     const run = await start('retention', { source: 'orders', dryRun: true })
     expect(await run.result()).toMatchObject([{ logs: [{ segments: 3, last: '21-30.wal' }, { segments: 0 }] }])
-    expect(leaving).toEqual(Array(2).fill(OLD.map(({ id }) => id)))
+    expect(prunedIds).toEqual(Array(2).fill(OLD.map(({ id }) => id)))
     expect(stage.ran).not.toContain('removeLog')
     expect(stage.ran).not.toContain('writeAuditRecord')
   })
@@ -220,7 +220,7 @@ test('a dry run plans WAL pruning as if the expired recovery points were deleted
 
 test('ends as degraded if engine-shipped WAL is locked or its archive is unhealthy', async () => {
   const locked = { planLog, removeLog: async () => ({ locked: '11-20.wal' }) }
-  const unwell = { planLog: async (request: object) => ({ ...request, segments: 0, bytes: 0, left: 'why', unhealthy: true }) }
+  const unwell = { planLog: async (request: object) => ({ ...request, segments: 0, bytes: 0, skipReason: 'why', unhealthy: true }) }
   for (const fakes of [locked, unwell])
     await stage.play(sourceFakes({ planRetention: withLogs, ...fakes } as never), async () => {
       const run = await start('retention', { source: 'orders' })

@@ -1,8 +1,8 @@
 /** Implements `prune`, which applies the retention rules on demand. */
 import type { RetentionReport } from '../../contract/results.ts'
 import { formatBytes } from '../../core/format.ts'
-import type { LogPrunePlan } from '../../core/log-segments.ts'
 import type { CliCommand } from '../build-program.ts'
+import type { WalPruneReport } from '../../core/wal-retention.ts'
 
 /** Registers `prune`. */
 export function addPruneCommand(program: CliCommand): void {
@@ -39,20 +39,20 @@ export function formatRetentionReport(report: RetentionReport, dryRun: boolean):
 
 function formatMovedObjects({ objects, bytes: size, locked, unlike }: NonNullable<RetentionReport['moved']>): string[] {
   const remaining = locked > 0 ? `; ${locked} objects are moved when their lock ends` : ''
-  const left = unlike
+  const mismatches = unlike
     ? [`  left   ${unlike.objects} objects that differ from what was stored; verify their recovery points: ${unlike.first}`]
     : []
-  return [`  moved  ${objects} objects, ${formatBytes(size)}${remaining}`, ...left]
+  return [`  moved  ${objects} objects, ${formatBytes(size)}${remaining}`, ...mismatches]
 }
 
-function formatWalPruning({ segments, bytes: size, left }: NonNullable<RetentionReport['archive']>, dryRun: boolean): string {
-  if (left !== undefined) return `  WAL    nothing deleted: ${left}`
+function formatWalPruning({ segments, bytes: size, skipReason }: NonNullable<RetentionReport['archive']>, dryRun: boolean): string {
+  if (skipReason !== undefined) return `  WAL    nothing deleted: ${skipReason}`
   return `  WAL    ${segments} segments, ${formatBytes(size)}, ${dryRun ? 'would be deleted' : 'deleted'}`
 }
 
-function formatLogPruning(log: LogPrunePlan, dryRun: boolean): string {
-  const { archive, keep, segments, bytes: size, first, last, needed, left, locked } = log
-  if (left !== undefined) return `  log    ${archive}: nothing deleted: ${left}`
+function formatLogPruning(log: WalPruneReport, dryRun: boolean): string {
+  const { archive, keep, segments, bytes: size, first, last, needed, skipReason, locked } = log
+  if (skipReason !== undefined) return `  log    ${archive}: nothing deleted: ${skipReason}`
   const range = first && last ? `, ${first} to ${last}` : ''
   const remaining = needed ? `; ${needed.segments} more are older than ${keep}, but ${needed.by} needs them` : ''
   const outcome =

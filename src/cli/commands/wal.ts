@@ -83,7 +83,7 @@ async function listArchive({ wal, config, output, signal }: OpenedArchive, { arc
 async function pruneArchive({ wal, config, output, signal }: OpenedArchive, { archive, oldest, dryRun }: OptionValues): Promise<number> {
   requireNoOwner(config, archive)
   await wal.store.checkId?.()
-  const files = selectWalFilesBefore((await listWalFiles(wal)).held, oldest, archive)
+  const files = selectWalFilesBefore((await listWalFiles(wal)).files, oldest, archive)
   const locked = dryRun ? undefined : await deleteWalFiles(wal, files, () => signal.throwIfAborted())
   const removed = files.slice(0, locked === undefined ? undefined : files.findIndex(({ name }) => name === locked))
   const storedBytes = removed.reduce((sum, file) => sum + file.storedBytes, 0)

@@ -1,12 +1,13 @@
 /** Prunes old snapshots on the nodes and selects obsolete WAL segments. */
 import type { SnapshotExpiry } from '../../contract/results.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { findEntryGaps, planLogExpiry } from '../../core/log-segments.ts'
+import { findEntryGaps } from '../../core/log-segments.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { LogRetentionPlan, LogRetentionRequest, SnapshotRetentionRequest } from '../capabilities.ts'
+import type {  WalPruneRequest, SnapshotRetentionRequest } from '../capabilities.ts'
 import { digestFiles, getInventoryValue, listNodeFiles, SNAPSHOTS_DIR } from './artifacts.ts'
 import { type Cluster, listReachableNodes, type RaftJob, type RaftNode, runOnNode, sh } from './client.ts'
 import { getArchiveName, parseSegments } from './wal.ts'
+import { planArchivePruning, type WalPrunePlan } from '../../core/wal-retention.ts'
 
 /**
  * Deletes snapshots that are older than `keep` and contained in a verified recovery point. Always keeps each node's newest snapshot.
@@ -40,20 +41,17 @@ async function listOldSnapshots(node: RaftNode, folder: string, keepSeconds: num
 }
 
 /** Selects the WAL segments to prune: the segments that precede the oldest recovery point that uses the archive. */
-export function planWalPruning({ config: { wal } }: Cluster, { archive, held, points, before }: LogRetentionRequest): LogRetentionPlan {
+export function planWalPruning({ config: { wal } }: Cluster, { archive, files, points, before }: WalPruneRequest): WalPrunePlan {
   const [oldest] = points
     .filter((manifest) => getInventoryValue(manifest, 'wal', 'archive') === archive)
     .sort((a, b) => getLastEntry(a) - getLastEntry(b) || (a.id < b.id ? -1 : 1))
-  // Keep the current archive even if no recovery point uses it yet. An unused archive from before a restore can be pruned entirely.
-  if (!oldest && wal && getArchiveName(wal) === archive) return { go: [], left: 'no recovery point uses it yet' }
-  const segments = parseSegments(held)
-  const { go, needed } = planLogExpiry(segments, oldest ? getLastEntry(oldest) : Number.POSITIVE_INFINITY, before)
+  const segments = parseSegments(files)
+  const plan = planArchivePruning(
+    segments.map((segment) => ({ ...segment, position: segment.last })),
+    { before, oldest: oldest && { id: oldest.id, position: getLastEntry(oldest) + 1 }, isCurrent: wal !== undefined && getArchiveName(wal) === archive },
+  )
   const gaps = oldest ? findEntryGaps(segments, getLastEntry(oldest)) : []
-  return {
-    go,
-    ...(oldest && needed > 0 && { needed: { segments: needed, by: oldest.id } }),
-    ...(oldest && gaps.length > 0 && { missing: { gaps, after: oldest.id } }),
-  }
+  return oldest && gaps.length > 0 ? { ...plan, missing: { gaps, after: oldest.id } } : plan
 }
 
 /** Returns the last entry in a recovery point. Defaults to 0, so that all segments are kept. */

@@ -2,7 +2,7 @@
 import { mkdir, readdir, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, hasErrorCode, type HoldfastError, messageOf } from '../../core/errors.ts'
-import { compareEntryRanges, ENTRY_RANGE_PATTERN, type EntryGap, type LogSegment, parseEntryRange } from '../../core/log-segments.ts'
+import { compareEntryRanges, ENTRY_RANGE_PATTERN, type EntryGap, type EntrySegment, parseEntryRange } from '../../core/log-segments.ts'
 import type { RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { Manifest } from '../../core/records.ts'
 import { copyLargeFile } from '../../process/watchdog.ts'
@@ -38,13 +38,13 @@ interface SegmentTimes {
 interface RaftWalArchive {
   name: string
   /** Sorted by entry number. */
-  segments: LogSegment[]
+  segments: EntrySegment[]
   /** Name of the replica repository, if it is read instead of the primary. Its WAL ends at the last replication run. */
   copyIn?: string
   /** Warnings about segments that were unreadable and were read from another repository. */
   damaged: string[]
-  times(segment: LogSegment): Promise<SegmentTimes>
-  fetch(segment: LogSegment, into: string, signal: AbortSignal): Promise<void>
+  times(segment: EntrySegment): Promise<SegmentTimes>
+  fetch(segment: EntrySegment, into: string, signal: AbortSignal): Promise<void>
 }
 
 /** Returns the archive name that recovery points record. Each history needs its own archive, because segment names do not identify it. */
@@ -67,12 +67,12 @@ async function openArchive(source: RaftSource, name: string, options?: { togethe
   if (name.startsWith('/')) return openDirectoryArchive(name)
   if (!source.archive) throw errors.unexpected('the driver has no access to its log archive', { object: name })
   const archive = await source.archive(name, options)
-  const { held } = await listWalFiles(archive)
+  const { files } = await listWalFiles(archive)
   const damaged: string[] = []
   return {
     name,
     damaged,
-    segments: parseSegments(held),
+    segments: parseSegments(files),
     copyIn: archive.copyIn,
     async times(segment) {
       const { found: record } = await readWalWithFallback(archive, (replica) => findWalRecord(replica, parseWalName(segment.name)))
@@ -108,7 +108,7 @@ async function openDirectoryArchive(dir: string): Promise<RaftWalArchive> {
 }
 
 /** Returns the segments sorted by entry number. Ignores files whose names are not a range of entries. */
-export function parseSegments(files: readonly { name: string; archivedAt: Date }[]): LogSegment[] {
+export function parseSegments(files: readonly { name: string; archivedAt: Date }[]): EntrySegment[] {
   const pattern = new RegExp(ENTRY_RANGE_PATTERN)
   const segments = files.flatMap(({ name, archivedAt }) => {
     const entries = parseEntryRange(pattern, name)
@@ -119,14 +119,14 @@ export function parseSegments(files: readonly { name: string; archivedAt: Date }
 
 interface SegmentChain {
   /** Segments with entries after the start entry, up to the first gap. */
-  segments: LogSegment[]
+  segments: EntrySegment[]
   /** The last reachable entry. */
   through: number
   gap?: EntryGap
 }
 
 /** Collects the contiguous segments after entry `index`. Segments from different leaders may overlap. */
-export function buildSegmentChain(index: number, segments: readonly LogSegment[]): SegmentChain {
+export function buildSegmentChain(index: number, segments: readonly EntrySegment[]): SegmentChain {
   const chain: SegmentChain = { segments: [], through: index }
   for (const segment of segments) {
     if (segment.last <= chain.through) continue

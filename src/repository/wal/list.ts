@@ -73,20 +73,20 @@ export async function summarizeWalArchive(
   archive: ReadableWalArchive,
   { names, records = false, signal }: WalSummaryOptions = {},
 ): Promise<WalArchiveSummary> {
-  const { held, unrecorded } = await listWalFiles(archive)
-  const unreadable = records ? await findDamagedRecords(archive, getFileNames(held), signal) : []
+  const { files, unrecorded } = await listWalFiles(archive)
+  const unreadable = records ? await findDamagedRecords(archive, getFileNames(files), signal) : []
   const lost = new Set(unreadable.map(({ name }) => name))
-  const readable = held.filter(({ name }) => !lost.has(name))
-  const segments = held.filter(isSegment)
-  const wal = await readPostgresArchive(archive, held, readable)
-  const otherNames = getFileNames(held).filter((name) => parseWalName(name).kind === 'other')
+  const readable = files.filter(({ name }) => !lost.has(name))
+  const segments = files.filter(isSegment)
+  const wal = await readPostgresArchive(archive, files, readable)
+  const otherNames = getFileNames(files).filter((name) => parseWalName(name).kind === 'other')
   const { series, unread } = detectSeries(otherNames, names)
   return {
     segmentBytes: wal.segmentBytes,
     timelines: summarizeTimelines(segments),
     gaps: findWalGaps(wal),
-    newestAt: findNewestArchiveTime(held),
-    others: held.length - segments.length,
+    newestAt: findNewestArchiveTime(files),
+    others: files.length - segments.length,
     series,
     unread: unread.length,
     unrecorded: unrecorded.length,
@@ -100,28 +100,28 @@ export async function summarizeWalArchive(
  */
 export async function readPostgresArchive(
   archive: ReadableWalArchive,
-  held: readonly ArchivedWalFile[],
-  readable = held,
+  files: readonly ArchivedWalFile[],
+  readable = files,
 ): Promise<WalArchiveListing> {
   // Any segment gives the size, because it is fixed when the cluster is created.
   const newest = readable.findLast(isSegment)
   const record = newest && (await findWalRecord(archive, parseWalName(newest.name)))
   return {
     segmentBytes: record?.artifact.plainBytes ?? DEFAULT_SEGMENT_BYTES,
-    segments: held.filter(isSegment).map(({ name, archivedAt }) => ({ wal: name, storedAt: archivedAt.toISOString() })),
+    segments: files.filter(isSegment).map(({ name, archivedAt }) => ({ wal: name, storedAt: archivedAt.toISOString() })),
     histories: await readTimelineHistories(archive, readable),
   }
 }
 
-const getFileNames = (held: readonly ArchivedWalFile[]): string[] => held.map(({ name }) => name)
+const getFileNames = (files: readonly ArchivedWalFile[]): string[] => files.map(({ name }) => name)
 const isSegment = ({ name }: ArchivedWalFile): boolean => parseWalName(name).kind === 'segment'
 
-function findNewestArchiveTime(held: readonly ArchivedWalFile[]): string | null {
-  const times = held.map(({ archivedAt }) => archivedAt.getTime())
+function findNewestArchiveTime(files: readonly ArchivedWalFile[]): string | null {
+  const times = files.map(({ archivedAt }) => archivedAt.getTime())
   return times.length === 0 ? null : new Date(times.reduce((one, other) => Math.max(one, other))).toISOString()
 }
 
-/** Lists an archive. `held` contains the archived files, and `unrecorded` the files that have data but no record. */
+/** Lists an archive. `files` contains the archived files, and `unrecorded` the files that have data but no record. */
 export async function listWalFiles({ archive, store }: Pick<ReadableWalArchive, 'archive' | 'store'>) {
   const found = new Map<string, ArchivedWalFile & { record?: Date }>()
   for await (const { key, size, modified } of store.list(archivePrefix(archive))) {
@@ -136,21 +136,21 @@ export async function listWalFiles({ archive, store }: Pick<ReadableWalArchive, 
     }
     if (modified > entry.archivedAt) entry.archivedAt = modified
   }
-  const held: ArchivedWalFile[] = []
+  const files: ArchivedWalFile[] = []
   const unrecorded: ArchivedWalFile[] = []
   for (const { record, ...file } of found.values()) {
-    if (record) held.push({ ...file, archivedAt: record })
+    if (record) files.push({ ...file, archivedAt: record })
     else unrecorded.push(file)
   }
-  return { held, unrecorded }
+  return { files, unrecorded }
 }
 
 async function readTimelineHistories(
   archive: ReadableWalArchive,
-  held: readonly ArchivedWalFile[],
+  files: readonly ArchivedWalFile[],
 ): Promise<WalArchiveListing['histories']> {
   const histories: WalArchiveListing['histories'] = {}
-  for (const name of held.map((each) => parseWalName(each.name))) {
+  for (const name of files.map((each) => parseWalName(each.name))) {
     if (name.kind !== 'history' || name.timeline === undefined) continue
     const record = await findWalRecord(archive, name)
     if (record?.history) histories[name.timeline] = record.history

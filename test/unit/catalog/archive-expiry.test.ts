@@ -40,7 +40,7 @@ beforeEach(async () => {
   for (const source of Object.keys(sources)) for (const id of [OLD, NEWEST]) await addPoint(store, id, { source })
 })
 
-async function expire(options: { source?: string; leaving?: string[] } = {}): Promise<ArchiveExpiry> {
+async function expire(options: { source?: string; prunedIds?: string[] } = {}): Promise<ArchiveExpiry> {
   const expireArchive = async (keeping: WalRetentionRequest) => {
     asked.push(keeping)
     return GONE
@@ -51,7 +51,7 @@ async function expire(options: { source?: string; leaving?: string[] } = {}): Pr
     driver: async () => ({ preflight: () => preflight() }),
     repositoryDriver: async (name: string) => (name === 'dumps' ? {} : { pointInTime: { pruneWal: expireArchive } }),
   } as unknown as Services
-  const request = { source: 'orders', leaving: [], dryRun: true, ...options }
+  const request = { source: 'orders', prunedIds: [], dryRun: true, ...options }
   return inActivity(() => createRetentionActivities(services).expireArchive(request))
 }
 async function recordVerification(source: string, id: string, ok: boolean): Promise<void> {
@@ -66,14 +66,14 @@ const idsOf = (points: WalRetentionRequest['points'] = []) => points.map(({ mani
 describe('WAL expiry', () => {
   it('uses the recovery points of all sources that share the archive, and the longest window', async () => {
     expect(await expire()).toEqual(GONE)
-    expect(asked).toMatchObject([{ window: '30d', dryRun: true, leaving: [] }])
+    expect(asked).toMatchObject([{ window: '30d', dryRun: true, pruned: [] }])
     expect(idsOf(asked[0]?.points).sort()).toEqual(['orders', 'reports'].flatMap((source) => [`${source} ${OLD}`, `${source} ${NEWEST}`]))
   })
 
   it('excludes the recovery points that a dry run would delete, for this source only', async () => {
-    await expire({ leaving: [OLD] })
+    await expire({ prunedIds: [OLD] })
     expect(idsOf(asked[0]?.points).sort()).toEqual([`orders ${NEWEST}`, `reports ${OLD}`, `reports ${NEWEST}`])
-    expect(asked[0]?.leaving?.map(({ source, id }) => `${source} ${id}`)).toEqual([`orders ${OLD}`])
+    expect(asked[0]?.pruned?.map(({ source, id }) => `${source} ${id}`)).toEqual([`orders ${OLD}`])
   })
 
   it('expires nothing if the source has no archive', async () => {
@@ -82,7 +82,7 @@ describe('WAL expiry', () => {
 
   it('expires nothing while any source that shares the archive has an unresolved failed verification', async () => {
     await recordVerification('reports', OLD, false)
-    expect(await expire()).toEqual({ segments: 0, bytes: 0, unhealthy: true, left: `the verification of ${OLD} failed` })
+    expect(await expire()).toEqual({ segments: 0, bytes: 0, unhealthy: true, skipReason: `the verification of ${OLD} failed` })
     await recordVerification('reports', NEWEST, true)
     expect(await expire()).toEqual(GONE)
     expect(asked[0]?.points.filter(({ usable }) => !usable).map(({ manifest }) => manifest.id)).toEqual([OLD])
@@ -90,17 +90,17 @@ describe('WAL expiry', () => {
 
   it('expires nothing while an untrusted recovery point exists, because it may need the WAL', async () => {
     await addPoint(store, '20250104_120000_full', { source: 'reports' }, catalogOn(store, stranger))
-    expect(await expire()).toMatchObject({ segments: 0, unhealthy: true, left: expect.stringContaining('reports/20250104_120000_full') })
+    expect(await expire()).toMatchObject({ segments: 0, unhealthy: true, skipReason: expect.stringContaining('reports/20250104_120000_full') })
     expect(asked).toEqual([])
   })
 
   it('expires nothing if archiving fails or its state cannot be checked', async () => {
     preflight = async () => ({ checks: [{ name: 'archiver', required: true, ok: false, detail: 'archiving fails now' }] })
-    expect(await expire()).toMatchObject({ segments: 0, unhealthy: true, left: 'archiving fails now' })
+    expect(await expire()).toMatchObject({ segments: 0, unhealthy: true, skipReason: 'archiving fails now' })
     preflight = async () => {
       throw new Error('connection refused')
     }
-    expect(await expire()).toMatchObject({ unhealthy: true, left: expect.stringContaining('connection refused') })
+    expect(await expire()).toMatchObject({ unhealthy: true, skipReason: expect.stringContaining('connection refused') })
     expect(asked).toEqual([])
   })
 })

@@ -47,7 +47,7 @@ const point = async (repository: string, id: string, index: number, archive = 'p
   addPoint(await store(repository), id, { source: 'pages', inventory: { wal: { archive }, snapshot: { index } } })
 const replicateLogs = (to = 'dr') => inActivity(() => createReplicationActivities(services).replicateLogs({ source: 'pages', to }))
 const heldOf = async (repository: string, wanted: string) =>
-  (await listWalFiles({ archive: 'pages-2', store: await store(repository) })).held.filter(({ name }) => name === wanted)
+  (await listWalFiles({ archive: 'pages-2', store: await store(repository) })).files.filter(({ name }) => name === wanted)
 const removeFrom = async (repository: string, name: string) =>
   deleteWalFiles({ archive: 'pages-2', store: await store(repository) }, await heldOf(repository, name))
 async function damage(repository: string, name: string): Promise<void> {
@@ -56,7 +56,7 @@ async function damage(repository: string, name: string): Promise<void> {
   bytes[bytes.length >> 1] = (bytes[bytes.length >> 1] ?? 0) ^ 1
   await writeFile(join(dir, repository, key), bytes)
 }
-const inDr = async (archive = 'pages-2') => (await listWalFiles({ archive, store: await store('dr') })).held.map(({ name }) => name)
+const inDr = async (archive = 'pages-2') => (await listWalFiles({ archive, store: await store('dr') })).files.map(({ name }) => name)
 
 describe('WAL replication', () => {
   it('is enabled for a source whose archive is in another repository, unless log is false', async () => {
@@ -86,7 +86,7 @@ describe('WAL replication', () => {
     await addPoint(await store('dr'), OLD, former)
     await point('hot', NEWEST, 30)
     const plan = () =>
-      inActivity(() => createRetentionActivities(services).planLog({ source: 'pages', archive: 'pages-2', keep: '0s', leaving: [] }))
+      inActivity(() => createRetentionActivities(services).planLog({ source: 'pages', archive: 'pages-2', keep: '0s', prunedIds: [] }))
     expect(await plan()).toMatchObject({ segments: 1, needed: { by: `${OLD} in dr, which lacks them,` } })
     expect(await replicateLogs()).toMatchObject([{ archive: 'pages-2', segments: 2 }, {}])
     expect(await plan()).toMatchObject({ segments: 3 })
@@ -156,7 +156,7 @@ describe('WAL replication', () => {
     expect((await createRetentionActivities(services).planRetention({ source: 'pages', repository: 'dr' })).keepLogs).toBeUndefined()
     const plan = (repository?: string) =>
       inActivity(() =>
-        retention.planLog({ source: 'pages', archive: 'pages-2', keep: '0s', leaving: [], ...(repository && { repository }) }),
+        retention.planLog({ source: 'pages', archive: 'pages-2', keep: '0s', prunedIds: [], ...(repository && { repository }) }),
       )
     expect(await plan()).toMatchObject({ segments: 3, last: '21-30.wal' })
     expect(await plan('dr')).toMatchObject({ segments: 0, needed: { segments: 2, by: OLD } })
@@ -166,14 +166,14 @@ describe('WAL replication', () => {
     expect(last).toBe('11-20.wal')
     await inActivity(() => retention.removeLog({ source: 'pages', archive: 'pages-2', keep: '0s', repository: 'dr', last }))
     expect(await inDr()).toEqual(['21-30.wal'])
-    expect((await listWalFiles({ archive: 'pages-2', store: await store('logs') })).held).toHaveLength(3)
+    expect((await listWalFiles({ archive: 'pages-2', store: await store('logs') })).files).toHaveLength(3)
   })
 
   it('keeps original WAL while a replica needs and lacks it, or the replica repository is unreachable', async () => {
     await point('hot', NEWEST, 30)
     const { planLog, removeLog } = createRetentionActivities(services)
     const request = { source: 'pages', archive: 'pages-2', keep: '0s' }
-    const plan = () => inActivity(() => planLog({ ...request, leaving: [] }))
+    const plan = () => inActivity(() => planLog({ ...request, prunedIds: [] }))
     expect(await plan()).toMatchObject({ segments: 3 })
     await point('dr', OLD, 15)
     expect(await plan()).toMatchObject({
@@ -183,7 +183,7 @@ describe('WAL replication', () => {
     })
     await expect(inActivity(() => removeLog({ ...request, last: '21-30.wal' }))).rejects.toMatchObject({ code: 'POINT_PROTECTED' })
     await rename(join(dir, 'dr'), join(dir, 'dr-away'))
-    expect(await plan()).toMatchObject({ segments: 0, unhealthy: true, left: expect.stringContaining('whether its copies have it') })
+    expect(await plan()).toMatchObject({ segments: 0, unhealthy: true, skipReason: expect.stringContaining('whether its replicas have it') })
     await rename(join(dir, 'dr-away'), join(dir, 'dr'))
     await replicateLogs()
     expect(await plan()).toMatchObject({ segments: 3, last: '21-30.wal' })
@@ -193,8 +193,8 @@ describe('WAL replication', () => {
     for (const name of ['1-10.wal', '11-20.wal', '21-30.wal'])
       await pushWal(under.on(await store('dr'), 'here'), await under.file(name, name))
     await point('hot', NEWEST, 30, 'here')
-    const plan = (leaving: string[] = []) =>
-      inActivity(() => createRetentionActivities(services).planLog({ source: 'pages', archive: 'here', keep: '0s', leaving }))
+    const plan = (prunedIds: string[] = []) =>
+      inActivity(() => createRetentionActivities(services).planLog({ source: 'pages', archive: 'here', keep: '0s', prunedIds }))
     expect(await plan()).toMatchObject({ segments: 3 })
     for (const repository of ['hot', 'dr']) await point(repository, OLD, 10, 'here')
     expect(await plan()).toMatchObject({ segments: 1, needed: { segments: 2, by: OLD } })

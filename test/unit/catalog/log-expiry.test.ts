@@ -7,7 +7,6 @@ import { createRetentionActivities } from '../../../activities/retention/retenti
 import type { Services } from '../../../activities/runtime/services.ts'
 import { manifestKey } from '../../../src/repository/catalog/layout.ts'
 import { configSchema } from '../../../src/config/schema.ts'
-import type { LogPrunePlan } from '../../../src/core/log-segments.ts'
 import { driver } from '../../../src/drivers/raft-cluster/driver.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
 import { listWalFiles } from '../../../src/repository/wal/list.ts'
@@ -16,6 +15,7 @@ import { openTestSource } from '../../conformance/driver.ts'
 import { inActivity } from '../../support/activity.ts'
 import { addPoint, catalogOn, buildTestVerificationRecord, signer, stranger } from '../../support/catalog.ts'
 import { pagesSource } from '../../support/pages.ts'
+import type { WalPruneReport } from '../../../src/core/wal-retention.ts'
 
 const DAY = 86_400_000
 const OLD = '20250101_120000_full'
@@ -67,11 +67,11 @@ const services = {
 } as unknown as Services
 const activities = createRetentionActivities(services)
 const request = (archive: string) => ({ source: 'pages', archive, keep: '30d' })
-const plan = (archive = 'pages-2', leaving: string[] = []): Promise<LogPrunePlan> =>
-  inActivity(() => activities.planLog({ ...request(archive), leaving }))
+const plan = (archive = 'pages-2', prunedIds: string[] = []): Promise<WalPruneReport> =>
+  inActivity(() => activities.planLog({ ...request(archive), prunedIds }))
 const removeThrough = (last: string, archive = 'pages-2') => inActivity(() => activities.removeLog({ ...request(archive), last }))
 const entries = async (archive = 'pages-2') =>
-  (await listWalFiles({ archive, store: log })).held.map(({ name }) => Number(name.slice(0, 6)))
+  (await listWalFiles({ archive, store: log })).files.map(({ name }) => Number(name.slice(0, 6)))
 
 describe('pruning the WAL of a source', () => {
   it('covers the current and earlier archives if they have a keep setting', async () => {
@@ -87,7 +87,7 @@ describe('pruning the WAL of a source', () => {
     // The segment from 30 days ago is included, because the plan is made slightly after it was written.
     expect(planned).toMatchObject({ archive: 'pages-2', keep: '30d', segments: 10, first: '000001-000010.wal', last: '000091-000100.wal' })
     expect(planned.bytes).toBeGreaterThan(0)
-    expect(planned.left ?? planned.needed).toBeUndefined()
+    expect(planned.skipReason ?? planned.needed).toBeUndefined()
     expect(await entries()).toHaveLength(40)
     expect(await removeThrough(String(planned.last))).toEqual({})
     expect((await entries())[0]).toBe(101)
@@ -118,7 +118,7 @@ describe('pruning the WAL of a source', () => {
 
   it('keeps the current archive while no recovery point uses it, but prunes an earlier archive by age', async () => {
     for (const archive of ['pages-1', 'pages-2']) await ship(archive, 40)
-    expect(await plan('pages-2')).toMatchObject({ segments: 0, left: 'no recovery point uses it yet' })
+    expect(await plan('pages-2')).toMatchObject({ segments: 0, skipReason: 'no recovery point uses it yet' })
     expect(await plan('pages-1')).toMatchObject({ segments: 10 })
     await point(OLD, 'pages-1', 15)
     expect(await plan('pages-1')).toMatchObject({ segments: 1, needed: { by: OLD } })
@@ -154,7 +154,7 @@ describe('pruning the WAL of a source', () => {
     expect(await plan('pages-1')).toMatchObject({
       segments: 0,
       unhealthy: true,
-      left: expect.stringContaining(`shop/${OLD}/manifest.json`),
+      skipReason: expect.stringContaining(`shop/${OLD}/manifest.json`),
     })
   })
 
@@ -164,7 +164,7 @@ describe('pruning the WAL of a source', () => {
     preflight = async () => {
       throw new Error('connection refused')
     }
-    expect(await plan()).toMatchObject({ segments: 0, unhealthy: true, left: expect.stringContaining('connection refused') })
+    expect(await plan()).toMatchObject({ segments: 0, unhealthy: true, skipReason: expect.stringContaining('connection refused') })
     preflight = async () => ({ checks: [] })
     const catalog = catalogOn(points)
     const { manifest, digest } = await catalog.readManifest('pages', NEWEST)
@@ -175,7 +175,7 @@ describe('pruning the WAL of a source', () => {
       segments: 0,
       bytes: 0,
       unhealthy: true,
-      left: `the verification of ${NEWEST} failed`,
+      skipReason: `the verification of ${NEWEST} failed`,
     })
   })
 
@@ -183,7 +183,7 @@ describe('pruning the WAL of a source', () => {
     await ship('pages-2', 40)
     await point(NEWEST, 'pages-2', 385)
     const planted = await point(OLD, 'pages-2', 35, {}, stranger)
-    expect(await plan()).toMatchObject({ segments: 0, unhealthy: true, left: expect.stringContaining(`${OLD}/manifest.json`) })
+    expect(await plan()).toMatchObject({ segments: 0, unhealthy: true, skipReason: expect.stringContaining(`${OLD}/manifest.json`) })
     await points.delete(manifestKey('pages', planted.id))
     expect(await plan()).toMatchObject({ segments: 10 })
   })

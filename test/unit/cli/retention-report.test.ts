@@ -19,7 +19,7 @@ it('names the locked segment that stopped the deletion, or the reason why nothin
   expect(formatWalLine({ segments: 3, bytes: 48, first: '1-10.wal', last: '21-30.wal', locked: '11-20.wal' })).toBe(
     '  log    pages-1: 3 segments, 48 B, LOCKED at 11-20.wal, so only older ones were deleted',
   )
-  expect(formatWalLine({ left: 'the verification of 20250101_120000_full failed' })).toBe(
+  expect(formatWalLine({ skipReason: 'the verification of 20250101_120000_full failed' })).toBe(
     '  log    pages-1: nothing deleted: the verification of 20250101_120000_full failed',
   )
 })

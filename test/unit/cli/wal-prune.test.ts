@@ -47,7 +47,7 @@ const configure = (more: object = {}) =>
 const prune = (...more: string[]) => holdfast('--config', join(dir, 'holdfast.yaml'), 'wal', 'prune', 'pages', ...more)
 const names = async () => {
   const store = await openStore('near', near)
-  const { held } = await listWalFiles({ archive: 'pages', store })
+  const { files: held } = await listWalFiles({ archive: 'pages', store })
   store.close()
   return held.map(({ name }) => name).sort()
 }

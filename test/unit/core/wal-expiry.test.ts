@@ -51,21 +51,21 @@ describe('WAL expiry', () => {
   })
 
   test('expires nothing without a recovery point older than the window, or without WAL inside the window', () => {
-    expect(planWalExpiry(whole, [backup(10)], minute(5))).toEqual({ left: 'no recovery point on timeline 1 is older than the window' })
+    expect(planWalExpiry(whole, [backup(10)], minute(5))).toEqual({ skipReason: 'no recovery point on timeline 1 is older than the window' })
     expect(planWalExpiry(whole, [backup(10, { base: false }), backup(20)], minute(15))).toMatchObject({
-      left: expect.stringMatching(/no recovery point/),
+      skipReason: expect.stringMatching(/no recovery point/),
     })
     expect(planWalExpiry(whole, [backup(2), backup(10, { base: false })], minute(15))).toMatchObject({
       keepFulls: 2,
       segments: [wal(1, 1)],
     })
-    expect(planWalExpiry(whole, [backup(10)], minute(100))).toEqual({ left: 'nothing was archived within the window' })
+    expect(planWalExpiry(whole, [backup(10)], minute(100))).toEqual({ skipReason: 'nothing was archived within the window' })
   })
 
   test('expires nothing if WAL is missing after the base backup of the window', () => {
     const holed = archive({ 1: upTo(1, 40).filter((number) => number !== 33) })
     expect(planWalExpiry(holed, [backup(2), backup(20)], minute(30))).toEqual({
-      left: `WAL is missing on timeline 1 after ${wal(1, 20)}`,
+      skipReason: `WAL is missing on timeline 1 after ${wal(1, 20)}`,
       unhealthy: true,
     })
     const before = archive({ 1: upTo(1, 40).filter((number) => number !== 12) })
@@ -86,13 +86,13 @@ describe('WAL expiry', () => {
   test('keeps WAL that replay on an active branch of an old timeline needs', () => {
     const branched = archive({ 1: upTo(1, 40), 2: upTo(25, 40) }, { 2: [{ timeline: 1, lsn: lsn(25) }] })
     const backups = [backup(10), backup(28, { timeline: 2 }), backup(29)]
-    expect(planWalExpiry(branched, backups, minute(35))).toMatchObject({ left: expect.stringMatching(/is needed/) })
+    expect(planWalExpiry(branched, backups, minute(35))).toMatchObject({ skipReason: expect.stringMatching(/is needed/) })
     expect(planWalExpiry(branched, [backup(10), backup(28, { timeline: 2 })], minute(35))).toMatchObject({ keepFulls: 2 })
   })
 
   test('expires nothing if backups have different system identifiers, or their full backup is not listed', () => {
     expect(planWalExpiry(whole, [backup(2), backup(20, { systemId: 'other' })], minute(30))).toMatchObject({
-      left: expect.stringMatching(/more than one/),
+      skipReason: expect.stringMatching(/more than one/),
     })
     expect(planWalExpiry(whole, [onTop(20, 3)], minute(30))).toMatchObject({ unhealthy: true })
   })
@@ -135,7 +135,7 @@ describe('WAL expiry with arbitrary backups, windows, timeline forks and gaps', 
       fc.property(histories, fc.integer({ min: 0, max: 60 }), (history, later) => {
         const { kept, backups } = build(history)
         const plan = planWalExpiry(kept, backups, minute(history.begins))
-        if ('left' in plan) return
+        if ('skipReason' in plan) return
         went += plan.segments.length
         const gone = new Set(plan.segments)
         const left = { ...kept, segments: kept.segments.filter((segment) => !gone.has(segment.wal)) }

@@ -71,32 +71,32 @@ describe('WAL pruning', () => {
       consistency: { backup: { label: id, walStart: wal(from), walStop: wal(from), archive: 'shop' } },
     }) as unknown as Manifest
   /** One segment a day, the oldest first. */
-  const held = Array.from({ length: 30 }, (_, index) => ({ name: wal(index), archivedAt: ago(30 - index), storedBytes: 1, objects: [] }))
+  const files = Array.from({ length: 30 }, (_, index) => ({ name: wal(index), archivedAt: ago(30 - index), storedBytes: 1, objects: [] }))
   const plan = (points: Manifest[], unusable: string[] = []) =>
     planWalPruning(
       { wal: { archive: 'shop', earlier: [] }, pitrWindow: '7d' },
-      { archive: 'shop', held, points, unusable, before: ago(5) },
+      { archive: 'shop', files, points, unusable, before: ago(5) },
       now,
     )
 
   it('prunes all WAL before the base backup for the start of the PITR window', () => {
-    const { go, needed } = plan([point('a', 20, 10), point('b', 10, 20), point('c', 3, 27)])
-    expect(go).toEqual(held.slice(0, 20).map(({ name }) => name))
+    const { prunable, needed } = plan([point('a', 20, 10), point('b', 10, 20), point('c', 3, 27)])
+    expect(prunable).toEqual(files.slice(0, 20).map(({ name }) => name))
     expect(needed).toEqual({ segments: 5, by: 'b' })
   })
 
   it('keeps WAL from the start of a newer backup that begins at an earlier segment after a restore', () => {
-    expect(plan([point('b', 10, 20), point('c', 3, 12)])).toMatchObject({ go: { length: 12 }, needed: { by: 'c' } })
+    expect(plan([point('b', 10, 20), point('c', 3, 12)])).toMatchObject({ prunable: { length: 12 }, needed: { by: 'c' } })
   })
 
   it('keeps WAL for the previous backup if verification of the base backup failed', () => {
     expect(plan([point('a', 20, 10), point('b', 10, 20), point('c', 3, 27)], ['b'])).toMatchObject({
-      go: { length: 10 },
+      prunable: { length: 10 },
       needed: { by: 'a' },
     })
   })
 
   it('prunes nothing until a recovery point uses the archive', () => {
-    expect(plan([])).toEqual({ go: [], left: 'no recovery point uses it yet' })
+    expect(plan([])).toEqual({ prunable: [], skipReason: 'no recovery point uses it yet' })
   })
 })

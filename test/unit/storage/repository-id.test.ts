@@ -130,7 +130,7 @@ describe.each([
     for (const source of ['orders', 'cluster'])
       await expectRefusal('hot', () => reserveId({ source, kind: 'manual', at: new Date().toISOString() }))
     await expectRefusal('hot', () => planRetention({ source: 'orders' }))
-    await expectRefusal('hot', () => expireArchive({ source: 'cluster', leaving: [], dryRun: false }))
+    await expectRefusal('hot', () => expireArchive({ source: 'cluster', prunedIds: [], dryRun: false }))
   })
 })
 

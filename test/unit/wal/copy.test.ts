@@ -26,7 +26,7 @@ beforeEach(async () => {
   for (const name of NAMES) await pushWal(under.on(from), await under.file(name, `content of ${name}`))
 })
 const copy = (names = NAMES, into: Store = to) => replicateWal(under.on(from), into, names, {})
-const held = async () => (await listWalFiles({ archive: 'shop', store: to })).held.map(({ name }) => name)
+const held = async () => (await listWalFiles({ archive: 'shop', store: to })).files.map(({ name }) => name)
 
 it('replicates the given files byte for byte, so that they can be fetched from the replica', async () => {
   const copied = await copy(NAMES.slice(1))

@@ -157,7 +157,7 @@ describe('an interrupted or failed push', () => {
     const path = await under.file(NAME)
     expect(await pushWal(under.on(store), path)).toMatchObject({ outcome: 'archived' })
     expect(await pushWal(under.on(store), path)).toMatchObject({ outcome: 'same' })
-    await deleteWalFiles(under.on(store), (await listWalFiles(under.on(store))).held)
+    await deleteWalFiles(under.on(store), (await listWalFiles(under.on(store))).files)
     expect(await keysIn(store)).toEqual([])
   })
 

@@ -25,7 +25,7 @@ beforeEach(async () => {
   for (const name of NAMES) await pushWal(under.on(store), await under.file(name, name))
   await pushWal(under.on(store, 'other'), await under.file('1-10.wal', 'of another'))
 })
-const held = async () => (await listWalFiles({ archive: 'shop', store })).held
+const held = async () => (await listWalFiles({ archive: 'shop', store })).files
 const remove = async (names: string[], on: Store = store) => {
   const files = await held()
   return deleteWalFiles(

@@ -24,7 +24,7 @@ export function openPushedArchive(source: BasebackupSource, name = source.config
   const open = async () => (opened ??= await openStoredArchive(source, name))
   return withServing(source, {
     name,
-    archive: async () => readPostgresArchive(await open(), (await listWalFiles(await open())).held),
+    archive: async () => readPostgresArchive(await open(), (await listWalFiles(await open())).files),
     hasWal: async (wal) => (await findWalRecord(await open(), parseWalName(wal))) !== undefined,
     archiveGet: async (wal, to) => (await readWalWithFallback(await open(), (replica) => fetchWal(replica, wal, to))).found !== undefined,
   })
@@ -47,9 +47,9 @@ const withServing = ({ config }: BasebackupSource, archive: WalArchive): WalArch
 /** Computes the recoverable windows from the backup history files in the archive, whose names are `<segment>.<offset>.backup`. */
 export async function readRecoverableWindows(source: BasebackupSource): Promise<RecoveryWindows> {
   const archive = await openStoredArchive(source, source.config.wal.archive)
-  const { held } = await listWalFiles(archive)
-  const listing = await readPostgresArchive(archive, held)
-  const histories = held.filter(({ name }) => parseWalName(name).kind === 'backup')
+  const { files } = await listWalFiles(archive)
+  const listing = await readPostgresArchive(archive, files)
+  const histories = files.filter(({ name }) => parseWalName(name).kind === 'backup')
   const bases = histories.map(({ name, archivedAt }) => {
     const wal = name.slice(0, 24)
     const segmentStart = BigInt(parseSegmentName(wal, listing.segmentBytes)?.number ?? 0) * BigInt(listing.segmentBytes)

@@ -13,21 +13,21 @@ const BACKUP_RUNNING = 'a backup is running: the next retention run continues'
 
 export async function expireArchive(
   stanza: Stanza,
-  { window, points, leaving = [], dryRun }: WalRetentionRequest,
+  { window, points, pruned = [], dryRun }: WalRetentionRequest,
   now = Date.now(),
 ): Promise<ArchiveExpiry> {
   const [{ backups, busy }, archive] = await Promise.all([stanza.info(), stanza.archive()])
-  if (busy) return { ...NOTHING_PRUNED, left: BACKUP_RUNNING }
-  const gone = new Set(leaving.flatMap(({ reference }) => reference?.label ?? []))
+  if (busy) return { ...NOTHING_PRUNED, skipReason: BACKUP_RUNNING }
+  const gone = new Set(pruned.flatMap(({ reference }) => reference?.label ?? []))
   const remaining = backups.filter(({ label }) => !gone.has(label))
   const plan = planWalExpiry(archive, remaining.map(toArchivedBackup(points)), now - parseDurationSeconds(window) * 1000)
-  if ('left' in plan) return { ...NOTHING_PRUNED, ...plan }
+  if ('skipReason' in plan) return { ...NOTHING_PRUNED, ...plan }
   const pointWithoutWal = points.find(({ manifest }) => plan.alone.includes(labelOf(manifest)) && !hasBundledWal(manifest))
   if (pointWithoutWal)
     return {
       segments: 0,
       bytes: 0,
-      left: `${pointWithoutWal.manifest.id} needs the archive, because an old version of Holdfast stored it without its own WAL`,
+      skipReason: `${pointWithoutWal.manifest.id} needs the archive, because an old version of Holdfast stored it without its own WAL`,
     }
   const expired = new Set(plan.segments)
   const bytes = archive.segments.reduce((sum, segment) => sum + (expired.has(segment.wal) ? (segment.bytes ?? 0) : 0), 0)
@@ -35,7 +35,7 @@ export async function expireArchive(
     // pgBackRest counts retention from its newest backup. If a backup was added since the plan, it would delete WAL that the plan keeps.
     const now = await stanza.info()
     if (now.busy || now.backups.map(({ label }) => label).join() !== backups.map(({ label }) => label).join())
-      return { ...NOTHING_PRUNED, left: BACKUP_RUNNING }
+      return { ...NOTHING_PRUNED, skipReason: BACKUP_RUNNING }
     await stanza.expireWal(plan.keepFulls)
   }
   return { segments: expired.size, bytes }
