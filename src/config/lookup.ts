@@ -1,6 +1,6 @@
 /** Lookups in the configuration: entries by name, and the repositories and WAL archives that belong to a source. */
 import { errors } from '../core/errors.ts'
-import { ENTRY_RANGE_PATTERN } from '../core/log-segments.ts'
+import { ENTRY_RANGE_PATTERN } from '../core/wal-entry-ranges.ts'
 import type { PointKind } from '../core/ids.ts'
 import type { Config, SourceConfig } from './schema.ts'
 

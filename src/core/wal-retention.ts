@@ -14,7 +14,7 @@ import {
   listContiguousRanges,
   listTimelineSpans,
 } from './wal.ts'
-import type { EntryGap } from './log-segments.ts'
+import type { EntryGap } from './wal-entry-ranges.ts'
 
 /** The files to prune from a `holdfast wal push` archive. */
 export interface WalPrunePlan {

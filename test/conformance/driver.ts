@@ -16,7 +16,7 @@ import type { BackupOutput, BackupRequest, RestoredInstance, UserDefinedCheck } 
 import type { DriverContext, Progress } from '../../src/core/progress.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { createMemoryStore, type MemoryStore } from '../../src/repository/stores/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../support/memory-store.ts'
 import { type Identity, makeIdentity } from '../support/age.ts'
 import { manifestOf } from '../support/manifest.ts'
 

@@ -15,7 +15,7 @@ import { parseTapOutput, parseCounts } from '../../src/drivers/command/runner.ts
 import type { Source } from '../../src/drivers/source.ts'
 import type { RestoredInstance } from '../../src/drivers/job.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { createMemoryStore } from '../../src/repository/stores/memory.ts'
+import { createMemoryStore } from '../support/memory-store.ts'
 import {
   contextFor,
   describeDriver,

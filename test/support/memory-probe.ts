@@ -1,6 +1,6 @@
 /** Sends the given number of MiB of random data through the sink to a store that discards it. Prints the peak RSS in MiB. */
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
-import { createMemoryStore } from '../../src/repository/stores/memory.ts'
+import { createMemoryStore } from './memory-store.ts'
 
 const [mebibytes, recipient] = process.argv.slice(2) as [string, string]
 const memory = createMemoryStore()

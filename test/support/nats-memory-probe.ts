@@ -2,7 +2,7 @@
 import { natsSource } from '../../src/drivers/nats/config.ts'
 import { driver } from '../../src/drivers/nats/driver.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
-import { createMemoryStore } from '../../src/repository/stores/memory.ts'
+import { createMemoryStore } from './memory-store.ts'
 
 const [url, stream, recipient] = process.argv.slice(2) as [string, string, string]
 const memory = createMemoryStore()

@@ -4,7 +4,7 @@ import { createImportActivities } from '../../activities/backup/import.ts'
 import type { Services } from '../../activities/runtime/services.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import type { ImportableBackup, ImportScanResult } from '../../src/drivers/capabilities.ts'
-import { createMemoryStore } from '../../src/repository/stores/memory.ts'
+import { createMemoryStore } from '../support/memory-store.ts'
 import { inActivity } from '../support/activity.ts'
 import { addPoint, catalogOn } from '../support/catalog.ts'
 

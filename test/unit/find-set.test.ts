@@ -2,7 +2,7 @@
 import { afterEach, expect, it, vi } from 'vitest'
 import type { Services } from '../../activities/runtime/services.ts'
 import { createSetActivities } from '../../activities/backup/sets.ts'
-import { createMemoryStore } from '../../src/repository/stores/memory.ts'
+import { createMemoryStore } from '../support/memory-store.ts'
 import { catalogOn, stranger } from '../support/catalog.ts'
 
 afterEach(() => void vi.useRealTimers())

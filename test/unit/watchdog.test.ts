@@ -15,7 +15,7 @@ import { isGroupAlive } from '../../src/process/launch.ts'
 import { allowSilence, noteProgress, readChunks } from '../../src/process/watchdog.ts'
 import { createUsageProbe } from '../../src/process/proc.ts'
 import { until } from '../../src/process/wait.ts'
-import { createMemoryStore } from '../../src/repository/stores/memory.ts'
+import { createMemoryStore } from '../support/memory-store.ts'
 import { createRetryingStore } from '../../src/repository/stores/retrying.ts'
 import { inActivity } from '../support/activity.ts'
 

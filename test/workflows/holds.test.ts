@@ -2,7 +2,7 @@
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { createRetentionActivities } from '../../activities/retention/retention.ts'
 import type { Services } from '../../activities/runtime/services.ts'
-import { createMemoryStore } from '../../src/repository/stores/memory.ts'
+import { createMemoryStore } from '../support/memory-store.ts'
 import { addPoint, catalogOn } from '../support/catalog.ts'
 import { POINT, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'

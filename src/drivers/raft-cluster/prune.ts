@@ -1,7 +1,7 @@
 /** Prunes old snapshots on the nodes and selects obsolete WAL segments. */
 import type { SnapshotExpiry } from '../../contract/results.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { findEntryGaps } from '../../core/log-segments.ts'
+import { findEntryGaps } from '../../core/wal-entry-ranges.ts'
 import type { Manifest } from '../../core/records.ts'
 import type {  WalPruneRequest, SnapshotRetentionRequest } from '../capabilities.ts'
 import { digestFiles, getInventoryValue, listNodeFiles, SNAPSHOTS_DIR } from './artifacts.ts'

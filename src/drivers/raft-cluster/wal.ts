@@ -2,7 +2,7 @@
 import { mkdir, readdir, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, hasErrorCode, type HoldfastError, messageOf } from '../../core/errors.ts'
-import { compareEntryRanges, ENTRY_RANGE_PATTERN, type EntryGap, type EntrySegment, parseEntryRange } from '../../core/log-segments.ts'
+import { compareEntryRanges, ENTRY_RANGE_PATTERN, type EntryGap, type EntrySegment, parseEntryRange } from '../../core/wal-entry-ranges.ts'
 import type { RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { Manifest } from '../../core/records.ts'
 import { copyLargeFile } from '../../process/watchdog.ts'

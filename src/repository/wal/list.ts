@@ -1,16 +1,8 @@
 /** Lists the contents of a WAL archive: its timelines, gaps and damaged records. */
 import { mapConcurrently } from '../../process/concurrency.ts'
-import {
-  type WalArchiveListing,
-  listBranchTimelines,
-  DEFAULT_SEGMENT_BYTES,
-  listContiguousRanges,
-  segmentName,
-  listTimelineSpans,
-  parseSegmentTimeline,
-} from '../../core/wal.ts'
+import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, parseSegmentTimeline } from '../../core/wal.ts'
 import { archivePrefix, findWalRecord, parseWalKey, parseWalName, type ReadableWalArchive, walRecordKey } from './layout.ts'
-import { detectSeries, type SegmentSeries } from './name-series.ts'
+import { detectSeries, type SegmentSeries, findWalGaps, type WalGap } from './gaps.ts'
 import { compareKeys } from '../stores/store.ts'
 import { type CatalogProblem, readOrReport } from '../catalog/signed-records.ts'
 
@@ -22,13 +14,6 @@ export interface TimelineSummary {
   /** The time at which the last segment was archived. */
   lastAt: string
   storedBytes: number
-}
-
-/** A range of missing segments. Recovery along this path cannot get past `from`. */
-export interface WalGap {
-  from: string
-  to: string
-  segments: number
 }
 
 /** A summary of a WAL archive, as `holdfast wal list` shows it. */
@@ -170,26 +155,6 @@ function summarizeTimelines(segments: ArchivedWalFile[]): TimelineSummary[] {
     summary.storedBytes += storedBytes
   }
   return [...timelines.values()]
-}
-
-/** Returns the gaps along the history of each timeline branch. A gap that several branches share is reported once. */
-export function findWalGaps(archive: WalArchiveListing): WalGap[] {
-  const gaps = new Map<string, WalGap>()
-  for (const timeline of listBranchTimelines(archive)) {
-    const way = listTimelineSpans(timeline, archive)
-    const nameAt = (number: number) => {
-      const on = way.find(({ from, to }) => from <= number && number <= to)?.timeline ?? timeline
-      return segmentName({ timeline: on, number }, archive.segmentBytes)
-    }
-    const runs = listContiguousRanges(timeline, archive)
-    for (const [index, { first }] of runs.entries()) {
-      const before = runs[index - 1]
-      if (!before) continue
-      const [from, to] = [before.last.number + 1, first.number - 1]
-      gaps.set(`${nameAt(from)} ${nameAt(to)}`, { from: nameAt(from), to: nameAt(to), segments: to - from + 1 })
-    }
-  }
-  return [...gaps.values()].sort((a, b) => (a.from < b.from ? -1 : 1))
 }
 
 /** An archived file that cannot be fetched, because its record is damaged or signed with an unknown key. */

@@ -9,7 +9,7 @@ import type { DriverRestoreOptions } from '../../../src/drivers/job.ts'
 import { filesSource } from '../../../src/drivers/files/config.ts'
 import { driver as filesDriver } from '../../../src/drivers/files/driver.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
-import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore } from '../memory-store.ts'
 import { contextFor, nextRequest, openRepository, openTestSource, type Repository, takePoint } from '../../conformance/driver.ts'
 
 export let dir: string

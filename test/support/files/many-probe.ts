@@ -7,7 +7,7 @@ import { filesSource } from '../../../src/drivers/files/config.ts'
 import { driver } from '../../../src/drivers/files/driver.ts'
 import { openSource } from '../../../src/drivers/source.ts'
 import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
-import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore } from '../memory-store.ts'
 
 const [root = '', files = '0'] = process.argv.slice(2)
 const MAKE = `

@@ -6,7 +6,7 @@ import { logicalSource, physicalSource } from '../../../src/config/schema.ts'
 import type { ArchiveExpiry } from '../../../src/contract/results.ts'
 import type { WalRetentionRequest } from '../../../src/drivers/capabilities.ts'
 import type { HealthCheckResult } from '../../../src/drivers/job.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { inActivity } from '../../support/activity.ts'
 import { addPoint, catalogOn, buildTestVerificationRecord, stranger } from '../../support/catalog.ts'
 

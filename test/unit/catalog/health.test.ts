@@ -4,7 +4,7 @@ import { createRetentionActivities } from '../../../activities/retention/retenti
 import type { Services } from '../../../activities/runtime/services.ts'
 import { logicalSource } from '../../../src/config/schema.ts'
 import type { VerificationRecord } from '../../../src/core/records.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { addPoint, catalogOn, buildTestVerificationRecord } from '../../support/catalog.ts'
 
 const OLD = '20250101_120000_manual'

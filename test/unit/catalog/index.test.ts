@@ -4,7 +4,7 @@ import { type Catalog, createCatalog } from '../../../src/repository/catalog/cat
 import { indexPrefix, manifestKey } from '../../../src/repository/catalog/layout.ts'
 import { createListingCache, type ListingCache } from '../../../src/repository/catalog/list.ts'
 import { formatPointId } from '../../../src/core/ids.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
 import { addPoint, catalogOn, keysIn, manifestOf, buildTestVerificationRecord, signer, stranger, verifier } from '../../support/catalog.ts'
 import { createFaultyStore, type FaultyStore } from '../../support/faulty.ts'

@@ -4,7 +4,7 @@ import { type Catalog, createCatalog } from '../../../src/repository/catalog/cat
 import { dataPrefix, manifestKey, reservationKey } from '../../../src/repository/catalog/layout.ts'
 import { checkStoredObjects } from '../../../src/repository/catalog/manifests.ts'
 import type { Manifest } from '../../../src/core/records.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { createRetryingStore } from '../../../src/repository/stores/retrying.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
 import { catalogOn, addPoint, keysIn, manifestOf, putArtifact, signer, stranger, verifier } from '../../support/catalog.ts'

@@ -4,7 +4,7 @@ import type { Catalog } from '../../../src/repository/catalog/catalog.ts'
 import { readGeneration, writeGeneration } from '../../../src/repository/catalog/index-cache.ts'
 import { holdsPrefix, manifestKey, verificationsPrefix } from '../../../src/repository/catalog/layout.ts'
 import type { Hold, Manifest, VerificationRecord } from '../../../src/core/records.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
 import { addPoint, catalogOn, keysIn, buildTestVerificationRecord, signer, stranger, verifier } from '../../support/catalog.ts'
 

@@ -1,7 +1,7 @@
 import { beforeEach, describe, expect, it } from 'vitest'
 import type { Catalog } from '../../../src/repository/catalog/catalog.ts'
 import { dataPrefix, manifestKey, pointPrefix, reservationKey } from '../../../src/repository/catalog/layout.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import type { Store } from '../../../src/repository/stores/store.ts'
 import { addPoint, catalogOn, keysIn, manifestOf, buildTestVerificationRecord, putArtifact } from '../../support/catalog.ts'
 

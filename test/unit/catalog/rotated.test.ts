@@ -10,7 +10,7 @@ import type { Artifact, KeyRotationRecord, Manifest } from '../../../src/core/re
 import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
 import { buildAgeHeader, readAgeHeader, readAgeIdentities, unwrapFileKey } from '../../../src/repository/stream/age-header.ts'
 import { createArtifactSource, readAndDiscardArtifact } from '../../../src/repository/stream/artifact-source.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'
 import { catalogOn, keysIn, manifestOf, stranger } from '../../support/catalog.ts'

@@ -1,7 +1,7 @@
 import { expect, it } from 'vitest'
 import { formatSetId } from '../../../src/repository/catalog/recovery-sets.ts'
 import type { SetRecord } from '../../../src/core/sets.ts'
-import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore } from '../../support/memory-store.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
 import { addPoint, catalogOn, stranger } from '../../support/catalog.ts'
 

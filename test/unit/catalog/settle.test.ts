@@ -2,7 +2,7 @@ import { beforeEach, expect, it } from 'vitest'
 import type { Catalog } from '../../../src/repository/catalog/catalog.ts'
 import { dataPrefix, manifestKey, pointPrefix, reservationKey } from '../../../src/repository/catalog/layout.ts'
 import { type StagedBackup, writeStagedBackup } from '../../../src/repository/catalog/pending-backup.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { catalogOn, keysIn, manifestOf, buildTestVerificationRecord, putArtifact } from '../../support/catalog.ts'
 
 const AT = new Date('2025-10-18T21:45:30Z')

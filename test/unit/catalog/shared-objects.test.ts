@@ -1,7 +1,7 @@
 /** Tests an incremental recovery point that shares artifacts with its parent. */
 import { beforeEach, expect, it } from 'vitest'
 import { dataPrefix, manifestKey } from '../../../src/repository/catalog/layout.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import type { Store } from '../../../src/repository/stores/store.ts'
 import { catalogOn, keysIn, manifestOf, putArtifact, stranger } from '../../support/catalog.ts'
 

@@ -8,7 +8,7 @@ import { type StagedBackup, writeStagedBackup } from '../../../src/repository/ca
 import { logicalSource } from '../../../src/config/schema.ts'
 import type { PointKind } from '../../../src/core/ids.ts'
 import { computeSourceStatus } from '../../../src/status/source-status.ts'
-import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore } from '../../support/memory-store.ts'
 import { inActivity } from '../../support/activity.ts'
 import { catalogOn, buildTestVerificationRecord, putArtifact } from '../../support/catalog.ts'
 

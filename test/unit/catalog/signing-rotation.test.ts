@@ -2,7 +2,7 @@ import { beforeEach, describe, expect, it } from 'vitest'
 import { createCatalog } from '../../../src/repository/catalog/catalog.ts'
 import { manifestKey } from '../../../src/repository/catalog/layout.ts'
 import { createSigner, createVerifier, generateSigningKey } from '../../../src/repository/catalog/signing.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { addPoint, buildTestVerificationRecord } from '../../support/catalog.ts'
 
 const OLD = { keyId: 'key-2026', ...generateSigningKey() }

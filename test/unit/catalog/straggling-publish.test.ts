@@ -2,7 +2,7 @@
 import { beforeEach, describe, expect, it } from 'vitest'
 import { dataPrefix, manifestKey } from '../../../src/repository/catalog/layout.ts'
 import type { Manifest } from '../../../src/core/records.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import type { Store } from '../../../src/repository/stores/store.ts'
 import { catalogOn, keysIn, manifestOf, putArtifact } from '../../support/catalog.ts'
 

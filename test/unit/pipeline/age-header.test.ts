@@ -14,7 +14,7 @@ import {
   unwrapFileKey,
 } from '../../../src/repository/stream/age-header.ts'
 import { run } from '../../../src/process/run.ts'
-import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore } from '../../support/memory-store.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'
 
 const BODY = randomBytes(200_000)

@@ -7,7 +7,7 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { Artifact } from '../../../src/core/records.ts'
 import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
 import { checkDecryptable } from '../../../src/repository/stream/artifact-source.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { readObject, type StoreReader } from '../../../src/repository/stores/store.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'
 

@@ -10,7 +10,7 @@ import { decodeRecipient } from '../../../src/repository/stream/age-header.ts'
 import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
 import { checkAgeKeys } from '../../../src/repository/stream/check-keys.ts'
-import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore } from '../../support/memory-store.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'
 
 describe.skipIf(!lookUpProgram('age-1.3'))('post-quantum keys', () => {

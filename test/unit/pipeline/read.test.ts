@@ -8,7 +8,7 @@ import { createArtifactSink } from '../../../src/repository/stream/artifact-sink
 import { createArtifactSource, readAndDiscardArtifact } from '../../../src/repository/stream/artifact-source.ts'
 import type { Command } from '../../../src/process/command.ts'
 import { run } from '../../../src/process/run.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { readObject, type StoreReader } from '../../../src/repository/stores/store.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'
 

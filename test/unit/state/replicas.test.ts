@@ -1,7 +1,7 @@
 import { afterEach, expect, it, vi } from 'vitest'
 import { type PointKind, formatPointId } from '../../../src/core/ids.ts'
 import { createOverviewCollector } from '../../../src/status/collect.ts'
-import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore } from '../../support/memory-store.ts'
 import { addPoint, catalogOn } from '../../support/catalog.ts'
 import { configOf } from '../notify/support.ts'
 

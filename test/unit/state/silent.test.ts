@@ -2,7 +2,7 @@ import { expect, it } from 'vitest'
 import type { Catalog } from '../../../src/repository/catalog/catalog.ts'
 import { HoldfastError } from '../../../src/core/errors.ts'
 import { createOverviewCollector } from '../../../src/status/collect.ts'
-import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore } from '../../support/memory-store.ts'
 import { addPoint, catalogOn } from '../../support/catalog.ts'
 import { configOf } from '../notify/support.ts'
 

@@ -1,6 +1,6 @@
 /** Tests the store probes against stores that each silently violate one guarantee. */
 import { describe, expect, it } from 'vitest'
-import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore } from '../../support/memory-store.ts'
 import { probeStore } from '../../../src/repository/stores/probe.ts'
 import type { Store } from '../../../src/repository/stores/store.ts'
 import { keysIn } from '../../support/catalog.ts'

@@ -13,7 +13,7 @@ import { initFolderRepository, initRepositories } from '../../../scripts/toolbox
 import { createProgram } from '../../../src/cli/program.ts'
 import { loadConfig } from '../../../src/config/load.ts'
 import { computeCrc32, readObject, type Store } from '../../../src/repository/stores/store.ts'
-import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore } from '../../support/memory-store.ts'
 import { openStore } from '../../../src/repository/stores/open.ts'
 import { encodeRepositoryId, guardWrites, REPOSITORY_ID_KEY } from '../../../src/repository/stores/repository-id.ts'
 import { createServices, openServices } from '../../../workers/services.ts'

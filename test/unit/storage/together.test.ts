@@ -1,7 +1,7 @@
 /** Tests the union reader, which falls back to the next store if an object is missing, but not if a store fails. */
 import { expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
 import { createUnionReader } from '../../../src/repository/replicas.ts'
 

@@ -2,10 +2,11 @@
 import fc from 'fast-check'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { type WalArchiveListing, segmentName } from '../../../src/core/wal.ts'
-import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
-import { summarizeWalArchive, findWalGaps } from '../../../src/repository/wal/list.ts'
+import { createMemoryStore } from '../../support/memory-store.ts'
+import { summarizeWalArchive, } from '../../../src/repository/wal/list.ts'
 import { pushWal } from '../../../src/repository/wal/push.ts'
 import { type ArchiveUnderTest, createArchive, MIB, segmentBytes } from '../../support/archive.ts'
+import { findWalGaps } from '../../../src/repository/wal/gaps.ts'
 
 const SIZE = 16 * MIB
 const archiveOf = (names: string[], histories: WalArchiveListing['histories'] = {}): WalArchiveListing => ({

@@ -2,7 +2,7 @@
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, expect, it } from 'vitest'
-import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { readObject, type Store } from '../../../src/repository/stores/store.ts'
 import { listWalFiles } from '../../../src/repository/wal/list.ts'
 import { replicateWal } from '../../../src/repository/wal/replicate.ts'

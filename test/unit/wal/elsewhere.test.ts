@@ -1,7 +1,7 @@
 /** Tests that reading a corrupt WAL file falls back to a replica, and that other errors are propagated. */
 import { expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
-import { createMemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore } from '../../support/memory-store.ts'
 import type { FetchableWalArchive } from '../../../src/repository/wal/layout.ts'
 import { verifier } from '../../support/catalog.ts'
 import { readWalWithFallback } from '../../../src/repository/replicas.ts'

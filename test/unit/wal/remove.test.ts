@@ -1,6 +1,6 @@
 /** Tests deletion of archived WAL files: oldest first, and the record before the data. Orphaned data is cleaned up later. */
 import { afterAll, beforeAll, beforeEach, expect, it } from 'vitest'
-import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import type { Store } from '../../../src/repository/stores/store.ts'
 import { listWalFiles } from '../../../src/repository/wal/list.ts'
 import { parseWalName, walRecordKey } from '../../../src/repository/wal/layout.ts'

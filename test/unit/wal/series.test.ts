@@ -3,8 +3,8 @@
  */
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
-import { ENTRY_RANGE_PATTERN } from '../../../src/core/log-segments.ts'
-import { detectSeries } from '../../../src/repository/wal/name-series.ts'
+import { ENTRY_RANGE_PATTERN } from '../../../src/core/wal-entry-ranges.ts'
+import { detectSeries } from '../../../src/repository/wal/gaps.ts'
 
 const gapsOf = (names: string[], expression?: string) =>
   detectSeries(names, expression).series.map(({ form, counts, gaps }) => [form, counts, gaps])

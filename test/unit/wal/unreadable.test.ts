@@ -1,7 +1,7 @@
 /** Tests that damaged WAL records are distinguished from deleted records and from an unreachable store. */
 import { afterAll, beforeAll, beforeEach, expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
-import { createMemoryStore, type MemoryStore } from '../../../src/repository/stores/memory.ts'
+import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { readObject, type Store } from '../../../src/repository/stores/store.ts'
 import { parseWalName, walRecordKey } from '../../../src/repository/wal/layout.ts'
 import { pushWal } from '../../../src/repository/wal/push.ts'

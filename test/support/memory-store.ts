@@ -1,4 +1,4 @@
-/** An in-memory implementation of `Store` for tests. */
+/** Replaces a folder or S3 store with an in-memory `Store`, so that tests are fast and can simulate locks and corruption. */
 import { Readable } from 'node:stream'
 import {
   compareKeys,
@@ -12,7 +12,7 @@ import {
   uploadMismatchError,
   uploadNotFoundError,
   validateObjectKey,
-} from './store.ts'
+} from '../../src/repository/stores/store.ts'
 
 interface MemoryObject {
   body: Buffer

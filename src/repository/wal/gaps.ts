@@ -1,9 +1,37 @@
 /**
- * Detects sequences and gaps in the segment names of engines other than PostgreSQL.
+ * Detects gaps in a WAL archive: along the timelines of PostgreSQL, and in the segment names of other engines.
  *
- * Names form a sequence only if they match the configured pattern, or if at least half of them are consecutive.
+ * The names of other engines form a sequence only if they match the configured pattern, or if at least half of them are consecutive.
  */
-import { compareEntryRanges, type EntryRange, parseEntryRange, type EntryGap, findEntryGaps } from '../../core/log-segments.ts'
+import { compareEntryRanges, type EntryRange, parseEntryRange, type EntryGap, findEntryGaps } from '../../core/wal-entry-ranges.ts'
+import { listBranchTimelines, listContiguousRanges, listTimelineSpans, segmentName, type WalArchiveListing } from '../../core/wal.ts'
+
+/** A range of missing segments. Recovery along this path cannot get past `from`. */
+export interface WalGap {
+  from: string
+  to: string
+  segments: number
+}
+
+/** Returns the gaps along the history of each timeline branch. A gap that several branches share is reported once. */
+export function findWalGaps(archive: WalArchiveListing): WalGap[] {
+  const gaps = new Map<string, WalGap>()
+  for (const timeline of listBranchTimelines(archive)) {
+    const spans = listTimelineSpans(timeline, archive)
+    const nameAt = (number: number) => {
+      const on = spans.find(({ from, to }) => from <= number && number <= to)?.timeline ?? timeline
+      return segmentName({ timeline: on, number }, archive.segmentBytes)
+    }
+    const ranges = listContiguousRanges(timeline, archive)
+    for (const [index, { first }] of ranges.entries()) {
+      const before = ranges[index - 1]
+      if (!before) continue
+      const [from, to] = [before.last.number + 1, first.number - 1]
+      gaps.set(`${nameAt(from)} ${nameAt(to)}`, { from: nameAt(from), to: nameAt(to), segments: to - from + 1 })
+    }
+  }
+  return [...gaps.values()].sort((a, b) => (a.from < b.from ? -1 : 1))
+}
 
 export interface SegmentSeries {
   /** The common shape of the names, with `*` for each number, or the configured pattern. */
