@@ -112,7 +112,8 @@ function describeReport(report: RetentionReport, dryRun: boolean): string {
     const mismatched = moved?.unlike ? `, ${moved.unlike.objects} objects not moved: ${moved.unlike.first}` : ''
     parts.push(`${move.length} ${moved ? `moved (${moved.objects} objects)` : 'would move'} to another storage class${locked}${mismatched}`)
   }
-  if (archive) parts.push(archive.skipReason === undefined ? `${archive.segments} WAL segments ${deleted}` : `no WAL: ${archive.skipReason}`)
+  if (archive)
+    parts.push(archive.skipReason === undefined ? `${archive.segments} WAL segments ${deleted}` : `no WAL: ${archive.skipReason}`)
   for (const log of logs) {
     if (log.skipReason !== undefined) parts.push(`none of ${log.archive}: ${log.skipReason}`)
     else if (log.locked !== undefined) parts.push(`${log.archive} only up to ${log.locked}, which is locked`)

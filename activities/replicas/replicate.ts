@@ -6,7 +6,13 @@ import { resolveRetentionRules } from '../../src/config/retention-rules.ts'
 import { selectPointsToReplicate, type ReplicationSelection } from '../../src/core/replicas.ts'
 import { errors, HoldfastError } from '../../src/core/errors.ts'
 import { replicateWal } from '../../src/repository/wal/replicate.ts'
-import { analyzeWalArchive, type AssessedPoint, readFormerSourcePoints, readPointInventory, type WalArchiveAnalysis } from '../retention/prune-wal.ts'
+import {
+  analyzeWalArchive,
+  type AssessedPoint,
+  readFormerSourcePoints,
+  readPointInventory,
+  type WalArchiveAnalysis,
+} from '../retention/prune-wal.ts'
 import { type AttemptContext, withProgress } from '../runtime/context.ts'
 import { getSourceConfig, openSourceRepository, type Services } from '../runtime/services.ts'
 import { partitionByReadability, type PendingRetrieval } from '../restore/retrieve.ts'

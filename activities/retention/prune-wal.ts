@@ -19,7 +19,7 @@ import { deleteUnrecordedWal, deleteWalFiles } from '../../src/repository/wal/pr
 import { type ArchivedWalFile, listWalFiles } from '../../src/repository/wal/list.ts'
 import { withProgress, getActivityHost } from '../runtime/context.ts'
 import { getSourceConfig, resolveRepositoryName, type Services } from '../runtime/services.ts'
-import { type WalPrunePlan, type WalPruneReport } from '../../src/core/wal-retention.ts'
+import type { WalPrunePlan, WalPruneReport } from '../../src/core/wal-retention.ts'
 
 /** Returns the source's point-in-time recovery window, a duration such as `7d`, if it has one. */
 export const getPitrWindow = (source: SourceConfig): string | undefined => ('pitrWindow' in source ? source.pitrWindow : undefined)
@@ -108,7 +108,9 @@ export function createWalPruneActivities(services: Services) {
             object: archive,
             next: `holdfast prune ${source}${repository === undefined ? '' : ` --repository ${repository}`} --dry-run`,
           })
-        return { locked: await deleteWalFiles({ archive, store }, planned, (parts) => context.onProgress({ phase: `remove ${archive}`, parts })) }
+        return {
+          locked: await deleteWalFiles({ archive, store }, planned, (parts) => context.onProgress({ phase: `remove ${archive}`, parts })),
+        }
       })
     },
   }

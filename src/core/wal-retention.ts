@@ -104,7 +104,8 @@ export type WalExpiry =
  * @returns The plan, or in `skipReason` the reason why nothing can be pruned.
  */
 export function planWalExpiry(archive: WalArchiveListing, backups: readonly ArchivedBackup[], windowStart: number): WalExpiry {
-  if (new Set(backups.map(({ systemId }) => systemId)).size > 1) return { skipReason: 'the backups belong to more than one database system' }
+  if (new Set(backups.map(({ systemId }) => systemId)).size > 1)
+    return { skipReason: 'the backups belong to more than one database system' }
   const timelines = listBranchTimelines(archive).filter((timeline) => isTimelineInWindow(timeline, archive, windowStart))
   if (timelines.length === 0) return { skipReason: 'nothing was archived within the window' }
   const needed: RequiredWal[] = []
@@ -113,7 +114,8 @@ export function planWalExpiry(archive: WalArchiveListing, backups: readonly Arch
     if (!base) return { skipReason: `no recovery point on timeline ${timeline} is older than the window` }
     const from = toSegmentNumber(base.walStart, archive)
     const range = listContiguousRanges(timeline, archive).at(-1)
-    if (!range || range.first.number > from) return { skipReason: `WAL is missing on timeline ${timeline} after ${base.walStart}`, unhealthy: true }
+    if (!range || range.first.number > from)
+      return { skipReason: `WAL is missing on timeline ${timeline} after ${base.walStart}`, unhealthy: true }
     needed.push({ timeline, from, base })
   }
   const root = Math.min(...needed.map(({ base }) => backups.findIndex(({ label }) => label === (base.needs[0] ?? base.label))))

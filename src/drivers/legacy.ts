@@ -10,7 +10,6 @@ import type {
   BackupDueResult,
   ImportableBackup,
   ImportScanResult,
-  
   WalPruneRequest,
   SnapshotRetentionRequest,
   WalRetentionRequest,

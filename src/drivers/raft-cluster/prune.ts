@@ -3,7 +3,7 @@ import type { SnapshotExpiry } from '../../contract/results.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
 import { findEntryGaps } from '../../core/wal-entry-ranges.ts'
 import type { Manifest } from '../../core/records.ts'
-import type {  WalPruneRequest, SnapshotRetentionRequest } from '../capabilities.ts'
+import type { WalPruneRequest, SnapshotRetentionRequest } from '../capabilities.ts'
 import { digestFiles, getInventoryValue, listNodeFiles, SNAPSHOTS_DIR } from './artifacts.ts'
 import { type Cluster, listReachableNodes, type RaftJob, type RaftNode, runOnNode, sh } from './client.ts'
 import { getArchiveName, parseSegments } from './wal.ts'
@@ -48,7 +48,11 @@ export function planWalPruning({ config: { wal } }: Cluster, { archive, files, p
   const segments = parseSegments(files)
   const plan = planArchivePruning(
     segments.map((segment) => ({ ...segment, position: segment.last })),
-    { before, oldest: oldest && { id: oldest.id, position: getLastEntry(oldest) + 1 }, isCurrent: wal !== undefined && getArchiveName(wal) === archive },
+    {
+      before,
+      oldest: oldest && { id: oldest.id, position: getLastEntry(oldest) + 1 },
+      isCurrent: wal !== undefined && getArchiveName(wal) === archive,
+    },
   )
   const gaps = oldest ? findEntryGaps(segments, getLastEntry(oldest)) : []
   return oldest && gaps.length > 0 ? { ...plan, missing: { gaps, after: oldest.id } } : plan

@@ -90,7 +90,11 @@ describe('WAL expiry', () => {
 
   it('expires nothing while an untrusted recovery point exists, because it may need the WAL', async () => {
     await addPoint(store, '20250104_120000_full', { source: 'reports' }, catalogOn(store, stranger))
-    expect(await expire()).toMatchObject({ segments: 0, unhealthy: true, skipReason: expect.stringContaining('reports/20250104_120000_full') })
+    expect(await expire()).toMatchObject({
+      segments: 0,
+      unhealthy: true,
+      skipReason: expect.stringContaining('reports/20250104_120000_full'),
+    })
     expect(asked).toEqual([])
   })
 

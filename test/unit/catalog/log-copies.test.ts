@@ -183,7 +183,11 @@ describe('WAL replication', () => {
     })
     await expect(inActivity(() => removeLog({ ...request, last: '21-30.wal' }))).rejects.toMatchObject({ code: 'POINT_PROTECTED' })
     await rename(join(dir, 'dr'), join(dir, 'dr-away'))
-    expect(await plan()).toMatchObject({ segments: 0, unhealthy: true, skipReason: expect.stringContaining('whether its replicas have it') })
+    expect(await plan()).toMatchObject({
+      segments: 0,
+      unhealthy: true,
+      skipReason: expect.stringContaining('whether its replicas have it'),
+    })
     await rename(join(dir, 'dr-away'), join(dir, 'dr'))
     await replicateLogs()
     expect(await plan()).toMatchObject({ segments: 3, last: '21-30.wal' })

@@ -51,7 +51,9 @@ describe('WAL expiry', () => {
   })
 
   test('expires nothing without a recovery point older than the window, or without WAL inside the window', () => {
-    expect(planWalExpiry(whole, [backup(10)], minute(5))).toEqual({ skipReason: 'no recovery point on timeline 1 is older than the window' })
+    expect(planWalExpiry(whole, [backup(10)], minute(5))).toEqual({
+      skipReason: 'no recovery point on timeline 1 is older than the window',
+    })
     expect(planWalExpiry(whole, [backup(10, { base: false }), backup(20)], minute(15))).toMatchObject({
       skipReason: expect.stringMatching(/no recovery point/),
     })
