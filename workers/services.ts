@@ -20,11 +20,9 @@ import { resolveSecret } from '../src/config/secrets.ts'
 import { parseSizeBytes } from '../src/core/format.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import { createLocalClock, isInWeeklyWindow, parseWeeklyWindow } from '../src/core/time-windows.ts'
-import type { DriverDefinition } from '../src/drivers/driver.ts'
-import { fromLegacy, type SourceDriver } from '../src/drivers/legacy.ts'
 import { openSource, type Source } from '../src/drivers/source.ts'
 import { formatConnection, parseConnection } from '../src/postgres/client.ts'
-import { DRIVERS } from '../src/drivers/registry.ts'
+import { loadDriver } from '../src/drivers/registry.ts'
 import { createSemaphore } from '../src/repository/stream/semaphore.ts'
 import { createBandwidthLimiter } from '../src/repository/stream/upload.ts'
 import { openStore } from '../src/repository/stores/open.ts'
@@ -85,24 +83,29 @@ function buildServices(config: Config): Omit<WiredServices, 'client'> {
 async function createDriver(config: Config, name: string, host: string | undefined): Promise<Source> {
   const site = findSiteOnHost(config, name, host)
   const source = getSourceConfigOnHost(config, name, site?.host ?? (await resolveLiveHost(config, name)))
-  return loadDriver(config, name, source, () => (site ? resolveSiteConnection(site, source) : resolveLiveConnection(config, name)))
+  return openConfiguredSource(
+    config,
+    name,
+    source,
+    await (site ? resolveSiteConnection(site, source) : resolveLiveConnection(config, name)),
+  )
 }
 
 /** Uses the configured connection only for its role and database name. The server at that address may be down or replaced. */
 export async function createRepositoryDriver(config: Config, name: string, host: string | undefined): Promise<RepositoryDriver> {
   const source = getSourceConfigOnHost(config, name, host ?? (await resolveRepositoryHost(config, name)))
-  return loadDriver(config, name, source, () => resolveConfiguredConnection(source))
+  return openConfiguredSource(config, name, source, await resolveConfiguredConnection(source))
 }
 
-async function loadDriver(config: Config, name: string, source: SourceConfig, connection: () => Promise<string>): Promise<Source> {
-  const loaded = await DRIVERS[source.driver].load()
-  const archive = (archive: string, options?: { together?: boolean }) => openWalArchive(config, archive, options)
-  const shared = { source: name, secret: resolveSecret, orchestrator: config.temporal, archive }
-  if ('createDriver' in loaded)
-    return fromLegacy(await (loaded.createDriver as (...args: unknown[]) => Promise<SourceDriver>)(source, { ...shared, connection }))
-  // The cast is safe, because the registry pairs each driver with its own configuration type.
-  const { driver } = loaded as { driver: DriverDefinition<SourceConfig> }
-  return openSource(driver, { ...shared, config: source, connection: await connection() })
+async function openConfiguredSource(config: Config, name: string, source: SourceConfig, connection: string): Promise<Source> {
+  return openSource(await loadDriver(source), {
+    source: name,
+    config: source,
+    connection,
+    secret: resolveSecret,
+    archive: (archive, options) => openWalArchive(config, archive, options),
+    orchestrator: config.temporal,
+  })
 }
 
 const resolveConfiguredConnection = async (source: SourceConfig): Promise<string> =>

@@ -5,7 +5,7 @@ import { reservationKey } from '../../src/repository/catalog/layout.ts'
 import { type StagedBackup, writeStagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { listRecipients } from '../../src/config/keys.ts'
 import { listReplicaTargets } from '../../src/config/lookup.ts'
-import { isCluster } from '../../src/config/schema.ts'
+import { isCluster, type SourceConfig } from '../../src/config/schema.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/ids.ts'
 import { newestFirst } from '../../src/core/select-point.ts'
@@ -13,7 +13,7 @@ import { checkRepositoryQuota, computeRepositoryUsage, type PlannedBackup } from
 import { parseDateRange, parseWeeklyWindow, getWindowState } from '../../src/core/time-windows.ts'
 import type { BackupDueResult } from '../../src/drivers/capabilities.ts'
 import type { SnapshotHandle } from '../../src/drivers/job.ts'
-import { isStaged } from '../../src/drivers/registry.ts'
+import { loadDriver } from '../../src/drivers/registry.ts'
 import { writeCanary } from '../../src/failover/checks/canary.ts'
 import { type ArtifactSink, createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
@@ -77,7 +77,7 @@ export function createBackupActivities(services: Services) {
       if (repositoryOnly) return { driver, host: await resolveRepositoryHost(config, source) }
       if (inPlace) return { driver, host: await resolveRestoreHost(config, source), group: findGroupOfPhysicalSource(config, source)?.[0] }
       const replicas = listReplicaTargets(configured).flatMap(({ to, schedule }) => (schedule ? [] : [to]))
-      return { driver, host: await resolveLiveHost(config, source), staged: isStaged(driver), autoVerify, replicas }
+      return { driver, host: await resolveLiveHost(config, source), staged: await hasSnapshots(configured), autoVerify, replicas }
     },
 
     /**
@@ -246,7 +246,7 @@ async function discardIfAbandoned(services: Services, context: AttemptContext, {
   const { store, catalog } = await openSourceRepository(services, source)
   if ((await store.head(reservationKey(source, id))) || (await catalog.hasManifest(source, id))) return
   await discardUnpublished(services, context, { source, id })
-  if (isStaged(getSourceConfig(services.config, source).driver)) await removeSnapshot(services, context, { source, id })
+  if (await hasSnapshots(getSourceConfig(services.config, source))) await removeSnapshot(services, context, { source, id })
 }
 
 /** Removes a backup from the engine's own repository, unless it is published. */
@@ -291,3 +291,6 @@ async function switchWal(services: Services, source: string): Promise<{ segment:
   if (group?.database.canary) await writeCanary(await resolveSite(group, await findPrimarySite(group)), { epoch: 0, note: 'wal switch' })
   return { segment: await pointInTime.switchWal() }
 }
+
+/** True if the driver first creates a file or snapshot, which a separate activity then uploads. */
+const hasSnapshots = async (source: SourceConfig): Promise<boolean> => (await loadDriver(source)).snapshots !== undefined

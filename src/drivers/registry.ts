@@ -1,7 +1,7 @@
 /** The registry of drivers. Configuration schemas are loaded at start-up; a driver's code and packages are loaded on first use. */
-import type { z } from 'zod'
 import { bucketSource } from './bucket/config.ts'
 import { commandSource } from './command/config.ts'
+import type { Driver } from './driver.ts'
 import { filesSource } from './files/config.ts'
 import { natsSource } from './nats/config.ts'
 import { logicalSource } from './postgres-logical/config.ts'
@@ -13,12 +13,6 @@ import { rocksdbSource } from './rocksdb/config.ts'
 import { temporalSource } from './temporal/config.ts'
 import { vaultSource } from './vault/config.ts'
 
-interface DriverRegistration {
-  readonly config: z.ZodObject | z.ZodDiscriminatedUnion
-  readonly staged?: boolean
-  load(): Promise<{ createDriver: unknown } | { driver: unknown }>
-}
-
 /** The configuration schema and lazy loader of each driver, by the value of a source's `driver`. */
 export const DRIVERS = {
   bucket: { config: bucketSource, load: () => import('./bucket/driver.ts') },
@@ -27,13 +21,17 @@ export const DRIVERS = {
   nats: { config: natsSource, load: () => import('./nats/driver.ts') },
   'postgres-logical': { config: logicalSource, load: () => import('./postgres-logical/driver.ts') },
   'postgres-physical': { config: physicalSource, load: () => import('./postgres-physical/driver.ts') },
-  qdrant: { config: qdrantSource, staged: true, load: () => import('./qdrant/driver.ts') },
-  'raft-cluster': { config: raftClusterSource, staged: true, load: () => import('./raft-cluster/driver.ts') },
-  redis: { config: redisSource, staged: true, load: () => import('./redis/driver.ts') },
-  rocksdb: { config: rocksdbSource, staged: true, load: () => import('./rocksdb/driver.ts') },
+  qdrant: { config: qdrantSource, load: () => import('./qdrant/driver.ts') },
+  'raft-cluster': { config: raftClusterSource, load: () => import('./raft-cluster/driver.ts') },
+  redis: { config: redisSource, load: () => import('./redis/driver.ts') },
+  rocksdb: { config: rocksdbSource, load: () => import('./rocksdb/driver.ts') },
   temporal: { config: temporalSource, load: () => import('./temporal/driver.ts') },
   vault: { config: vaultSource, load: () => import('./vault/driver.ts') },
-} as const satisfies Record<string, DriverRegistration>
+} as const
 
-/** True if the driver first creates a file or snapshot, which a separate activity then uploads. */
-export const isStaged = (driver: keyof typeof DRIVERS): boolean => (DRIVERS[driver] as DriverRegistration).staged === true
+/** Loads the driver of a source, with the capabilities that its configuration allows. */
+export async function loadDriver<C extends { driver: keyof typeof DRIVERS }>(config: C): Promise<Driver<C>> {
+  const { driver } = await DRIVERS[config.driver].load()
+  // The casts are safe, because each entry pairs a driver with its own configuration schema.
+  return (typeof driver === 'function' ? driver(config as never) : driver) as unknown as Driver<C>
+}

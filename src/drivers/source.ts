@@ -36,13 +36,9 @@ export interface NewInstanceRequest {
   promote?: boolean
 }
 
-/** Returns the driver that a definition has for this configuration. */
-export const resolveDriver = <C>(definition: DriverDefinition<C>, config: C): Driver<C> =>
-  typeof definition === 'function' ? definition(config) : definition
-
 /** Binds a driver to a source. It contacts nothing until a method is called. */
 export function openSource<C extends { driver: string }>(definition: DriverDefinition<C>, source: SourceContext<C>) {
-  const driver = resolveDriver(definition, source.config)
+  const driver = typeof definition === 'function' ? definition(source.config) : definition
   const runJob = createJobRunner(source)
   const bindJobs = <T extends object>(capability: T | undefined) =>
     bind<T, DriverContext>(capability, (method, context: DriverContext, ...rest) => runJob(context, (job) => method(job, ...rest)))

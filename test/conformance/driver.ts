@@ -7,7 +7,6 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { VerificationCheck, Manifest } from '../../src/core/records.ts'
-import { fromLegacy, type SourceDriver } from '../../src/drivers/legacy.ts'
 import { openSource, type Source } from '../../src/drivers/source.ts'
 import type { DriverDefinition } from '../../src/drivers/driver.ts'
 import type { SourceContext } from '../../src/drivers/job.ts'
@@ -16,6 +15,7 @@ import type { BackupOutput, BackupRequest, RestoredInstance, UserDefinedCheck } 
 import type { DriverContext, Progress } from '../../src/core/progress.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
+import type { Store } from '../../src/repository/stores/store.ts'
 import { createMemoryStore, type MemoryStore } from '../support/memory-store.ts'
 import { type Identity, makeIdentity } from '../support/age.ts'
 import { manifestOf } from '../support/manifest.ts'
@@ -29,7 +29,7 @@ export interface Tampering {
 }
 
 export interface DriverHarness {
-  driver: SourceDriver | Source
+  driver: Source
   /** Returns the source's contents as text, for comparison before and after a read-only operation. */
   state(): Promise<string>
   /** Lists the sessions, slots, locks and files that Holdfast left on the source. */
@@ -83,12 +83,11 @@ export function contextFor(abortAt?: (progress: Progress, count: number) => bool
 
 /** Runs preflight and a backup, and returns the manifest without publishing it. */
 export async function takePoint(
-  given: Source | SourceDriver,
-  { store, identity }: Repository,
+  driver: Source,
+  { store, identity }: { store: Store; identity: Identity },
   request: BackupRequest,
   context: DriverContext = contextFor(),
 ): Promise<Manifest> {
-  const driver = fromLegacy(given)
   const { versions } = await driver.preflight(context)
   const sink = createArtifactSink({
     store,

@@ -1,9 +1,8 @@
 /** Checks that the external programs that the configuration requires are installed, and reports their versions. */
 import { join } from 'node:path'
 import { type Config, isPostgres, type SourceConfig } from '../../config/schema.ts'
-import type { DriverDefinition, RequiredProgram } from '../../drivers/driver.ts'
-import { DRIVERS } from '../../drivers/registry.ts'
-import { resolveDriver } from '../../drivers/source.ts'
+import type { RequiredProgram } from '../../drivers/driver.ts'
+import { loadDriver } from '../../drivers/registry.ts'
 import { run } from '../../process/run.ts'
 import type { DoctorRecorder } from './checks.ts'
 
@@ -59,7 +58,5 @@ export async function listRequiredTools(config: Config, postgresBinDir?: string)
 }
 
 async function listDriverPrograms(source: SourceConfig): Promise<RequiredProgram[]> {
-  // The cast is safe, because the registry pairs each driver with its own configuration type.
-  const { driver } = (await DRIVERS[source.driver].load()) as { driver: DriverDefinition<SourceConfig> }
-  return resolveDriver(driver, source).programs?.(source) ?? []
+  return (await loadDriver(source)).programs?.(source) ?? []
 }

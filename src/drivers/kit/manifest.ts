@@ -1,7 +1,6 @@
-/** Helpers for drivers that read a recovery point: its parts, its inventory totals, and the targets that it supports. */
+/** Helpers for drivers that read a recovery point: its parts and its inventory totals. */
 import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
-import type { ReplayStopTarget } from '../job.ts'
 import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
 
 /**
@@ -44,22 +43,4 @@ export function sumFacts(inventory: Inventory, prefix: string, ...facts: string[
   return Object.entries(inventory)
     .filter(([name]) => name.startsWith(prefix))
     .reduce((sum, [, entry]) => sum + Number(facts.map((fact) => entry[fact]).find((value) => value !== undefined) ?? 0), 0)
-}
-
-const SELECT_BY_ID_HINT = 'choose the recovery point by its id'
-
-/**
- * Rejects a point-in-time target for a recovery point that has no log to replay.
- *
- * @param what - The kind of backup, for the message, such as `a snapshot`.
- * @throws TARGET_OUT_OF_RANGE if `to` is set and is not `latest`.
- */
-export function rejectPointInTimeTarget(
-  what: string,
-  { source, id }: Manifest,
-  to: ReplayStopTarget | undefined,
-  next = SELECT_BY_ID_HINT,
-): void {
-  if (!to || to.latest) return
-  throw errors.targetOutOfRange(`Cannot replay to a point in time: ${what} holds a single moment`, { object: `${source}/${id}`, next })
 }
