@@ -82,7 +82,7 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
   const warnOnFailure = (prefix: string) => tolerate(({ message }) => warn(`${prefix}: ${message}`))
   run.phase(`copy to ${to}`)
   run.setStep(to, 'running')
-  const { points, unverified, skipped, unnamed = 0, left, frozen = [] } = await worker.planReplication({ source, to, retrieve }, to)
+  const { points, unverified, skipped, unnamed = 0, left, toRetrieve = [] } = await worker.planReplication({ source, to, retrieve }, to)
   const summary: ReplicationSummary = { to, copied: [], bytes: 0, verified: 0, ...summaries.get(to), skipped, unnamed }
   summaries.set(to, summary)
 
@@ -127,5 +127,5 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
 
   await worker.removeIncompleteReplicas({ source, to }, to)
   run.setStep(to, 'done', `${summary.copied.length} copied, ${summary.verified} checked there`)
-  return frozen.map((point) => ({ source, ...point }))
+  return toRetrieve.map((point) => ({ source, ...point }))
 }

@@ -26,7 +26,7 @@ type PlanReplicationResult = ReplicationSelection & {
   /** Ids of existing replicas that have not been verified. */
   unverified: string[]
   /** Recovery points that must first be retrieved from an archive storage class. */
-  frozen?: PendingRetrieval[]
+  toRetrieve?: PendingRetrieval[]
 }
 
 /** Limit per run, because each recovery point adds events to the workflow history. The next run continues. */
@@ -75,14 +75,14 @@ export function createReplicationActivities(services: Services) {
         const now = new Date()
         const choose = (retrieved?: ReadonlySet<string>) =>
           selectPointsToReplicate(here, replicas, { kinds, newest, rules, most: MAX_POINTS_PER_RUN, retrieved }, now)
-        const { choice, frozen } = retrieve
+        const { selection, toRetrieve } = retrieve
           ? await partitionByReadability({ source, store, catalog, here, signal }, choose)
-          : { choice: choose(), frozen: [] }
+          : { selection: choose(), toRetrieve: [] }
         const states = await catalog.compareCopies(await services.store(to), source)
         const unverified = states.flatMap(({ id, hasOwnVerification }) =>
-          hasOwnVerification || choice.points.some((point) => point.id === id) ? [] : [id],
+          hasOwnVerification || selection.points.some((point) => point.id === id) ? [] : [id],
         )
-        return { ...choice, unverified: unverified.slice(0, MAX_POINTS_PER_RUN), ...(frozen.length > 0 && { frozen }) }
+        return { ...selection, unverified: unverified.slice(0, MAX_POINTS_PER_RUN), ...(toRetrieve.length > 0 && { toRetrieve }) }
       })
     },
 

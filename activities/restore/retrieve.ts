@@ -75,7 +75,7 @@ interface ReplicationOrigin {
 export async function partitionByReadability(
   origin: ReplicationOrigin,
   choose: (retrieved: ReadonlySet<string>) => ReplicationSelection,
-): Promise<{ choice: ReplicationSelection; frozen: PendingRetrieval[] }> {
+): Promise<{ selection: ReplicationSelection; toRetrieve: PendingRetrieval[] }> {
   const { here } = origin
   const archives = new Map<string, string>()
   for (const point of here) {
@@ -90,8 +90,8 @@ export async function partitionByReadability(
     const { parents = [] } = here.find((point) => point.id === id) ?? {}
     if (open && parents.every((parent) => retrieved.has(parent) || !wanted.some((one) => one.id === parent))) retrieved.add(id)
   }
-  const frozen = wanted.flatMap(({ id }) => (retrieved.has(id) ? [] : [{ id, archived: archives.get(id) ?? '' }]))
-  return { choice: choose(retrieved), frozen }
+  const toRetrieve = wanted.flatMap(({ id }) => (retrieved.has(id) ? [] : [{ id, archived: archives.get(id) ?? '' }]))
+  return { selection: choose(retrieved), toRetrieve }
 }
 
 async function isReadable({ source, store, catalog, signal }: ReplicationOrigin, id: string): Promise<boolean> {

@@ -286,11 +286,11 @@ function archived(): Scenario[] {
   }
   const copiedLater = (): Fakes => {
     let plans = 0
-    const frozen = [{ id: POINT, archived: 'GLACIER' }]
+    const toRetrieve = [{ id: POINT, archived: 'GLACIER' }]
     const planned = { unverified: [], skipped: [], left: 0 }
     return {
       ...retrievalFakes(),
-      planReplication: async () => (plans++ === 0 ? { ...planned, points: [], frozen } : { ...planned, points: [{ id: POINT }] }),
+      planReplication: async () => (plans++ === 0 ? { ...planned, points: [], toRetrieve } : { ...planned, points: [{ id: POINT }] }),
     }
   }
   const rotatedLater = (): Fakes => {

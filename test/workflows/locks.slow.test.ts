@@ -128,7 +128,7 @@ describe('locks', () => {
     await stage.play(sourceFakes({ dump: gate.wait(dump) }), async () => {
       const held = await start('backup', { source: 'live' })
       await gate.reached()
-      const restore = await start('restore', { ...restoreInput('in-place'), target: 'in-place', confirm: FINGERPRINT })
+      const restore = await start('restore', { ...restoreInput('live'), target: 'in-place', confirm: FINGERPRINT })
       await waitForQueue('source/live', ['restore of live'])
       expect(stage.ran).not.toContain('checkRestore')
       const waiting = async () => ((await restore.query(viewQuery)) as RunView).waitsFor
@@ -151,7 +151,7 @@ describe('locks', () => {
       expect(await awaitFailureDetails(backup.result())).toMatchObject({
         code: 'PREEMPTED',
         object: 'failover of taken',
-        next: 'start it again when the failover has finished',
+        next: 'start the run again after the failover has finished',
       })
       expect(gate.cancelled).toBe(1)
       expect(stage.ran).toContain('discard')
