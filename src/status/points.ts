@@ -13,7 +13,8 @@ import { diffManifests, type PointDifference } from '../core/manifest-diff.ts'
 import { findUnclearedFailures, newestFirst } from '../core/select-point.ts'
 import { isRestoreDepth, type Omission, type PointSummary } from '../core/records.ts'
 import { computeRepositoryUsage, type RepositoryUsage } from '../core/quota.ts'
-import { readWithReplicaFallback, tryRepositories } from '../repository/replicas.ts'
+import { readWithReplicaFallback } from '../repository/replicas.ts'
+import { tryRepositories } from '../repository/fallback.ts'
 
 /** Opens the catalog of a repository by name. */
 export interface CatalogProvider {

@@ -6,7 +6,7 @@ import { compareEntryRanges, ENTRY_RANGE_PATTERN, type EntryGap, type EntrySegme
 import type { RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { Manifest } from '../../core/records.ts'
 import { copyLargeFile } from '../../process/watchdog.ts'
-import { readWalWithFallback } from '../../repository/replicas.ts'
+import { readWalWithFallback } from '../../repository/fallback.ts'
 import { fetchWal } from '../../repository/wal/fetch.ts'
 import { findWalRecord, parseWalName } from '../../repository/wal/layout.ts'
 import { listWalFiles } from '../../repository/wal/list.ts'

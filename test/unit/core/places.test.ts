@@ -2,7 +2,7 @@
 import { describe, expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
 import { FALLBACK_ERROR_CODES } from '../../../src/core/replicas.ts'
-import { tryRepositories } from '../../../src/repository/replicas.ts'
+import { tryRepositories } from '../../../src/repository/fallback.ts'
 
 const away = new HoldfastError('STORE_UNREACHABLE', 'it is away')
 const stopped = new HoldfastError('CANCELLED', 'it was stopped')

@@ -2,7 +2,7 @@
 import { errors } from '../../../core/errors.ts'
 import { computePitrWindows, type RecoveryWindows } from '../../../core/pitr-plan.ts'
 import { DEFAULT_SEGMENT_BYTES, formatLsn, parseSegmentName, parseSegmentTimeline } from '../../../core/wal.ts'
-import { readWalWithFallback } from '../../../repository/replicas.ts'
+import { readWalWithFallback } from '../../../repository/fallback.ts'
 import { fetchWal } from '../../../repository/wal/fetch.ts'
 import { type FetchableWalArchive, findWalRecord, parseWalName } from '../../../repository/wal/layout.ts'
 import { listWalFiles, readPostgresArchive } from '../../../repository/wal/list.ts'

@@ -1,0 +1,81 @@
+/** Reads from the first repository that has the data. Drivers use this module, so it must not import the configuration. */
+import { HoldfastError, isIntegrityError } from '../core/errors.ts'
+import { compareKeys, type ObjectInfo, type StoreReader } from './stores/store.ts'
+import type { FetchableWalArchive } from './wal/layout.ts'
+
+/** The error of one repository during a fallback. */
+export interface RepositoryFailure<Repository = string> {
+  repository: Repository
+  error: HoldfastError
+}
+
+/**
+ * Calls `read` for each repository in order, until one call returns a value other than undefined.
+ *
+ * @param repositories - Names, stores or any other handles that `read` accepts.
+ * @param canFallBack - Decides whether to try the next repository after a `HoldfastError`. By default, only a cancellation stops the
+ *   search. Errors of other classes are always rethrown.
+ * @returns The value (`found`), or undefined if no repository had one, and the errors of the repositories that were tried.
+ */
+export async function tryRepositories<Repository, T>(
+  repositories: readonly Repository[],
+  read: (repository: Repository, failures: readonly RepositoryFailure<Repository>[]) => Promise<T | undefined>,
+  canFallBack = (error: HoldfastError) => error.code !== 'CANCELLED',
+): Promise<{ found: T | undefined; failures: readonly RepositoryFailure<Repository>[] }> {
+  const failures: RepositoryFailure<Repository>[] = []
+  for (const repository of repositories) {
+    try {
+      const found = await read(repository, failures)
+      if (found !== undefined) return { found, failures }
+    } catch (error) {
+      if (!(error instanceof HoldfastError) || !canFallBack(error)) throw error
+      failures.push({ repository, error })
+    }
+  }
+  return { found: undefined, failures }
+}
+
+/**
+ * Calls `read` on a WAL archive. If the data is damaged or has an invalid signature, it tries each of the archive's repositories until one
+ * returns a value.
+ *
+ * @returns The result. After a fallback, `instead` has the archive that supplied it and the message of the original error.
+ * @throws The original error if no repository returns a value.
+ */
+export async function readWalWithFallback<T>(
+  archive: FetchableWalArchive,
+  read: (replica: FetchableWalArchive) => Promise<T>,
+): Promise<{ found: T; instead?: { replica: FetchableWalArchive; why: string } }> {
+  try {
+    return { found: await read(archive) }
+  } catch (error) {
+    if (!isIntegrityError(error)) throw error
+    const { found: result } = await tryRepositories((await archive.replicas?.()) ?? [], async (replica) => {
+      const found = await read(replica)
+      return found === undefined ? undefined : { found, instead: { replica, why: error.message } }
+    })
+    if (result) return result
+    throw error
+  }
+}
+
+/**
+ * Returns a reader that takes each object from the first store that has it, and merges the listings. Errors other than NOT_FOUND are thrown
+ * without a fallback.
+ */
+export function createUnionReader(stores: readonly StoreReader[]): StoreReader {
+  const isMissing = ({ code }: HoldfastError) => code === 'NOT_FOUND'
+  return {
+    async *list(prefix) {
+      const objects = new Map<string, ObjectInfo>()
+      for (const store of stores) for await (const info of store.list(prefix)) if (!objects.has(info.key)) objects.set(info.key, info)
+      yield* [...objects.values()].sort((a, b) => compareKeys(a.key, b.key))
+    },
+    head: async (key) => (await tryRepositories(stores, (store) => store.head(key), isMissing)).found,
+    async get(key, options) {
+      const { found, failures } = await tryRepositories(stores, (store) => store.get(key, options), isMissing)
+      if (found) return found
+      throw failures[0]?.error
+    },
+  }
+}
