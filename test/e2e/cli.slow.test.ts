@@ -253,7 +253,7 @@ describe('recovery point commands', { timeout: 300_000 }, () => {
     })
     expect(await refused('point', 'delete', LOGICAL, first(), '--confirm', first())).toMatchObject({
       code: 'POINT_PROTECTED',
-      message: expect.stringContaining('last recovery point of'),
+      message: expect.stringContaining('last verified recovery point of'),
     })
     expect(await refused('point', 'delete', LOGICAL, second(), '--confirm', first())).toMatchObject({
       code: 'CONFIRM_MISMATCH',
