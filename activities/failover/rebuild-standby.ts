@@ -7,7 +7,7 @@ import { readArchiveCommand } from '../../src/failover/archive-status.ts'
 import { archiveReadyFiles } from '../../src/failover/promote/drain.ts'
 import { fenceSite } from '../../src/failover/fence/fence.ts'
 import { findDivergence, tryFindDivergence, hasDiverged } from '../../src/failover/rebuild/divergence.ts'
-import { exists, removeOldDataIfExported, findUnexportedCopy, type DivergencePoint } from '../../src/failover/rebuild/old-data-dir.ts'
+import { removeOldDataIfExported, findUnexportedCopy, type DivergencePoint } from '../../src/failover/rebuild/old-data-dir.ts'
 import { exportLostWrites, type LostWritesReport } from '../../src/failover/lost-writes/export.ts'
 import { getRebuildPaths } from '../../src/failover/rebuild/state.ts'
 import { reclone } from '../../src/failover/rebuild/reclone.ts'
@@ -15,8 +15,16 @@ import { awaitStreaming, classifySiteData, createDataDirectory, hasCluster, rejo
 import { rewind } from '../../src/failover/rebuild/rewind.ts'
 import { inspectSite, listSitePids, type Site } from '../../src/failover/site.ts'
 import { ensureSlot } from '../../src/failover/replication.ts'
+import { pathExists } from '../../src/repository/stores/missing-files.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
-import { createSiteActivities, createWalCommands, getStopTimeoutMs, type SiteJob, type SiteServices, type SiteWalCommands } from './sites.ts'
+import {
+  createSiteActivities,
+  createWalCommands,
+  getStopTimeoutMs,
+  type SiteJob,
+  type SiteServices,
+  type SiteWalCommands,
+} from './sites.ts'
 import { getSourceConfig } from '../runtime/services.ts'
 
 interface RebuildInput {
@@ -144,7 +152,7 @@ function toLostWrites(report: LostWritesReport): LostWrites {
 
 async function findOldDataDir(site: Site): Promise<string | undefined> {
   const { kept } = getRebuildPaths(site.dataDir)
-  return (await exists(kept)) ? kept : undefined
+  return (await pathExists(kept)) ? kept : undefined
 }
 
 /**

@@ -71,3 +71,6 @@ export function formatLocalTime(at: string | number, precision: 'minutes' | 'sec
 
 /** Returns the IANA name of this process's time zone. */
 export const getLocalTimeZone = (): string => Intl.DateTimeFormat().resolvedOptions().timeZone
+
+/** Returns the seconds since a `performance.now()` value, with millisecond precision. */
+export const secondsSince = (startedAt: number): number => Math.round(performance.now() - startedAt) / 1000

@@ -4,10 +4,10 @@
  */
 import { chown, mkdir, readdir, rename, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import type { Command } from '../process/command.ts'
 import { run } from '../process/run.ts'
 import { ifMissing } from '../repository/stores/missing-files.ts'
 import { type Site, siteUser } from './site.ts'
-import type { Command } from '../process/command.ts'
 
 /** A file in pg_wal to be archived. */
 export interface WalFileToArchive {
@@ -36,40 +36,29 @@ export async function listUnarchivedWal(walDir: string): Promise<string[]> {
     .sort()
 }
 
-export interface InheritedWalOptions {
-  /** The data directory. Its server must be stopped. */
-  dir: string
-  /** The site's data directory from before the rebuild. Files that were unarchived there stay unarchived. */
-  before: string | undefined
-  /** The primary's timeline. Its segments arrive by streaming replication, which sets their status. */
-  timeline: number
-}
-
 /**
  * Marks the segments of earlier timelines as archived.
  *
  * pg_rewind leaves them without a status file, and the last segment differs from its archived version. After a promotion the server would
  * retry that segment forever and archive nothing else.
+ *
+ * @param dir - The data directory. Its server must be stopped.
+ * @param timeline - The primary's timeline. Its segments arrive by streaming replication, which sets their status.
+ * @param before - The site's data directory from before the rebuild. Files that were unarchived there stay unarchived.
  */
-export async function markInheritedWalArchived({ dir, before, timeline }: InheritedWalOptions): Promise<void> {
+export async function markInheritedWalArchived(dir: string, timeline: number, before: string | undefined): Promise<void> {
   const walDir = join(dir, 'pg_wal')
   const waiting = new Set(before ? await listUnarchivedWal(join(before, 'pg_wal')).catch(ifMissing<string[]>([])) : [])
   const older = (await readdir(walDir)).filter((name) => Number.parseInt(ARCHIVABLE_FILE.exec(name)?.[1] ?? 'FFFFFFFF', 16) < timeline)
   await mkdir(statusFolder(walDir), { recursive: true, mode: 0o700 })
   const { uid, gid } = await stat(walDir)
   await chown(statusFolder(walDir), uid, gid)
-  for (const name of older.filter((one) => !waiting.has(one))) await markArchived(walDir, name)
+  for (const name of older.filter((file) => !waiting.has(file))) await markArchived(walDir, name)
 }
 
 export async function markArchived(walDir: string, name: string): Promise<void> {
   const status = join(statusFolder(walDir), name)
-  const renamed = await rename(`${status}.ready`, `${status}.done`).then(
-    () => true,
-    (error: NodeJS.ErrnoException) => {
-      if (error.code !== 'ENOENT') throw error
-      return false
-    },
-  )
+  const renamed = await rename(`${status}.ready`, `${status}.done`).then(() => true, ifMissing(false))
   if (renamed) return
   await writeFile(`${status}.done`, '', { mode: 0o600 })
   const { uid, gid } = await stat(walDir)

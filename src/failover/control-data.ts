@@ -3,6 +3,7 @@ import { chown, copyFile, mkdir, mkdtemp, rm, stat } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { errors } from '../core/errors.ts'
+import { parseLsn } from '../core/wal.ts'
 import { run } from '../process/run.ts'
 import { pathExists } from '../repository/stores/missing-files.ts'
 
@@ -14,10 +15,6 @@ export interface SiteControlData {
   checkpointLsn: string
   redoLsn: string
   timeline: number
-  checkpointAt: string
-  /** Position that a standby must reach to be consistent; `0/0` on a primary. */
-  minRecoveryLsn: string
-  minRecoveryTimeline: number
   /** All values by label. */
   raw: Record<string, string>
 }
@@ -34,13 +31,13 @@ export async function isStartBlocked(site: { dataDir: string }): Promise<boolean
  * Parses the output of pg_controldata in the C locale.
  * @throws INTEGRITY if a required line is missing.
  */
-export function parseControlData(text: string): SiteControlData {
+function parseControlData(text: string): SiteControlData {
   const raw: Record<string, string> = {}
   for (const line of text.split('\n')) {
     const [, label, value] = /^([^:]+):\s*(.*)$/.exec(line) ?? []
     if (label) raw[label] = value ?? ''
   }
-  const need = (label: string): string => {
+  const getValue = (label: string): string => {
     const value = raw[label]
     if (value === undefined)
       throw errors.integrity(`pg_controldata has no line "${label}"`, {
@@ -51,14 +48,11 @@ export function parseControlData(text: string): SiteControlData {
   }
   return {
     raw,
-    state: need('Database cluster state'),
-    systemId: need('Database system identifier'),
-    checkpointLsn: need('Latest checkpoint location'),
-    redoLsn: need("Latest checkpoint's REDO location"),
-    timeline: Number(need("Latest checkpoint's TimeLineID")),
-    checkpointAt: need('Time of latest checkpoint'),
-    minRecoveryLsn: need('Minimum recovery ending location'),
-    minRecoveryTimeline: Number(need("Min recovery ending loc's timeline")),
+    state: getValue('Database cluster state'),
+    systemId: getValue('Database system identifier'),
+    checkpointLsn: getValue('Latest checkpoint location'),
+    redoLsn: getValue("Latest checkpoint's REDO location"),
+    timeline: Number(getValue("Latest checkpoint's TimeLineID")),
   }
 }
 
@@ -75,6 +69,10 @@ export async function readSiteControlData(site: { dataDir: string; binDir: strin
     return parseControlData(stdout)
   })
 }
+
+/** Returns true if the cluster shut down cleanly before `lsn`, so that it has no WAL after that position. */
+export const isShutDownBefore = (control: SiteControlData, lsn: string): boolean =>
+  control.state === 'shut down' && parseLsn(control.checkpointLsn) < parseLsn(lsn)
 
 /**
  * Calls `use` with a directory that contains `global/pg_control`, for programs that require this path. It is the data directory, or a

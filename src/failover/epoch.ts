@@ -7,10 +7,10 @@
  */
 import { chmod, mkdir, readdir, readFile, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { errors, HoldfastError } from '../core/errors.ts'
+import { amendError, errors, HoldfastError } from '../core/errors.ts'
 import { type Command, describeCommand } from '../process/command.ts'
 import { DENIED, listPids, readAsOwners, readProc, readStatus } from '../process/proc.ts'
-import { type RunOptions, type RunResult, run } from '../process/run.ts'
+import { run, type RunOptions, type RunResult } from '../process/run.ts'
 import { until } from '../process/wait.ts'
 import { syncFolder, writeSynced } from '../repository/stores/durable-files.ts'
 import { ifMissing } from '../repository/stores/missing-files.ts'
@@ -88,13 +88,8 @@ export interface EpochGuardOptions extends RunOptions {
 export async function runUnderEpoch(site: EpochSite, epoch: number, command: Command, options: EpochGuardOptions = {}): Promise<RunResult> {
   await ensureEpochFolder(site)
   const accept = options.accept ?? [0]
-  const guarded = buildGuardedCommand(
-    options.leavesServer ? GUARD_START_SCRIPT : GUARD_SCRIPT,
-    site,
-    epoch,
-    options.waitMs ?? 10_000,
-    command,
-  )
+  const script = options.leavesServer ? GUARD_START_SCRIPT : GUARD_SCRIPT
+  const guarded = buildGuardedCommand(script, site, epoch, options.waitMs ?? 10_000, command)
   try {
     const result = await run(guarded, { signal: site.signal, ...options, accept: [...accept, EXIT_BUSY, EXIT_STALE] })
     throwIfGuardRefused(site, epoch, result)
@@ -110,19 +105,8 @@ export async function runUnderEpoch(site: EpochSite, epoch: number, command: Com
 /** Replaces the long guard script in an error message with the wrapped command. */
 function hideGuardInError(error: unknown, guarded: Command, command: Command): unknown {
   if (!(error instanceof HoldfastError) || !error.message.includes(describeCommand(guarded))) return error
-  const { code, next, details, retryable } = error
-  return new HoldfastError(code, error.message.replace(describeCommand(guarded), describeCommand(command)), {
-    object: command.program,
-    next,
-    details,
-    retryable,
-    cause: error.cause,
-  })
-}
-
-export interface RaisedEpoch {
-  epoch: number
-  killed: number[]
+  const message = error.message.replace(describeCommand(guarded), describeCommand(command))
+  return amendError(error, { message, object: command.program, cause: error.cause })
 }
 
 /**
@@ -131,14 +115,12 @@ export interface RaisedEpoch {
  *
  * @throws EPOCH_STALE if the epoch is already higher.
  */
-export async function raiseEpoch(site: EpochSite, to: number, { patienceMs = 3_000 }: { patienceMs?: number } = {}): Promise<RaisedEpoch> {
+export async function raiseEpoch(site: EpochSite, to: number, { patienceMs = 3_000 } = {}): Promise<{ epoch: number; killed: number[] }> {
   await ensureEpochFolder(site)
   const killed: number[] = []
   for (const waitMs of [patienceMs, 5_000]) {
-    const result = await run(buildGuardedCommand(RAISE_EPOCH_SCRIPT, site, to, waitMs, undefined), {
-      signal: site.signal,
-      accept: [0, EXIT_BUSY, EXIT_STALE],
-    })
+    const command = buildGuardedCommand(RAISE_EPOCH_SCRIPT, site, to, waitMs)
+    const result = await run(command, { signal: site.signal, accept: [0, EXIT_BUSY, EXIT_STALE] })
     if (result.exitCode === 0) return { epoch: to, killed }
     if (result.exitCode === EXIT_STALE) throwIfGuardRefused(site, to, result)
     killed.push(...(await killLockHolders(lockFile(site))))
@@ -150,19 +132,16 @@ export async function raiseEpoch(site: EpochSite, to: number, { patienceMs = 3_0
   })
 }
 
-function buildGuardedCommand(script: string, site: EpochSite, epoch: number, waitMs: number, command: Command | undefined): Command {
+function buildGuardedCommand(script: string, site: EpochSite, epoch: number, waitMs: number, command?: Command): Command {
   if (!Number.isSafeInteger(epoch) || epoch < 1)
     throw errors.inputInvalid(`an epoch must be a whole number from 1, not ${epoch}`, { object: 'epoch' })
   const words = command ? [command.program, ...command.args] : []
-  return {
-    ...command,
-    program: 'sh',
-    args: ['-c', script, 'holdfast-epoch', epochFolder(site), String(epoch), String(waitMs / 1000), ...words],
-  }
+  const args = ['-c', script, 'holdfast-epoch', epochFolder(site), String(epoch), String(waitMs / 1000), ...words]
+  return { ...command, program: 'sh', args }
 }
 
 function throwIfGuardRefused(site: EpochSite, epoch: number, { exitCode, stderr }: RunResult): void {
-  const line = stderr.split('\n').find((one) => one.startsWith(GUARD_MESSAGE_PREFIX))
+  const line = stderr.split('\n').find((text) => text.startsWith(GUARD_MESSAGE_PREFIX))
   if (!line) return
   if (exitCode === EXIT_STALE) throw staleEpochError(site, epoch, Number(/is (\d+)/.exec(line)?.[1] ?? Number.NaN))
   if (exitCode === EXIT_BUSY)
@@ -246,11 +225,8 @@ async function killLockHolders(path: string): Promise<number[]> {
   for (const pid of holders) sendSignal(pid, 'SIGSTOP')
   const all = [...new Set([...(await listDescendants(holders)), ...holders])]
   for (const pid of all) sendSignal(pid, 'SIGKILL')
-  await until(async () => (await listLockHolders(path)).every((pid) => !holders.includes(pid)), {
-    timeoutMs: 10_000,
-    everyMs: 20,
-    what: `the holders of ${path} to end`,
-  })
+  const isReleased = async () => (await listLockHolders(path)).every((pid) => !holders.includes(pid))
+  await until(isReleased, { timeoutMs: 10_000, everyMs: 20, what: `the holders of ${path} to end` })
   return all
 }
 

@@ -10,12 +10,14 @@ export interface FailoverPlanInput {
   facts: Record<string, SiteFacts>
 }
 
+type PlanChecks = FailoverPlan['checks']
+
 /** The old and new primary site, the new epoch, and the precondition checks. A failed check with `blocks` prevents the run. */
 export interface FailoverDecision {
   from: string
   to: string
   epoch: number
-  checks: { name: string; ok: boolean; blocks: boolean; detail: string }[]
+  checks: PlanChecks
 }
 
 /**
@@ -26,21 +28,16 @@ export interface FailoverDecision {
 export function decideFailover({ group, mode, home, facts }: FailoverPlanInput): FailoverDecision {
   const names = Object.keys(facts)
   const running = names.filter((name) => facts[name]?.role === 'primary')
+  const notReady = (reason: string, next: string) => notReadyError(group, reason, next)
   if (running.length > 1)
-    throw notReadyError(
-      group,
-      `both ${running.join(' and ')} accept writes`,
-      'find out which one is the primary, and stop the other one now',
-    )
+    throw notReady(`both ${running.join(' and ')} accept writes`, 'find out which one is the primary, and stop the other one now')
   const primary = running[0]
   const from = mode === 'unplanned' ? (primary ?? findFailedPrimary(names, facts, home)) : primary
   if (!from) throw noPrimaryError(group, facts)
   const to = names.find((name) => name !== from)
-  if (!to) throw notReadyError(group, 'the failover group has only one site', 'correct failoverGroups in holdfast.yaml')
-  if (mode === 'failback' && from === home)
-    throw notReadyError(group, `${home} is already the primary`, 'nothing: there is no failback to do')
-  const target = facts[to]
-  const checks = [...checkTargetSite(mode, to, target), ...checkOldPrimaryDown(from, facts[from])]
+  if (!to) throw notReady('the failover group has only one site', 'correct failoverGroups in holdfast.yaml')
+  if (mode === 'failback' && from === home) throw notReady(`${home} is already the primary`, 'nothing: there is no failback to do')
+  const checks = [...checkTargetSite(mode, to, facts[to]), ...checkOldPrimaryDown(from, facts[from])]
   const epochs = names.map((name) => facts[name]?.epoch ?? 0)
   return { from, to, epoch: Math.max(...epochs) + 1, checks }
 }
@@ -51,32 +48,21 @@ function findFailedPrimary(names: string[], facts: Record<string, SiteFacts>, ho
   return standby ? names.find((name) => name !== standby) : home
 }
 
-function checkTargetSite(mode: FailoverMode, to: string, target: SiteFacts | undefined): FailoverDecision['checks'] {
+function checkTargetSite(mode: FailoverMode, to: string, target: SiteFacts | undefined): PlanChecks {
   if (mode === 'failback') return []
-  return mode === 'rebuild' ? [checkHostReachable(to, target)] : [checkHostReachable(to, target), ...checkStandby(to, target)]
+  const ok = target?.reachable ?? false
+  const detail = ok ? `${to} answers` : `the worker on the host of ${to} does not answer`
+  return [{ name: 'host answers', ok, blocks: true, detail }, ...(mode === 'rebuild' ? [] : checkStandby(to, target))]
 }
 
 /** Warns the approver if the old primary still answers and only its worker is down. */
-const checkOldPrimaryDown = (from: string, { listensAt }: Partial<SiteFacts> = {}): FailoverDecision['checks'] =>
-  listensAt === undefined
-    ? []
-    : [
-        {
-          name: 'old primary is down',
-          ok: false,
-          blocks: false,
-          detail: `the server of ${from} answers at ${listensAt}; only the worker on its host does not. Start that worker: you may not need a failover`,
-        },
-      ]
+function checkOldPrimaryDown(from: string, old: SiteFacts | undefined): PlanChecks {
+  if (old?.listensAt === undefined) return []
+  const detail = `the server of ${from} answers at ${old.listensAt}; only the worker on its host does not. Start that worker: you may not need a failover`
+  return [{ name: 'old primary is down', ok: false, blocks: false, detail }]
+}
 
-const checkHostReachable = (to: string, target: SiteFacts | undefined): FailoverDecision['checks'][number] => ({
-  name: 'host answers',
-  ok: target?.reachable ?? false,
-  blocks: true,
-  detail: target?.reachable ? `${to} answers` : `the worker on the host of ${to} does not answer`,
-})
-
-function checkStandby(to: string, target: SiteFacts | undefined): FailoverDecision['checks'] {
+function checkStandby(to: string, target: SiteFacts | undefined): PlanChecks {
   const standby = target?.role === 'standby'
   return [
     {
@@ -133,7 +119,7 @@ export interface SlotCheckInput {
 }
 
 /** Warns about replication slots that the new primary lacks, because their consumers would silently miss changes. Never blocks the run. */
-export function checkMissingSlots({ from, to, facts, own }: SlotCheckInput): FailoverPlan['checks'] {
+export function checkMissingSlots({ from, to, facts, own }: SlotCheckInput): PlanChecks {
   const check = (ok: boolean, detail: string) => [{ name: 'replication slots', ok, blocks: false, detail }]
   const old = facts[from]?.slots
   if (!old) {
@@ -148,6 +134,6 @@ export function checkMissingSlots({ from, to, facts, own }: SlotCheckInput): Fai
     logical.length > 0 &&
       `${to} does not have the slots ${logical.join(', ')} of ${from}, so their consumers miss changes. Create them on ${to}, and let each consumer read its tables again; PostgreSQL 17 copies slots that have failover = true`,
     physical.length > 0 && `standbys that stream through ${physical.join(', ')} of ${from} need that slot on ${to}`,
-  ].filter((one) => one !== false)
+  ].filter((warning) => warning !== false)
   return warnings.length > 0 ? check(false, warnings.join('; ')) : check(true, 'every slot exists on both sites')
 }

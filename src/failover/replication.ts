@@ -2,11 +2,12 @@
 import { readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, messageOf } from '../core/errors.ts'
+import { parseLsn } from '../core/wal.ts'
 import type { HealthCheckResult } from '../drivers/job.ts'
+import { queryRow, queryValue } from '../postgres/client.ts'
 import { until } from '../process/wait.ts'
 import { ifMissing } from '../repository/stores/missing-files.ts'
-import { type Site, withSite } from './site.ts'
-import { parseLsn } from './wal-files.ts'
+import { querySite, type Site, siteConnectionString } from './site.ts'
 
 /** Replication lag of a standby. Unknown lag is never reported as zero. */
 export interface ReplicationLag {
@@ -55,99 +56,60 @@ const PRIMARY_POSITION_SQL = `select case when pg_is_in_recovery() then null els
 export async function measureLag(primary: Site | undefined, standby: Site): Promise<ReplicationLag> {
   let row: StandbyRow
   try {
-    row = await readStandby(standby)
+    row = await queryRow<StandbyRow>(siteConnectionString(standby), STANDBY_STATUS_SQL)
   } catch (error) {
     return { known: false, streaming: false, why: `site ${standby.name} does not answer: ${messageOf(error)}` }
   }
-  const seen = {
-    streaming: row.streaming,
-    timeline: row.timeline,
-    ...(row.received ? { receivedLsn: row.received } : {}),
-    ...(row.replayed ? { replayedLsn: row.replayed } : {}),
-    ...explainReplayDelay(row),
+  const { streaming, timeline, received, replayed } = row
+  const status = {
+    streaming,
+    timeline,
+    receivedLsn: received ?? undefined,
+    replayedLsn: replayed ?? undefined,
+    held: explainReplayDelay(row),
   }
-  if (!row.standby) return { ...seen, known: false, why: `site ${standby.name} is not a standby` }
-  if (!row.replayed) return { ...seen, known: false, why: `site ${standby.name} has replayed nothing yet` }
-  if (!primary) return { ...seen, known: false, why: 'the primary does not answer' }
+  const unknown = (why: string, primaryLsn?: string): ReplicationLag => ({ ...status, known: false, primaryLsn, why })
+  if (!row.standby) return unknown(`site ${standby.name} is not a standby`)
+  if (!replayed) return unknown(`site ${standby.name} has replayed nothing yet`)
+  if (!primary) return unknown('the primary does not answer')
   try {
-    const position = await withSite(
-      primary,
-      async (client) => (await client.query<{ lsn: string | null; timeline: number | null }>(PRIMARY_POSITION_SQL)).rows[0],
-    )
-    if (!position?.lsn) return { ...seen, known: false, why: `site ${primary.name} is in recovery itself` }
-    if (position.timeline !== row.timeline) {
-      return {
-        ...seen,
-        known: false,
-        primaryLsn: position.lsn,
-        why: `timeline ${row.timeline} on ${standby.name}, ${position.timeline} on ${primary.name}`,
-      }
-    }
-    const behind = parseLsn(position.lsn) - parseLsn(row.replayed)
-    const bytes = behind > 0n ? Number(behind) : 0
-    const seconds = bytes === 0 ? 0 : row.age
-    return { ...seen, known: true, primaryLsn: position.lsn, bytes, ...(seconds !== null && { seconds: Math.max(0, seconds) }) }
+    const [end] = await querySite<{ lsn: string | null; timeline: number | null }>(primary, PRIMARY_POSITION_SQL)
+    if (!end?.lsn) return unknown(`site ${primary.name} is in recovery itself`)
+    if (end.timeline !== timeline) return unknown(`timeline ${timeline} on ${standby.name}, ${end.timeline} on ${primary.name}`, end.lsn)
+    const bytes = Math.max(0, Number(parseLsn(end.lsn) - parseLsn(replayed)))
+    const age = bytes === 0 ? 0 : row.age
+    return { ...status, known: true, primaryLsn: end.lsn, bytes, seconds: age === null ? undefined : Math.max(0, age) }
   } catch (error) {
-    return { ...seen, known: false, why: `site ${primary.name} does not answer: ${messageOf(error)}` }
+    return unknown(`site ${primary.name} does not answer: ${messageOf(error)}`)
   }
 }
 
-function explainReplayDelay({ standby, paused, delay }: StandbyRow): Pick<ReplicationLag, 'held'> {
-  if (!standby) return {}
-  if (paused) return { held: 'its replay is paused: select pg_wal_replay_resume();' }
-  if (delay === null) return {}
-  return { held: `it replays ${delay} late: alter system set recovery_min_apply_delay = 0; select pg_reload_conf();` }
-}
-
-function readStandby(standby: Site): Promise<StandbyRow> {
-  return withSite(standby, async (client) => (await client.query<StandbyRow>(STANDBY_STATUS_SQL)).rows[0] as StandbyRow)
+function explainReplayDelay({ standby, paused, delay }: StandbyRow): string | undefined {
+  if (paused) return 'its replay is paused: select pg_wal_replay_resume();'
+  if (!standby || delay === null) return undefined
+  return `it replays ${delay} late: alter system set recovery_min_apply_delay = 0; select pg_reload_conf();`
 }
 
 export interface ReplicationSlot {
   name: string
   kind: string
   active: boolean
-  restartLsn?: string
-  /** `reserved`, `extended`, `unreserved` or `lost`. */
-  walStatus?: string
+  restartLsn: string | null
+  /** `reserved`, `extended`, `unreserved` or `lost`. Null if the slot has never reserved WAL. */
+  walStatus: string | null
   /** Bytes of WAL that the slot retains on the site's disk. */
-  retainedBytes?: number
-  /** Reason why PostgreSQL invalidated the slot, such as `idle_timeout`. Available from version 17. */
-  why?: string
+  retainedBytes: number | null
+  /** Such as `idle_timeout`. Available from PostgreSQL 17. */
+  invalidationReason: string | null
 }
 
+const SLOTS_SQL = `select slot_name as name, slot_type as kind, active, restart_lsn::text as "restartLsn", wal_status as "walStatus",
+    pg_wal_lsn_diff(case when pg_is_in_recovery() then pg_last_wal_replay_lsn() else pg_current_wal_lsn() end, restart_lsn)::float8
+      as "retainedBytes", to_jsonb(s) ->> 'invalidation_reason' as "invalidationReason"
+  from pg_replication_slots s order by 1`
+
 /** Lists the site's replication slots and the WAL that each retains. */
-export async function listSlots(site: Site): Promise<ReplicationSlot[]> {
-  const rows = await withSite(
-    site,
-    async (client) =>
-      (
-        await client.query<{
-          name: string
-          kind: string
-          active: boolean
-          lsn: string | null
-          status: string | null
-          bytes: string | null
-          why: string | null
-        }>(
-          `select slot_name as name, slot_type as kind, active, restart_lsn::text as lsn, wal_status as status,
-       pg_wal_lsn_diff(case when pg_is_in_recovery() then pg_last_wal_replay_lsn() else pg_current_wal_lsn() end, restart_lsn)::text as bytes,
-       to_jsonb(s) ->> 'invalidation_reason' as why
-     from pg_replication_slots s order by 1`,
-        )
-      ).rows,
-  )
-  return rows.map(({ name, kind, active, lsn, status, bytes, why }) => ({
-    name,
-    kind,
-    active,
-    ...(lsn ? { restartLsn: lsn } : {}),
-    ...(status ? { walStatus: status } : {}),
-    ...(bytes === null ? {} : { retainedBytes: Number(bytes) }),
-    ...(why ? { why } : {}),
-  }))
-}
+export const listSlots = (site: Site): Promise<ReplicationSlot[]> => querySite(site, SLOTS_SQL)
 
 export interface SlotFile {
   name: string
@@ -186,14 +148,15 @@ export async function readSlotFiles(dataDir: string): Promise<SlotFile[]> {
  */
 export async function removeObsoleteSlots(dataDir: string, groupSlot: string): Promise<void> {
   const slots = await readSlotFiles(dataDir)
-  const useless = slots.filter(({ name, kind }) => kind === 'logical' || name === groupSlot)
-  for (const { name } of useless) await rm(join(dataDir, SLOT_DIR, name), { recursive: true, force: true })
+  const obsolete = slots.filter(({ name, kind }) => kind === 'logical' || name === groupSlot)
+  for (const { name } of obsolete) await rm(join(dataDir, SLOT_DIR, name), { recursive: true, force: true })
 }
 
 /**
  * Ensures that the group's physical slot exists on the primary and reserves WAL. Recreates a slot that has lost its WAL.
  *
  * @throws SOURCE_UNFIT if a logical slot has the same name.
+ * @throws BUSY if a standby still uses the slot that has lost its WAL.
  */
 export async function ensureSlot(primary: Site): Promise<void> {
   const name = primary.database.slot
@@ -204,49 +167,31 @@ export async function ensureSlot(primary: Site): Promise<void> {
       next: 'set failoverGroups.<group>.database.slot to another name',
     })
   }
-  if (found?.walStatus === 'lost') await dropSlot(primary)
-  else if (found?.restartLsn) return
-  await withSite(primary, async (client) => {
-    // A slot that was created without reserving WAL retains nothing, so drop and recreate it.
-    if (found && found.walStatus !== 'lost') await client.query('select pg_drop_replication_slot($1)', [name])
-    await client.query(
-      'select pg_create_physical_replication_slot($1, true) where not exists (select from pg_replication_slots where slot_name = $1)',
-      [name],
-    )
-  })
-}
-
-/**
- * Drops the group's slot if it exists.
- * @throws BUSY if a standby uses it.
- */
-export async function dropSlot(site: Site): Promise<'dropped' | 'absent'> {
-  const name = site.database.slot
-  const found = (await listSlots(site)).find((slot) => slot.name === name)
-  if (!found) return 'absent'
-  if (found.active)
-    throw errors.busy(`Cannot remove the slot ${name} on site ${site.name}: a standby uses it`, {
+  const isLost = found?.walStatus === 'lost'
+  if (found?.restartLsn && !isLost) return
+  if (isLost && found.active)
+    throw errors.busy(`Cannot remove the slot ${name} on site ${primary.name}: a standby uses it`, {
       object: name,
       next: 'first stop the standby that streams from it',
     })
-  await withSite(site, (client) =>
-    client.query('select pg_drop_replication_slot($1) from pg_replication_slots where slot_name = $1', [name]),
-  )
-  return 'dropped'
+  // A slot that is lost, or was created without reserving WAL, retains nothing. Drop and recreate it.
+  const existing = 'from pg_replication_slots where slot_name = $1'
+  if (found) await querySite(primary, `select pg_drop_replication_slot($1) ${existing}`, name)
+  await querySite(primary, `select pg_create_physical_replication_slot($1, true) where not exists (select ${existing})`, name)
 }
 
 /** Waits until the group's slot is inactive. It can stay active for a while after its WAL receiver was killed. */
-export async function awaitSlotFree(primary: Site, timeoutMs = 90_000): Promise<void> {
+export async function awaitSlotFree(primary: Site): Promise<void> {
   const name = primary.database.slot
   const free = async () => !(await listSlots(primary)).some((slot) => slot.name === name && slot.active)
-  await until(free, { timeoutMs, everyMs: 200, what: `slot ${name} on site ${primary.name} to be free`, signal: primary.signal })
+  await until(free, { timeoutMs: 90_000, everyMs: 200, what: `slot ${name} on site ${primary.name} to be free`, signal: primary.signal })
 }
 
 /** Checks for inactive slots that are lost or retain more WAL than `max_wal_size`. */
 export async function checkIdleSlots(site: Site): Promise<HealthCheckResult> {
-  const idle = (await listSlots(site)).filter(({ active, walStatus }) => !active && walStatus !== undefined && walStatus !== 'reserved')
-  const descriptions = idle.map(({ name, walStatus, retainedBytes, why }) =>
-    walStatus === 'lost' ? `${name} is lost${why ? ` (${why})` : ''}` : `${name} keeps ${retainedBytes} bytes of WAL`,
+  const idle = (await listSlots(site)).filter(({ active, walStatus }) => !active && walStatus !== null && walStatus !== 'reserved')
+  const descriptions = idle.map(({ name, walStatus, retainedBytes, invalidationReason: reason }) =>
+    walStatus === 'lost' ? `${name} is lost${reason ? ` (${reason})` : ''}` : `${name} keeps ${retainedBytes} bytes of WAL`,
   )
   const name = `slots of ${site.name}`
   if (idle.length === 0) return { name, ok: true, detail: 'every slot has a consumer' }
@@ -261,19 +206,13 @@ export async function checkIdleSlots(site: Site): Promise<HealthCheckResult> {
 
 /** Checks that `max_slot_wal_keep_size` is set. Without it, the slot of a failed standby can fill the disk with WAL. */
 export async function checkSlotWalLimit(site: Site): Promise<HealthCheckResult> {
-  const { rows } = await withSite(site, (client) =>
-    client.query<{ mb: string; text: string }>(
-      "select setting as mb, current_setting('max_slot_wal_keep_size') as text from pg_settings where name = 'max_slot_wal_keep_size'",
-    ),
-  )
-  const limit = rows[0]
-  const bounded = Number(limit?.mb) >= 0
+  const name = `slots of ${site.name} are bounded`
+  const limit = await queryValue(siteConnectionString(site), 'show max_slot_wal_keep_size')
+  if (limit !== '-1') return { name, ok: true, detail: `max_slot_wal_keep_size is ${limit}` }
   return {
-    name: `slots of ${site.name} are bounded`,
-    ok: bounded,
-    detail: bounded
-      ? `max_slot_wal_keep_size is ${limit?.text}`
-      : 'max_slot_wal_keep_size is -1: while a standby is down, WAL piles up until the disk is full',
-    ...(bounded ? {} : { next: "alter system set max_slot_wal_keep_size = '<what the disk can spare>'; select pg_reload_conf()" }),
+    name,
+    ok: false,
+    detail: 'max_slot_wal_keep_size is -1: while a standby is down, WAL piles up until the disk is full',
+    next: "alter system set max_slot_wal_keep_size = '<what the disk can spare>'; select pg_reload_conf()",
   }
 }

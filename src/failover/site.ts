@@ -1,12 +1,12 @@
 /** Connects to one site of a failover group and inspects its processes, role and WAL position. Read-only. */
 import type { FailoverGroupConfig, SiteConfig } from '../config/schema.ts'
 import { messageOf } from '../core/errors.ts'
-import { type Client, formatConnection, withClient } from '../postgres/client.ts'
+import { type Client, formatConnection, queryRow, queryRows, withClient } from '../postgres/client.ts'
 import { resolvePostgresUser } from '../postgres/instance.ts'
 import { findBinDir, readDataDirVersion, type WithPrograms } from '../postgres/programs.ts'
 import { psqlEnvironment } from '../postgres/session.ts'
 import { processesIn } from '../process/find-processes.ts'
-import { type SiteControlData, isStartBlocked, readSiteControlData } from './control-data.ts'
+import { isStartBlocked, readSiteControlData, type SiteControlData } from './control-data.ts'
 import { readEpoch } from './epoch.ts'
 
 /** A configured site with its name, the group's database settings with resolved secrets, and a cancellation signal. */
@@ -46,19 +46,17 @@ export interface SiteState {
   epoch: number
 }
 
+/** Returns a libpq connection string with the site's address and SSL mode, and the parameters that are defined. */
+export function formatSiteConnection(site: Site, parameters: Record<string, string | undefined>): string {
+  return formatConnection({ host: site.address, port: String(site.port), sslmode: site.database.sslmode }, parameters)
+}
+
 /** Returns the libpq connection string of the group's user. It may contain the password, so never pass it as a command-line argument. */
 export function siteConnectionString(site: Site, options: { dbname?: string; timeoutSeconds?: number } = {}): string {
-  const { user, password, dbname, sslmode } = site.database
-  return formatConnection({
-    host: site.address,
-    port: String(site.port),
-    user,
-    dbname: options.dbname ?? dbname,
-    sslmode,
-    application_name: 'holdfast',
-    connect_timeout: String(options.timeoutSeconds ?? 5),
-    ...(password ? { password } : {}),
-  })
+  const { user, password, dbname } = site.database
+  const timeout = String(options.timeoutSeconds ?? 5)
+  const login = { user, dbname: options.dbname ?? dbname, password: password || undefined }
+  return formatSiteConnection(site, { ...login, application_name: 'holdfast', connect_timeout: timeout })
 }
 
 /** Returns the environment for psql. Sets `role` to `none`, which overrides any default role that the database owner has configured. */
@@ -70,6 +68,14 @@ export const sitePsqlEnvironment = (site: Site): Record<string, string> => psqlE
  */
 export function withSite<T>(site: Site, use: (client: Client) => Promise<T>): Promise<T> {
   return withClient(siteConnectionString(site), {}, use)
+}
+
+/**
+ * Runs one statement in a new session on the site, and returns its rows.
+ * @throws SOURCE_UNREACHABLE if the connection fails.
+ */
+export function querySite<Row extends object>(site: Site, sql: string, ...values: unknown[]): Promise<Row[]> {
+  return queryRows<Row>(siteConnectionString(site), sql, ...values)
 }
 
 /** Returns the operating system user for running PostgreSQL programs on the site. */
@@ -100,12 +106,10 @@ const POSITION_SQL = `select pg_is_in_recovery() as standby, nullif(current_sett
       (select received_tli from pg_stat_wal_receiver)) from pg_control_recovery())
     else ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int end as timeline`
 
-type RoleQueryResult = Pick<SiteState, 'role' | 'answer' | 'waitsFor'> & { lsn?: string; timeline?: number }
-
-async function queryRole(site: Site): Promise<RoleQueryResult> {
+async function queryRole(site: Site): Promise<Pick<SiteState, 'role' | 'answer' | 'waitsFor' | 'lsn' | 'timeline'>> {
   try {
     const { standby, lsn, timeline, waitsFor } = await withSite(site, readPosition)
-    return { role: standby ? 'standby' : 'primary', lsn: lsn ?? undefined, timeline, ...(waitsFor && { waitsFor }) }
+    return { role: standby ? 'standby' : 'primary', lsn: lsn ?? undefined, timeline, waitsFor: waitsFor ?? undefined }
   } catch (error) {
     return { role: 'down', answer: messageOf(error) }
   }
@@ -119,7 +123,4 @@ export interface SitePosition {
 }
 
 /** Reads the role, WAL position and timeline in one statement. A standby that is not streaming may report an outdated timeline. */
-export async function readPosition(client: Client): Promise<SitePosition> {
-  const { rows } = await client.query<SitePosition>(POSITION_SQL)
-  return rows[0] as SitePosition
-}
+export const readPosition = (client: Client): Promise<SitePosition> => queryRow(client, POSITION_SQL)

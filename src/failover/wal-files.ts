@@ -1,7 +1,7 @@
-/** Parses WAL positions and file names, and collects the segments of a timeline from pg_wal and the archive into one directory. */
-import { open, mkdir, readdir, rm, symlink } from 'node:fs/promises'
+/** Names WAL files, reads timeline histories, and collects the segments of a timeline from pg_wal and the archive into one directory. */
+import { mkdir, open, readdir, readFile, rm, symlink } from 'node:fs/promises'
 import { join } from 'node:path'
-import { errors } from '../core/errors.ts'
+import { parseHistory, segmentName, segmentNumberAt } from '../core/wal.ts'
 import { ifMissing } from '../repository/stores/missing-files.ts'
 
 /** Fetches a segment from the archive to the path `into`. Resolves to false if the archive does not have it. */
@@ -9,20 +9,15 @@ export type ArchiveGet = (segment: string, into: string) => Promise<boolean>
 
 export interface WalSegmentSource {
   walDir: string
-  archiveGet?: ArchiveGet | undefined
+  archiveGet?: ArchiveGet
   timeline: number
 }
 
-const SEGMENT = /^[0-9A-F]{24}$/
+export const SEGMENT_NAME = /^[0-9A-F]{24}$/
 const HEADER_BYTES = 40
 
-interface SegmentHeader {
-  pageAddress: bigint
-  segmentBytes: number
-}
-
 /** Reads the header of a segment's first page. Returns undefined if the file is missing or is not WAL. */
-async function readSegmentHeader(path: string): Promise<SegmentHeader | undefined> {
+async function readSegmentHeader(path: string): Promise<{ pageAddress: bigint; segmentBytes: number } | undefined> {
   const file = await open(path, 'r').catch(ifMissing(undefined))
   if (!file) return undefined
   try {
@@ -37,7 +32,7 @@ async function readSegmentHeader(path: string): Promise<SegmentHeader | undefine
 
 /** Returns the segment size from the first readable segment, or undefined if there is none. Throws if the directory cannot be listed. */
 export async function readSegmentBytes(walDir: string): Promise<number | undefined> {
-  for (const name of (await readdir(walDir)).filter((one) => SEGMENT.test(one))) {
+  for (const name of (await readdir(walDir)).filter((file) => SEGMENT_NAME.test(file))) {
     const header = await readSegmentHeader(join(walDir, name))
     if (header && header.segmentBytes > 0) return header.segmentBytes
   }
@@ -54,7 +49,7 @@ export async function holdsSegment(path: string, start: bigint): Promise<boolean
  * false if neither has the segment.
  */
 export async function linkSegment(source: WalSegmentSource, position: bigint, segmentBytes: number, folder: string): Promise<boolean> {
-  const name = segmentName(source.timeline, position, segmentBytes)
+  const name = segmentNameAt(source.timeline, position, segmentBytes)
   const local = join(source.walDir, name)
   const target = join(folder, name)
   if (await holdsSegment(local, segmentStart(position, segmentBytes))) {
@@ -90,35 +85,18 @@ export async function collectSegments(
 }
 
 async function findSegmentAfterGap({ walDir, timeline }: WalSegmentSource, end: bigint, segmentBytes: number): Promise<string | undefined> {
-  const prefix = segmentName(timeline, end, segmentBytes).slice(0, 8)
-  for (const name of (await readdir(walDir)).filter((one) => SEGMENT.test(one) && one.startsWith(prefix)).sort()) {
+  const prefix = segmentNameAt(timeline, end, segmentBytes).slice(0, 8)
+  for (const name of (await readdir(walDir)).filter((file) => SEGMENT_NAME.test(file) && file.startsWith(prefix)).sort()) {
     const header = await readSegmentHeader(join(walDir, name))
-    const isNotRecycled = header && segmentName(timeline, header.pageAddress, segmentBytes) === name
+    const isNotRecycled = header && segmentNameAt(timeline, header.pageAddress, segmentBytes) === name
     if (isNotRecycled && header.pageAddress >= end) return name
   }
   return undefined
 }
 
-/**
- * Parses an LSN such as `1/6B374D80` to a byte position.
- * @throws INPUT_INVALID if the text is not an LSN.
- */
-export function parseLsn(lsn: string): bigint {
-  const [, high, low] = /^([0-9A-Fa-f]{1,8})\/([0-9A-Fa-f]{1,8})$/.exec(lsn) ?? []
-  if (high === undefined || low === undefined) throw errors.inputInvalid(`"${lsn}" is not a WAL position like 1/6B374D80`, { object: lsn })
-  return (BigInt(`0x${high}`) << 32n) | BigInt(`0x${low}`)
-}
-
-export function formatLsn(position: bigint): string {
-  return `${(position >> 32n).toString(16)}/${(position & 0xffffffffn).toString(16)}`.toUpperCase()
-}
-
 /** Returns the name of the segment file that contains a position. */
-export function segmentName(timeline: number, position: bigint, segmentBytes: number): string {
-  const perId = 0x100000000n / BigInt(segmentBytes)
-  const number = position / BigInt(segmentBytes)
-  const hex = (value: bigint | number) => value.toString(16).toUpperCase().padStart(8, '0')
-  return `${hex(timeline)}${hex(number / perId)}${hex(number % perId)}`
+export function segmentNameAt(timeline: number, position: bigint, segmentBytes: number): string {
+  return segmentName({ timeline, number: segmentNumberAt(position, segmentBytes) }, segmentBytes)
 }
 
 /** Returns the start of the segment that contains a position. */
@@ -136,20 +114,16 @@ export function historyFileName(timeline: number): string {
  * if `timeline` is not an ancestor.
  */
 export function findBranchLsn(history: string, timeline: number): string | undefined {
-  return parseAncestors(history).find((one) => one.timeline === timeline)?.lsn
+  return parseHistory(history).find((fork) => fork.timeline === timeline)?.lsn
 }
 
-/** Returns the parent timeline and the branch position from the text of a history file, or undefined if the text is empty. */
-export function findParentTimeline(history: string): { timeline: number; lsn: string } | undefined {
-  return parseAncestors(history).at(-1)
+/** Reads the history file of a timeline. Returns an empty string if it is missing. */
+export function readHistoryFile(walDir: string, timeline: number): Promise<string> {
+  return readFile(join(walDir, historyFileName(timeline)), 'utf8').catch(ifMissing(''))
 }
 
-function parseAncestors(history: string): { timeline: number; lsn: string }[] {
-  return history.split('\n').flatMap((line) => {
-    const [, timeline, lsn] = /^\s*(\d+)\s+([0-9A-Fa-f]+\/[0-9A-Fa-f]+)/.exec(line) ?? []
-    return timeline && lsn ? [{ timeline: Number(timeline), lsn: lsn.toUpperCase() }] : []
-  })
-}
+/** Returns the LSN of the last readable record from the message that pg_waldump prints at the end of the WAL. */
+export const parseStopLsn = (message: string): string | undefined => /error in WAL record at ([0-9A-F]+\/[0-9A-F]+)/.exec(message)?.[1]
 
 /** Returns true if transaction ID `a` was assigned before `b`, allowing for wraparound. */
 export function xidPrecedes(a: number, b: number): boolean {

@@ -61,9 +61,9 @@ describe('an HTTP check', () => {
 
   test('passes only on the expected status and does not follow redirects', async () => {
     expect(await check({ http: `${url}/well`, status: 200 })).toMatchObject({ name: `GET ${url}/well`, ok: true, detail: 'status 200' })
-    expect(await check({ http: `${url}/ill`, status: 200 })).toMatchObject({ ok: false, detail: 'status 503, wanted 200' })
+    expect(await check({ http: `${url}/ill`, status: 200 })).toMatchObject({ ok: false, detail: 'status 503, expected 200' })
     expect(await check({ http: `${url}/ill`, status: 503 })).toMatchObject({ ok: true })
-    expect(await check({ http: `${url}/moved`, status: 200 })).toMatchObject({ ok: false, detail: 'status 302, wanted 200' })
+    expect(await check({ http: `${url}/moved`, status: 200 })).toMatchObject({ ok: false, detail: 'status 302, expected 200' })
   })
 
   test('does not wait for the response body to end', async () => {
@@ -92,7 +92,7 @@ describe('an HTTP check', () => {
     expect(await check({ http: `${url}/settles`, status: 200 })).toMatchObject({ ok: false })
     expect(await check({ http: `${url}/settles`, status: 200 }, { settleMs: 30_000 })).toMatchObject({
       ok: true,
-      detail: 'status 200 (look 2)',
+      detail: 'status 200 (attempt 2)',
     })
   })
 

@@ -12,9 +12,9 @@ import { connect } from '../support/session.ts'
 import { readCanary, writeCanary } from '../../src/failover/checks/canary.ts'
 import { readSiteControlData } from '../../src/failover/control-data.ts'
 import { fenceSite } from '../../src/failover/fence/fence.ts'
-import { folderSink } from '../../src/failover/lost-writes/rows.ts'
 import { findDivergence } from '../../src/failover/rebuild/divergence.ts'
-import { checkpointPrimary, listMissingRewindGrants, rewind } from '../../src/failover/rebuild/rewind.ts'
+import { checkpointPrimary } from '../../src/failover/rebuild/steps.ts'
+import { listMissingRewindGrants, rewind } from '../../src/failover/rebuild/rewind.ts'
 import { removeOldDataCopy } from '../../src/failover/rebuild/old-data-dir.ts'
 import { exportLostWrites, type LostWrites } from '../../src/failover/lost-writes/export.ts'
 import { promoteStandby } from '../../src/failover/promote/promote.ts'
@@ -27,6 +27,7 @@ import { checkSlotWalLimit, ensureSlot, listSlots } from '../../src/failover/rep
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import {
+  folderSink,
   binDirWith,
   catchUp,
   crash,

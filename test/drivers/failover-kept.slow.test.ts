@@ -8,7 +8,6 @@ import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { Pair } from '../../scripts/toolbox/pair.ts'
 import { createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { fenceSite } from '../../src/failover/fence/fence.ts'
-import { folderSink } from '../../src/failover/lost-writes/rows.ts'
 import { findDivergence } from '../../src/failover/rebuild/divergence.ts'
 import { removeOldDataIfExported, type DivergencePoint } from '../../src/failover/rebuild/old-data-dir.ts'
 import { exportLostWrites } from '../../src/failover/lost-writes/export.ts'
@@ -17,7 +16,7 @@ import { markRebuildBegun, getRebuildPaths } from '../../src/failover/rebuild/st
 import { reclone } from '../../src/failover/rebuild/reclone.ts'
 import { awaitStreaming, rejoinAsStandby } from '../../src/failover/rebuild/standby.ts'
 import { rewind } from '../../src/failover/rebuild/rewind.ts'
-import { catchUp, crash, failOver, holdBack, parseCsv, openSides, type Side } from '../support/failback.ts'
+import { folderSink, catchUp, crash, failOver, holdBack, parseCsv, openSides, type Side } from '../support/failback.ts'
 
 let pair: Pair
 let east: Side

@@ -4,11 +4,10 @@ import pg from 'pg'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { Pair } from '../../scripts/toolbox/pair.ts'
 import { createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
-import { folderSink } from '../../src/failover/lost-writes/rows.ts'
 import { findDivergence } from '../../src/failover/rebuild/divergence.ts'
 import { exportLostWrites, type LostWrites } from '../../src/failover/lost-writes/export.ts'
 import { lockOut, setTraps } from '../support/traps.ts'
-import { catchUp, crash, failOver, holdBack, openSides, type Side } from '../support/failback.ts'
+import { folderSink, catchUp, crash, failOver, holdBack, openSides, type Side } from '../support/failback.ts'
 
 /** Per case: the setup SQL, the SQL of the lost transaction, and the pattern that the warning must match. */
 const DROPS: Record<string, [before: string, lost: string, told: RegExp]> = {

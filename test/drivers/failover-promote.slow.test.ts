@@ -21,7 +21,8 @@ import { readPidFile } from '../../src/failover/fence/stop.ts'
 import { findSignsOfLife } from '../../src/failover/fence/connection-probes.ts'
 import { inspectSite, type Site } from '../../src/failover/site.ts'
 import { awaitStreaming as awaitReplicated } from '../../src/failover/rebuild/standby.ts'
-import { parseLsn, segmentName } from '../../src/failover/wal-files.ts'
+import { parseLsn } from '../../src/core/wal.ts'
+import { segmentNameAt } from '../../src/failover/wal-files.ts'
 import { startDaemon } from '../../src/process/run.ts'
 import { processesIn, signalAll } from '../../src/process/find-processes.ts'
 import { until } from '../../src/process/wait.ts'
@@ -343,7 +344,7 @@ describe('a failover group, from streaming to a planned switch', () => {
     })
 
     test('does not archive old-timeline segments from the divergence point on if the standby received all WAL', async () => {
-      const forked = segmentName(1, parseLsn(forkLsn), 16 * 1024 * 1024)
+      const forked = segmentNameAt(1, parseLsn(forkLsn), 16 * 1024 * 1024)
       await drainArchive(east, push, { arrived: true })
       const old = (await readdir(archive)).filter((name) => /^00000001[0-9A-F]{16}$/.test(name)).sort()
       expect(old.length).toBeGreaterThan(0)

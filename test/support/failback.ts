@@ -1,10 +1,14 @@
 /** Helpers for failover and failback tests: set up two sites, make the standby lag, and kill a worker during a rewind. */
 import { spawn } from 'node:child_process'
-import { appendFile, chmod, mkdir, readdir, readFile, rm, symlink, writeFile } from 'node:fs/promises'
+import { createWriteStream } from 'node:fs'
+import { appendFile, chmod, mkdir, readdir, readFile, rm, stat, symlink, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { pipeline } from 'node:stream/promises'
 import { fileURLToPath } from 'node:url'
 import { createPair, type Pair, type PairSite } from '../../scripts/toolbox/pair.ts'
 import { POSTGRES_BIN, formatPostgresSettings } from '../../scripts/toolbox/postgres.ts'
+import type { RowSink } from '../../src/failover/lost-writes/rows.ts'
+import { startChain } from '../../src/process/chain.ts'
 import { fenceSite } from '../../src/failover/fence/fence.ts'
 import { promoteStandby } from '../../src/failover/promote/promote.ts'
 import { readPidFile } from '../../src/failover/fence/stop.ts'
@@ -124,4 +128,18 @@ export function parseCsv(text: string): string[][] {
     if (end === '\n') rows.push([])
   }
   return rows.slice(0, -1)
+}
+
+/** Returns a sink that writes the exported rows as plain files to a directory. */
+export function folderSink(folder: string): RowSink {
+  return {
+    async store({ part, stages }) {
+      await mkdir(folder, { recursive: true, mode: 0o700 })
+      const key = join(folder, part)
+      const chain = startChain(stages)
+      await pipeline(chain.stdout, createWriteStream(key))
+      await chain.done
+      return { key, storedBytes: (await stat(key)).size }
+    },
+  }
 }

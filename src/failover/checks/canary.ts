@@ -1,21 +1,20 @@
 /** Writes and reads test rows in `holdfast.canary`, which record the time and fencing epoch of successful writes. */
+import { setTimeout as delay } from 'node:timers/promises'
 import { errors, type HoldfastError } from '../../core/errors.ts'
-import type { Client } from '../../postgres/client.ts'
-import { type Site, withSite } from '../site.ts'
-
-export interface CanaryRow {
-  at: string
-  epoch: number
-  note: string
-}
-
-const CREATE_TABLE_SQL = `create schema if not exists holdfast;
-create table if not exists holdfast.canary (at timestamptz not null, epoch bigint not null, note text not null)`
+import { type Client, queryRows, queryValue } from '../../postgres/client.ts'
+import { type Site, siteConnectionString, withSite } from '../site.ts'
 
 interface CanaryValues {
   epoch: number
   note: string
 }
+
+export interface CanaryRow extends CanaryValues {
+  at: string
+}
+
+const CREATE_TABLE_SQL = `create schema if not exists holdfast;
+create table if not exists holdfast.canary (at timestamptz not null, epoch bigint not null, note text not null)`
 
 /**
  * Commits one row without waiting for a synchronous standby, and creates the table if it is missing.
@@ -23,14 +22,11 @@ interface CanaryValues {
  * @returns The row, and the WAL position after the commit.
  * @throws SOURCE_UNFIT if an untrusted role has attached code to the table.
  */
-export async function writeCanary(site: Site, note: CanaryValues): Promise<CanaryRow & { lsn: string }> {
+export async function writeCanary(site: Site, values: CanaryValues): Promise<CanaryRow & { lsn: string }> {
   return withSite(site, async (client) => {
     await ensureCanaryTable(client)
-    const row = await insert(client, note)
-    const {
-      rows: [end],
-    } = await client.query<{ lsn: string }>('select pg_current_wal_lsn()::text as lsn')
-    return { ...row, lsn: (end as { lsn: string }).lsn }
+    const row = await insert(client, values)
+    return { ...row, lsn: await queryValue(client, 'select pg_current_wal_lsn()::text') }
   })
 }
 
@@ -39,20 +35,14 @@ export async function writeCanary(site: Site, note: CanaryValues): Promise<Canar
  *
  * @throws CHECK_FAILED if the commit takes longer than `timeoutMs`. The session is then terminated, and the row may exist.
  */
-export async function writeCanaryAsClient(site: Site, note: CanaryValues, timeoutMs = 10_000): Promise<CanaryRow> {
+export async function writeCanaryAsClient(site: Site, values: CanaryValues, timeoutMs = 10_000): Promise<CanaryRow> {
   return withSite(site, async (client) => {
     await ensureCanaryTable(client)
-    const { rows } = await client.query<{ pid: number }>('select pg_backend_pid() as pid')
+    const pid = await queryValue<number>(client, 'select pg_backend_pid()')
     await client.query('reset synchronous_commit')
-    const timeout = AbortSignal.timeout(timeoutMs)
-    const written = insert(client, note)
-    written.catch(() => {})
-    const row = await Promise.race([
-      written,
-      new Promise<undefined>((resolve) => timeout.addEventListener('abort', () => resolve(undefined))),
-    ])
+    const row = await Promise.race([insert(client, values), delay(timeoutMs, undefined, { ref: false })])
     if (row) return row
-    throw await terminateBlockedWrite(site, (rows[0] as { pid: number }).pid, timeoutMs)
+    throw await terminateBlockedWrite(site, pid, timeoutMs)
   })
 }
 
@@ -93,27 +83,19 @@ async function insert(client: Client, { epoch, note }: CanaryValues): Promise<Ca
   // Lock the table before inspecting it, so that no trigger can be added between the check and the insert.
   await client.query('begin; lock table holdfast.canary in row exclusive mode')
   await hasSafeCanaryTable(client)
-  const {
-    rows: [row],
-  } = await client.query<{ at: Date }>('insert into holdfast.canary values (clock_timestamp(), $1, $2) returning at', [epoch, note])
+  const at = await queryValue<Date>(client, 'insert into holdfast.canary values (clock_timestamp(), $1, $2) returning at', epoch, note)
   await client.query('commit')
-  return { at: (row as { at: Date }).at.toISOString(), epoch, note }
+  return { at: at.toISOString(), epoch, note }
 }
 
 async function terminateBlockedWrite(site: Site, pid: number, timeoutMs: number): Promise<HoldfastError> {
-  const names = await withSite(site, async (other) => {
-    const { rows } = await other.query<{ names: string }>(
-      "select current_setting('synchronous_standby_names') as names, pg_terminate_backend($1)",
-      [pid],
-    )
-    return rows[0]?.names ?? ''
-  })
+  const sql = "select current_setting('synchronous_standby_names'), pg_terminate_backend($1)"
+  const names = await queryValue(siteConnectionString(site), sql, pid)
   const waits = names === '' ? '' : `: commits wait for a standby of synchronous_standby_names = '${names}'`
+  const fix = `on ${site.name}: alter system set synchronous_standby_names = ''; select pg_reload_conf(); then run: holdfast run retry-step <run> checks --reason <text>`
   return errors.checkFailed(`a test write on ${site.name} did not finish within ${timeoutMs / 1000} s${waits}`, {
     object: site.name,
-    ...(names !== '' && {
-      next: `on ${site.name}: alter system set synchronous_standby_names = ''; select pg_reload_conf(); then run: holdfast run retry-step <run> checks --reason <text>`,
-    }),
+    next: names === '' ? undefined : fix,
   })
 }
 
@@ -121,11 +103,8 @@ async function terminateBlockedWrite(site: Site, pid: number, timeoutMs: number)
 export async function readCanary(site: Site): Promise<CanaryRow | undefined> {
   return withSite(site, async (client) => {
     if (!(await hasSafeCanaryTable(client))) return undefined
-    const {
-      rows: [row],
-    } = await client.query<{ at: Date; epoch: string; note: string }>(
-      'select at, epoch, note from holdfast.canary order by at desc limit 1',
-    )
+    const sql = 'select at, epoch, note from holdfast.canary order by at desc limit 1'
+    const [row] = await queryRows<{ at: Date; epoch: string; note: string }>(client, sql)
     return row && { at: row.at.toISOString(), epoch: Number(row.epoch), note: row.note }
   })
 }

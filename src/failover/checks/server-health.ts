@@ -1,26 +1,19 @@
 /** Checks the WAL archiver and the replication slots of a running site. */
 import { messageOf } from '../../core/errors.ts'
 import type { HealthCheckResult } from '../../drivers/job.ts'
-import type { Client } from '../../postgres/client.ts'
+import { queryRow } from '../../postgres/client.ts'
 import { checkIdleSlots } from '../replication.ts'
-import { type Site, withSite } from '../site.ts'
+import { type Site, siteConnectionString } from '../site.ts'
 
 /** Returns one check for the archiver and one for idle replication slots. A failed query is reported as a failed check. */
 export async function checkServerHealth(site: Site): Promise<HealthCheckResult[]> {
-  const checks = [
-    { name: `archive of ${site.name}`, ask: checkSiteArchiver },
-    { name: `slots of ${site.name}`, ask: checkIdleSlots },
-  ]
-  return Promise.all(
-    checks.map(({ name, ask }) =>
-      ask(site).catch((error: unknown) => ({
-        name,
-        ok: false,
-        detail: `does not answer: ${messageOf(error)}`,
-        next: 'grant pg_monitor to the user of the pair',
-      })),
-    ),
-  )
+  const asFailedCheck = (name: string) => (error: unknown) => ({
+    name: `${name} of ${site.name}`,
+    ok: false,
+    detail: `does not answer: ${messageOf(error)}`,
+    next: 'grant pg_monitor to the user of the failover group',
+  })
+  return Promise.all([checkSiteArchiver(site).catch(asFailedCheck('archive')), checkIdleSlots(site).catch(asFailedCheck('slots'))])
 }
 
 interface ArchiverRow {
@@ -52,13 +45,8 @@ const ARCHIVER_SQL = `
 /** A busy server always has a segment waiting. The archiver counts as behind only if a segment has waited longer than this. */
 const MAX_ARCHIVE_DELAY_SECONDS = 60
 
-export function checkSiteArchiver(site: Site): Promise<HealthCheckResult> {
-  return withSite(site, (client) => checkArchiverWithClient(client, site))
-}
-
-export async function checkArchiverWithClient(client: Client, site: Pick<Site, 'name' | 'dataDir'>): Promise<HealthCheckResult> {
-  const { rows } = await client.query<ArchiverRow>(ARCHIVER_SQL)
-  const found = rows[0] as ArchiverRow
+export async function checkSiteArchiver(site: Site): Promise<HealthCheckResult> {
+  const found = await queryRow<ArchiverRow>(siteConnectionString(site), ARCHIVER_SQL)
   const name = `archive of ${site.name}`
   const failed = (detail: string, next: string): HealthCheckResult => ({ name, ok: false, detail, next })
   if (found.mode === 'off') return { name, ok: true, detail: 'archive_mode is off' }

@@ -2,6 +2,7 @@
 import { setTimeout as delay } from 'node:timers/promises'
 import type { CheckConfig } from '../../config/schema.ts'
 import { errors, messageOf } from '../../core/errors.ts'
+import { secondsSince } from '../../core/format.ts'
 import { runUserSql } from '../../postgres/checks.ts'
 import { withResponse } from '../../process/http.ts'
 
@@ -41,31 +42,25 @@ export async function runServiceChecks(
 async function runCheck(check: CheckConfig, options: ServiceCheckOptions, signal: AbortSignal): Promise<ServiceCheckResult> {
   const name = 'http' in check ? `GET ${withoutSecrets(check.http)}` : check.sql
   const startedAt = performance.now()
-  const seconds = () => Math.round(performance.now() - startedAt) / 1000
   for (let attempts = 1; ; attempts++) {
     const { ok, detail } = await probeOnce(check, options, signal)
     if (signal.aborted) throw errors.cancelled(`the check ${name} was cancelled`, { object: name, cause: signal.reason })
-    if (ok || seconds() * 1000 >= (options.settleMs ?? 0))
-      return { name, ok, detail: attempts > 1 ? `${detail} (look ${attempts})` : detail, seconds: seconds() }
+    const seconds = secondsSince(startedAt)
+    if (ok || seconds * 1000 >= (options.settleMs ?? 0))
+      return { name, ok, detail: attempts > 1 ? `${detail} (attempt ${attempts})` : detail, seconds }
     await delay(250, undefined, { signal }).catch(() => {})
   }
 }
 
-async function probeOnce(
-  check: CheckConfig,
-  { connection, timeoutMs = 10_000 }: ServiceCheckOptions,
-  signal: AbortSignal,
-): Promise<ProbeOutcome> {
+async function probeOnce(check: CheckConfig, options: ServiceCheckOptions, signal: AbortSignal): Promise<ProbeOutcome> {
+  const { connection = '', timeoutMs = 10_000 } = options
+  if ('sql' in check && !connection)
+    throw errors.configInvalid(`Cannot run the check ${check.sql}: it has no database`, { object: 'checks' })
   const timeout = AbortSignal.timeout(timeoutMs)
   const either = AbortSignal.any([signal, timeout])
-  const verdict =
-    'http' in check ? await checkHttp(check, either) : await checkSql(check, requireConnection(connection, check.sql), either, timeoutMs)
-  return timeout.aborted && !verdict.ok ? { ok: false, detail: `no answer within ${timeoutMs / 1000} s` } : verdict
-}
-
-function requireConnection(connection: string | undefined, sql: string): string {
-  if (connection) return connection
-  throw errors.configInvalid(`Cannot run the check ${sql}: it has no database`, { object: 'checks' })
+  const probe = 'http' in check ? checkHttp(check, either) : checkSql(check.sql, connection, either, timeoutMs)
+  const outcome = await probe.catch((error: unknown) => ({ ok: false, detail: messageOf(error) }))
+  return timeout.aborted && !outcome.ok ? { ok: false, detail: `no answer within ${timeoutMs / 1000} s` } : outcome
 }
 
 /** Strips credentials and the query string, because check names appear in workflow histories and reports. */
@@ -76,25 +71,14 @@ function withoutSecrets(url: string): string {
 
 /** Sends one GET request and compares the status code. Redirects are not followed. */
 async function checkHttp({ http, status }: { http: string; status: number }, signal: AbortSignal): Promise<ProbeOutcome> {
-  try {
-    // A pooled connection from before the DNS change would still lead to the old site.
-    const found = await withResponse(http, { signal, newConnection: {} }, (response) => response.status)
-    return { ok: found === status, detail: `status ${found}${found === status ? '' : `, wanted ${status}`}` }
-  } catch (error) {
-    return { ok: false, detail: messageOf(error) }
-  }
+  // A pooled connection from before the DNS change would still lead to the old site.
+  const found = await withResponse(http, { signal, newConnection: {} }, (response) => response.status)
+  return { ok: found === status, detail: `status ${found}${found === status ? '' : `, expected ${status}`}` }
 }
 
 /** Runs the query in a read-only session. The check passes if it returns a single value `true`. */
-async function checkSql({ sql }: { sql: string }, connection: string, signal: AbortSignal, timeoutMs: number): Promise<ProbeOutcome> {
-  try {
-    return evaluateRows(await runUserSql(connection, { sql, signal, timeoutMs, applicationName: 'holdfast check' }))
-  } catch (error) {
-    return { ok: false, detail: messageOf(error) }
-  }
-}
-
-function evaluateRows(rows: unknown[][]): ProbeOutcome {
+async function checkSql(sql: string, connection: string, signal: AbortSignal, timeoutMs: number): Promise<ProbeOutcome> {
+  const rows = await runUserSql(connection, { sql, signal, timeoutMs, applicationName: 'holdfast check' })
   const [row] = rows
   if (rows.length !== 1 || row?.length !== 1)
     return { ok: false, detail: `the query returned ${rows.length} rows with ${row?.length ?? 0} columns instead of one boolean` }

@@ -1,13 +1,13 @@
 /** Queries name servers directly, and confirms that the authoritative servers of a zone return a changed record. */
 import { lookup, Resolver } from 'node:dns/promises'
 import { isIP } from 'node:net'
-import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
-import { until } from '../../process/wait.ts'
+import { becomesTrue } from '../../process/wait.ts'
 import {
+  ADDRESS_RECORD_TYPES,
   describeRecordState,
   type DnsConfirmation,
-  type DnsRecordSet,
   type DnsRecordState,
   formatNameServer,
   isSameRecordState,
@@ -21,13 +21,8 @@ const MAX_QUERY_FAILURES = 3
 
 /** Returns the primary name server and every resolvable NS of the zone, as `address:port` without duplicates. */
 export async function listAuthoritativeServers(primary: string, zone: string, signal: AbortSignal): Promise<string[]> {
-  const own = parseNameServer(primary)
-  const ownAddress = isIP(own.host)
-    ? own.host
-    : await lookup(own.host).then(
-        ({ address }) => address,
-        () => own.host,
-      )
+  const { host } = parseNameServer(primary)
+  const ownAddress = await resolveHost(host).catch(() => host)
   const addresses = new Set<string>()
   for (const name of await queryValues(primary, zone, 'NS', signal)) {
     for (const address of await resolveNameServer(primary, name, signal)) addresses.add(address)
@@ -37,80 +32,50 @@ export async function listAuthoritativeServers(primary: string, zone: string, si
   return [primary, ...[...addresses].map((address) => formatNameServer(address, 53))]
 }
 
+const resolveHost = async (host: string): Promise<string> => (isIP(host) ? host : (await lookup(host)).address)
+
 /** Prefers the zone's own records, because the system resolver may be down during a disaster. */
 async function resolveNameServer(primary: string, name: string, signal: AbortSignal): Promise<string[]> {
   const inZone = await queryValues(primary, name, 'A', signal).catch(() => [])
   if (inZone.length > 0) return inZone
-  return lookup(name, { all: true, family: 4 }).then(
-    (found) => found.map(({ address }) => address),
-    () => [],
-  )
-}
-
-interface NameServerStatus {
-  server: string
-  state?: DnsRecordState
-  problem?: string
-  failures: number
-  confirmed: boolean
+  const found = await lookup(name, { all: true, family: 4 }).catch(() => [])
+  return found.map(({ address }) => address)
 }
 
 /**
- * Polls the servers until each returns `wanted`. Skips a server that is down unless it is `required`, because it cannot direct clients to
+ * Polls the servers until each returns `target`. Skips a server that is down unless it is `required`, because it cannot direct clients to
  * the old site and may have failed with that site.
  *
  * @throws TRAFFIC_UNCONFIRMED after `timeoutMs`.
  */
 export async function confirmOnNameServers(
   servers: string[],
-  wanted: DnsRecordState,
+  target: DnsRecordState,
   { signal, timeoutMs, required }: { signal: AbortSignal; timeoutMs: number; required: string[] },
 ): Promise<DnsConfirmation> {
-  const statuses: NameServerStatus[] = servers.map((server) => ({ server, failures: 0, confirmed: false }))
-  const isSilent = (one: NameServerStatus) => !one.confirmed && one.failures >= MAX_QUERY_FAILURES && !required.includes(one.server)
-  const settled = async () => {
-    await Promise.all(statuses.filter((one) => !one.confirmed).map((one) => pollNameServer(one, wanted, signal)))
-    return statuses.every((one) => one.confirmed || isSilent(one))
+  // Holds the servers that have not confirmed yet, with their consecutive failures and their last answer or error.
+  const pending = new Map(servers.map((server) => [server, { failures: 0, problem: `${server} does not answer` }]))
+  const poll = async (server: string, failures: number) => {
+    try {
+      const state = await queryRecordState(server, target.record, signal)
+      if (isSameRecordState(state, target)) pending.delete(server)
+      else pending.set(server, { failures: 0, problem: `${server} gives ${describeRecordState(state)}` })
+    } catch (error) {
+      if (signal.aborted) throw error
+      pending.set(server, { failures: failures + 1, problem: messageOf(error) })
+    }
   }
-  try {
-    await until(settled, { timeoutMs, everyMs: 200, what: `${wanted.record} on its name servers`, signal })
-  } catch (error) {
-    if (error instanceof HoldfastError && error.code === 'PROCESS_TIMEOUT') throw unconfirmedError(statuses, wanted, timeoutMs)
-    throw error
+  const pollAll = async () => {
+    await Promise.all([...pending].map(([server, { failures }]) => poll(server, failures)))
+    return [...pending].every(([server, { failures }]) => failures >= MAX_QUERY_FAILURES && !required.includes(server))
   }
-  const named = (those: NameServerStatus[]) => those.map(({ server }) => server)
-  return { confirmedBy: named(statuses.filter((one) => one.confirmed)), silent: named(statuses.filter((one) => !one.confirmed)) }
-}
 
-async function pollNameServer(status: NameServerStatus, wanted: DnsRecordState, signal: AbortSignal): Promise<void> {
-  try {
-    status.state = { record: wanted.record, sets: await queryAddressSets(status.server, wanted.record, signal) }
-    status.failures = 0
-    status.confirmed = isSameRecordState(status.state, wanted)
-  } catch (error) {
-    if (signal.aborted) throw error
-    status.failures++
-    status.problem = messageOf(error)
-  }
-}
-
-function unconfirmedError(statuses: NameServerStatus[], wanted: DnsRecordState, timeoutMs: number): HoldfastError {
-  const rest = statuses
-    .filter((one) => !one.confirmed)
-    .map((one) =>
-      one.failures === 0 && one.state
-        ? `${one.server} gives ${describeRecordState(one.state)}`
-        : (one.problem ?? `${one.server} does not answer`),
-    )
-  return errors.trafficUnconfirmed(
-    `${wanted.record} is not ${describeRecordState(wanted)} everywhere after ${timeoutMs / 1000} s: ${rest.join('; ')}`,
-    { object: wanted.record, details: { confirmedBy: statuses.filter((one) => one.confirmed).map(({ server }) => server) } },
-  )
-}
-
-export interface ResolveAddressOptions {
-  /** Timeout of each query. Default: 2 s. */
-  timeoutMs?: number
+  const isSettled = await becomesTrue(pollAll, { timeoutMs, everyMs: 200, what: `${target.record} on its name servers`, signal })
+  const confirmedBy = servers.filter((server) => !pending.has(server))
+  if (isSettled) return { confirmedBy, silent: [...pending.keys()] }
+  const problems = [...pending.values()].map(({ problem }) => problem).join('; ')
+  const message = `${target.record} is not ${describeRecordState(target)} everywhere after ${timeoutMs / 1000} s: ${problems}`
+  throw errors.trafficUnconfirmed(message, { object: target.record, details: { confirmedBy } })
 }
 
 /** A longer CNAME chain is treated as a loop. */
@@ -123,8 +88,11 @@ const MAX_ALIASES = 8
  * @throws NOT_FOUND if the record has no address.
  * @throws TRAFFIC_UNCONFIRMED if the server does not answer.
  */
-export async function resolveCurrentAddress(record: string, server: string, options: ResolveAddressOptions = {}): Promise<string> {
-  const resolver = await createResolver(server, options)
+export async function resolveCurrentAddress(record: string, server: string, { timeoutMs = 2_000 } = {}): Promise<string> {
+  const { host, port } = parseNameServer(server)
+  // Create a new resolver for each lookup, because a reused resolver may cache answers.
+  const resolver = new Resolver({ timeout: timeoutMs, tries: 1 })
+  resolver.setServers([formatNameServer(await resolveHost(host), port)])
   let name = normalizeDnsName(record)
   for (let aliases = 0; aliases <= MAX_ALIASES; aliases++) {
     const [address] = await awaitAnswer(resolver.resolve4(name), name, server)
@@ -136,15 +104,6 @@ export async function resolveCurrentAddress(record: string, server: string, opti
   const outside = name === normalizeDnsName(record) ? undefined : await lookup(name, 4).catch(() => undefined)
   if (outside) return outside.address
   throw errors.notFound(`${server} has no address for ${record}`, { object: record, next: `check the DNS record on ${server}` })
-}
-
-async function createResolver(server: string, { timeoutMs = 2_000 }: ResolveAddressOptions): Promise<Resolver> {
-  const { host, port } = parseNameServer(server)
-  const address = isIP(host) ? host : (await lookup(host)).address
-  // Create a new resolver for each lookup, because a reused resolver may cache answers.
-  const resolver = new Resolver({ timeout: timeoutMs, tries: 1 })
-  resolver.setServers([formatNameServer(address, port)])
-  return resolver
 }
 
 /** Returns an empty list if the name or type does not exist, or if the server does not serve the zone. */
@@ -161,7 +120,6 @@ async function awaitAnswer(question: Promise<string[]>, name: string, server: st
   }
 }
 
-const ADDRESS_TYPES = ['A', 'AAAA'] as const
 /** dig's exit code when no server could be reached. */
 const DIG_NO_REPLY = 9
 
@@ -176,15 +134,14 @@ interface DigAnswer {
  * Returns the A, AAAA and CNAME record sets of a name from one server.
  * @throws TRAFFIC_UNCONFIRMED if the server does not answer or returns an error.
  */
-export async function queryAddressSets(server: string, name: string, signal: AbortSignal): Promise<DnsRecordSet[]> {
-  const answers = await runDig(server, name, ADDRESS_TYPES, signal)
-  const own = answers.filter(({ owner, type }) => owner === normalizeDnsName(name) && ['A', 'AAAA', 'CNAME'].includes(type))
-  return ['A', 'AAAA', 'CNAME'].flatMap((type) => {
-    const these = own.filter((answer) => answer.type === type)
-    const [first] = these
+export async function queryRecordState(server: string, record: string, signal: AbortSignal): Promise<DnsRecordState> {
+  const answers = await runDig(server, record, ['A', 'AAAA'], signal)
+  const sets = ADDRESS_RECORD_TYPES.flatMap((type) => {
+    const own = answers.filter((answer) => answer.owner === normalizeDnsName(record) && answer.type === type)
     // A CNAME appears in the answers to both the A and the AAAA query.
-    return first ? [{ type, ttl: first.ttl, values: [...new Set(these.map(({ value }) => value))].sort() }] : []
+    return own[0] ? [{ type, ttl: own[0].ttl, values: [...new Set(own.map(({ value }) => value))].sort() }] : []
   })
+  return { record, sets }
 }
 
 /** Returns the values of one record type for a name. */
@@ -224,7 +181,6 @@ async function runDig(server: string, name: string, types: readonly string[], si
 function parseDigLine(line: string): DigAnswer[] {
   const found = /^([^;\s]\S*)\s+(\d+)\s+IN\s+([A-Z]+)\s+(.+)$/.exec(line.trim())
   const [, owner = '', ttl = '', type = '', value = ''] = found ?? []
-  return found
-    ? [{ owner: normalizeDnsName(owner), ttl: Number(ttl), type, value: type === 'CNAME' || type === 'NS' ? value.toLowerCase() : value }]
-    : []
+  if (!found) return []
+  return [{ owner: normalizeDnsName(owner), ttl: Number(ttl), type, value: ['CNAME', 'NS'].includes(type) ? value.toLowerCase() : value }]
 }

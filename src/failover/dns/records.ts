@@ -49,13 +49,13 @@ export interface DnsChangeReport extends DnsConfirmation {
   oldAnswersUntil: string
 }
 
-export interface DnsMoveOptions {
+export interface DnsWaitOptions {
   signal: AbortSignal
-  /** The expected state, as returned by `current` in an earlier step. Defaults to the record's present state. */
-  previous?: DnsRecordState
   /** How long to wait for the authoritative servers. */
   timeoutMs?: number
 }
+
+export const ADDRESS_RECORD_TYPES = ['A', 'AAAA', 'CNAME']
 
 /**
  * Reads and changes the DNS record through which clients find the primary.
@@ -64,21 +64,22 @@ export interface DnsMoveOptions {
  * TRAFFIC_UNCONFIRMED if a retry may succeed.
  */
 export interface DnsProvider {
-  /** For messages: `rfc2136 db.example.com on 10.0.0.53:53`. */
-  readonly name: string
   /** Returns the present state of the record. Save it before `move`, so that `undo` is exact even if `move` is retried. */
   current(options: { signal: AbortSignal }): Promise<DnsRecordState>
   /** Checks whether the record could be changed, without changing it. Failures are returned as results. */
   precheck(options: { signal: AbortSignal }): Promise<HealthCheckResult[]>
-  /** Points the record to the site and waits for the authoritative servers. Other record types of the name stay unchanged. Idempotent. */
-  move(to: DnsDestination, options: DnsMoveOptions): Promise<DnsChangeReport>
+  /**
+   * Points the record to the site and waits for the authoritative servers. With `previous`, only if the record still has that state. Other
+   * record types of the name stay unchanged. Idempotent.
+   */
+  move(to: DnsDestination, options: DnsWaitOptions & { previous?: DnsRecordState }): Promise<DnsChangeReport>
   /** Waits until the authoritative servers return the site's address. Read-only. */
-  confirm(to: DnsDestination, options: { signal: AbortSignal; timeoutMs?: number }): Promise<DnsConfirmation>
+  confirm(to: DnsDestination, options: DnsWaitOptions): Promise<DnsConfirmation>
   /**
    * Restores `previous` exactly, and deletes the record if `previous` is empty. With `expected`, only if the record still has that state.
    * Idempotent.
    */
-  undo(previous: DnsRecordState, options: { signal: AbortSignal; expected?: DnsRecordState; timeoutMs?: number }): Promise<DnsChangeReport>
+  undo(previous: DnsRecordState, options: DnsWaitOptions & { expected?: DnsRecordState }): Promise<DnsChangeReport>
 }
 
 /** Returns true if both states have the same types, TTLs and values. */
@@ -91,11 +92,6 @@ export function isSameRecordState(a: DnsRecordState, b: DnsRecordState): boolean
 export function describeRecordState({ sets }: DnsRecordState): string {
   if (sets.length === 0) return 'nothing'
   return sets.map(({ type, ttl, values }) => `${type} ${values.join(' ')}${ttl === undefined ? '' : ` (${ttl} s)`}`).join(', ')
-}
-
-/** Returns the seconds since a `performance.now()` value, with millisecond precision. */
-export function secondsSince(startedAt: number): number {
-  return Math.round(performance.now() - startedAt) / 1000
 }
 
 /** An alias takes the TTL of its target, which Route 53 keeps at 60 s. */
@@ -114,7 +110,7 @@ export function recordConflictError(name: string, expected: DnsRecordState, foun
   )
 }
 
-/** Runs one precheck and turns its result or error into a `Finding`. Only a cancellation is rethrown. */
+/** Runs one precheck and turns its result or error into a check result. Only a cancellation is rethrown. */
 export async function runPrecheck(name: string, probe: () => Promise<string>): Promise<HealthCheckResult> {
   try {
     return { name, ok: true, detail: await probe() }

@@ -6,15 +6,17 @@
 import type { Rfc2136Config } from '../../config/schema.ts'
 import { resolveSecret } from '../../config/secrets.ts'
 import { errors, type HoldfastError } from '../../core/errors.ts'
+import { secondsSince } from '../../core/format.ts'
 import { run } from '../../process/run.ts'
-import { confirmOnNameServers, listAuthoritativeServers, queryAddressSets, queryCnameConflicts } from './name-servers.ts'
+import { confirmOnNameServers, listAuthoritativeServers, queryCnameConflicts, queryRecordState } from './name-servers.ts'
 import {
+  ADDRESS_RECORD_TYPES,
   describeRecordState,
-  type DnsChangeReport,
   type DnsDestination,
   type DnsProvider,
   type DnsRecordSet,
   type DnsRecordState,
+  type DnsWaitOptions,
   isSameRecordState,
   normalizeDnsName,
   oldAnswersUntil,
@@ -22,80 +24,71 @@ import {
   recordConflictError,
   recordForAddress,
   runPrecheck,
-  secondsSince,
   toAbsoluteName,
 } from './records.ts'
 
 const CONFIRM_TIMEOUT_MS = 30_000
 
-interface RecordChangeRequest {
-  wanted: DnsRecordState
-  expected?: DnsRecordState | undefined
-  signal: AbortSignal
-  timeoutMs?: number | undefined
-}
-
 export function createRfc2136(config: Rfc2136Config): DnsProvider {
   const record = normalizeDnsName(config.record)
-  const name = `rfc2136 ${record} on ${config.server}`
-  const wantedFor = ({ address }: DnsDestination): DnsRecordState => {
+  const current = ({ signal }: DnsWaitOptions) => queryRecordState(config.server, record, signal)
+  const buildTarget = ({ address }: DnsDestination): DnsRecordState => {
     const { type, value } = recordForAddress(address)
     return { record, sets: [{ type, ttl: config.ttl, values: [value] }] }
   }
-  const current: DnsProvider['current'] = async ({ signal }) => ({ record, sets: await queryAddressSets(config.server, record, signal) })
-  const confirm = async (
-    wanted: DnsRecordState,
-    { signal, timeoutMs = CONFIRM_TIMEOUT_MS }: { signal: AbortSignal; timeoutMs?: number | undefined },
-  ) => {
+
+  const confirm = async (target: DnsRecordState, { signal, timeoutMs = CONFIRM_TIMEOUT_MS }: DnsWaitOptions) => {
     const servers = config.servers
       ? [...new Set([config.server, ...config.servers])]
       : await listAuthoritativeServers(config.server, config.zone, signal)
-    return confirmOnNameServers(servers, wanted, { signal, timeoutMs, required: [config.server] })
+    return confirmOnNameServers(servers, target, { signal, timeoutMs, required: [config.server] })
   }
-  const change = async (request: RecordChangeRequest): Promise<DnsChangeReport> => {
+
+  const change = async (target: DnsRecordState, expected: DnsRecordState | undefined, options: DnsWaitOptions) => {
     const startedAt = performance.now()
-    const found = await current(request)
-    const changed = isSameRecordState(found, request.wanted) ? false : await applyChange(config, name, found, request)
-    const previous = request.expected ?? found
-    const confirmation = await confirm(request.wanted, request)
-    const old = oldAnswersUntil(previous, !isSameRecordState(previous, request.wanted))
-    return { changed, previous, now: request.wanted, ...confirmation, seconds: secondsSince(startedAt), oldAnswersUntil: old }
+    const found = await current(options)
+    const previous = expected ?? found
+    const changed = !isSameRecordState(found, target) && (await applyChange(config, { found, previous, target }, options.signal))
+    const confirmation = await confirm(target, options)
+    const cachedUntil = oldAnswersUntil(previous, !isSameRecordState(previous, target))
+    return { changed, previous, now: target, ...confirmation, seconds: secondsSince(startedAt), oldAnswersUntil: cachedUntil }
   }
+
   return {
-    name,
     current,
     precheck: async ({ signal }) => [
       await runPrecheck('record is served', async () => `${record} is ${describeRecordState(await current({ signal }))}`),
       await runPrecheck('update is allowed', async () => {
-        await testUpdateKey(await resolveUpdateServer(config), signal)
+        // An update that has only a prerequisite changes nothing, but the server still checks the key.
+        await runNsupdate(await resolveUpdateServer(config), config.zone, signal, [`prereq yxdomain ${toAbsoluteName(config.zone)}`])
         return `${config.server} accepts the key ${config.key.name}`
       }),
     ],
-    move: (to, { previous, ...options }) => change({ wanted: wantedFor(to), expected: previous, ...options }),
-    confirm: (to, options) => confirm(wantedFor(to), options),
-    undo: (previous, options) => change({ wanted: previous, ...options }),
+    move: (to, options) => change(buildTarget(to), options.previous, options),
+    confirm: (to, options) => confirm(buildTarget(to), options),
+    undo: (previous, options) => change(previous, options.expected, options),
   }
 }
 
-/** Applies the change. Returns true if this call made it, and false if another call had made the same change. */
+/** Changes the record from `previous` to `target`. Returns true if this call made the change, and false if another call had made it. */
 async function applyChange(
   config: Rfc2136Config,
-  name: string,
-  found: DnsRecordState,
-  { wanted, expected, signal }: RecordChangeRequest,
+  { found, previous, target }: Record<'found' | 'previous' | 'target', DnsRecordState>,
+  signal: AbortSignal,
 ): Promise<boolean> {
-  if (expected && !isSameRecordState(found, expected)) throw recordConflictError(name, expected, found)
-  await requireNoCnameConflict(config.server, wanted, signal)
+  const name = `rfc2136 ${found.record} on ${config.server}`
+  if (!isSameRecordState(found, previous)) throw recordConflictError(name, previous, found)
+  await requireNoCnameConflict(config.server, target, signal)
   const server = await resolveUpdateServer(config)
-  const outcome = await compareAndSetRecords(server, found, wanted.sets, signal)
-  const now: DnsRecordState = { record: wanted.record, sets: await queryAddressSets(config.server, wanted.record, signal) }
-  if (isSameRecordState(now, wanted)) return outcome === 'applied'
-  if (outcome === 'lost' || now.sets.length > 0) throw recordConflictError(name, outcome === 'lost' ? found : wanted, now)
+  const outcome = await compareAndSetRecords(server, found, target.sets, signal)
+  const now = await queryRecordState(config.server, target.record, signal)
+  if (isSameRecordState(now, target)) return outcome === 'applied'
+  if (outcome === 'lost' || now.sets.length > 0) throw recordConflictError(name, outcome === 'lost' ? found : target, now)
   // A server silently drops a CNAME if the name has other records. Restore the old records, so that the name keeps an address.
   await compareAndSetRecords(server, now, found.sets, signal)
   throw errors.sourceUnfit(
-    `Cannot change ${name}: the server accepted ${describeRecordState(wanted)}, but then had ${describeRecordState(now)}; the old record was put back`,
-    { object: wanted.record, next: 'remove other records of this name: a CNAME must be the only one' },
+    `Cannot change ${name}: the server accepted ${describeRecordState(target)}, but then had ${describeRecordState(now)}; the old record was put back`,
+    { object: target.record, next: 'remove other records of this name: a CNAME must be the only one' },
   )
 }
 
@@ -119,8 +112,6 @@ export interface UpdateServer {
   key: { name: string; algorithm: string; secret: string }
 }
 
-const ADDRESS_RECORD_TYPES = ['A', 'AAAA', 'CNAME']
-
 /** Atomically replaces the record sets if they still equal `from`. Returns `lost` and changes nothing if they differ. */
 export async function compareAndSetRecords(
   target: UpdateServer,
@@ -136,14 +127,9 @@ export async function compareAndSetRecords(
   ])
 }
 
-/** Throws if the server rejects updates with this key. Sends an update that has only a prerequisite and changes nothing. */
-async function testUpdateKey(target: UpdateServer, signal: AbortSignal): Promise<void> {
-  await runNsupdate(target, target.zone, signal, [`prereq yxdomain ${toAbsoluteName(target.zone)}`])
-}
-
 // The server compares all `yxrrset` values of a type as one set, so the prerequisite holds only for exactly these values.
 function prerequisites(name: string, type: string, sets: DnsRecordSet[]): string[] {
-  const set = sets.find((one) => one.type === type)
+  const set = sets.find((candidate) => candidate.type === type)
   return set ? set.values.map((value) => `prereq yxrrset ${name} ${type} ${value}`) : [`prereq nxrrset ${name} ${type}`]
 }
 
@@ -178,30 +164,27 @@ function validateKey(key: UpdateServer['key']): UpdateServer['key'] {
 }
 
 function translateNsupdateError(message: string, { server, zone, key }: UpdateServer, record: string): HoldfastError {
-  const at = `the name server ${server}`
+  const describe = (problem: string) => `the name server ${server} ${problem} (${message})`
+  const denied = (problem: string, next: string) => errors.trafficDenied(describe(problem), { object: record, next })
   if (/BADTIME/.test(message))
-    return errors.trafficDenied(`${at} rejects the update, because its clock differs from that of this machine (${message})`, {
-      object: record,
-      next: 'correct both clocks',
-    })
-  if (/BADKEY|BADSIG|BADTRUNC|TSIG error/.test(message)) {
-    return errors.trafficDenied(`${at} does not know the key ${key.name}, or has a different secret for it (${message})`, {
-      object: record,
-      next: `compare name, algorithm and secret of the key ${key.name} with those on ${server}`,
-    })
-  }
+    return denied('rejects the update, because its clock differs from that of this machine', 'correct both clocks')
+  if (/BADKEY|BADSIG|BADTRUNC|TSIG error/.test(message))
+    return denied(
+      `does not know the key ${key.name}, or has a different secret for it`,
+      `compare name, algorithm and secret of the key ${key.name} with those on ${server}`,
+    )
   if (/REFUSED/.test(message))
-    return errors.trafficDenied(`${at} does not let the key ${key.name} change ${record} (${message})`, {
-      object: record,
-      next: `allow it on the name server, with allow-update or update-policy of the zone ${zone}`,
-    })
+    return denied(
+      `does not let the key ${key.name} change ${record}`,
+      `allow it on the name server, with allow-update or update-policy of the zone ${zone}`,
+    )
   if (/NOTAUTH/.test(message))
-    return errors.configInvalid(`${at} is not the primary of the zone ${zone} (${message})`, {
+    return errors.configInvalid(describe(`is not the primary of the zone ${zone}`), {
       object: record,
       next: `set server to the primary name server of ${zone}`,
     })
   if (/NOTZONE/.test(message)) return errors.configInvalid(`${record} is not in the zone ${zone} (${message})`, { object: record })
-  return errors.trafficUnconfirmed(`${at} did not answer the update of ${record}: ${message}`, {
+  return errors.trafficUnconfirmed(`the name server ${server} did not answer the update of ${record}: ${message}`, {
     object: record,
     next: `check that ${server} runs, and can be reached by TCP`,
   })

@@ -10,141 +10,101 @@ import {
   GetChangeCommand,
   GetHostedZoneCommand,
   ListResourceRecordSetsCommand,
+  type ListResourceRecordSetsRequest,
   type ResourceRecordSet,
   Route53Client,
 } from '@aws-sdk/client-route-53'
 import type { Route53Config } from '../../config/schema.ts'
 import { resolveSecret } from '../../config/secrets.ts'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import { until } from '../../process/wait.ts'
+import { secondsSince } from '../../core/format.ts'
+import { becomesTrue } from '../../process/wait.ts'
 import { confirmOnNameServers } from './name-servers.ts'
 import {
+  ADDRESS_RECORD_TYPES,
   describeRecordState,
-  type DnsChangeReport,
   type DnsConfirmation,
   type DnsDestination,
   type DnsProvider,
   type DnsRecordSet,
   type DnsRecordState,
+  type DnsWaitOptions,
   formatNameServer,
   normalizeDnsName,
   oldAnswersUntil,
   recordConflictError,
   recordForAddress,
   runPrecheck,
-  secondsSince,
   toAbsoluteName,
 } from './records.ts'
 
 const CONFIRM_TIMEOUT_MS = 180_000
 
-interface WaitOptions {
-  signal: AbortSignal
-  timeoutMs?: number | undefined
-}
-interface RecordChangeRequest extends WaitOptions {
-  wanted: AddressSet[]
-  found: AddressSet[]
-  expected?: DnsRecordState | undefined
-}
-
 export function createRoute53(config: Route53Config): DnsProvider {
   const record = normalizeDnsName(config.record)
-  const name = `route53 ${record} in zone ${config.zone}`
-  const api = createRoute53Api(config)
-  const current: DnsProvider['current'] = async ({ signal }) => toRecordState(record, await api.list(signal))
+  const list = ({ signal }: DnsWaitOptions) => withRoute53Client(config, (client) => listAddressSets(client, config, signal))
+  const current = async (options: DnsWaitOptions) => toRecordState(record, await list(options))
+  const requireSets = (found: AddressSet[], expected: AddressSet[]) => {
+    if (areSetsEqual(found, expected)) return
+    throw recordConflictError(`route53 ${record} in zone ${config.zone}`, toRecordState(record, expected), toRecordState(record, found))
+  }
 
-  const change = async ({ wanted, found, expected, ...limits }: RecordChangeRequest): Promise<DnsChangeReport> => {
+  const confirm = async (target: AddressSet[], options: DnsWaitOptions): Promise<DnsConfirmation> => {
+    const { signal, timeoutMs = CONFIRM_TIMEOUT_MS } = options
+    requireSets(await list(options), target)
+    const servers = await listPublicServers(config, target, signal)
+    const { confirmedBy, silent } = await confirmOnNameServers(servers, toRecordState(record, target), { signal, timeoutMs, required: [] })
+    return { confirmedBy: ['route53 record set', ...confirmedBy], silent }
+  }
+
+  const change = async (found: AddressSet[], expected: AddressSet[], target: AddressSet[], options: DnsWaitOptions) => {
     const startedAt = performance.now()
-    const previous = expected ?? toRecordState(record, found)
-    const changed = !areSetsEqual(found, wanted)
-    if (changed && expected && !areSetsEqual(found, toRoute53Sets(expected)))
-      throw recordConflictError(name, expected, toRecordState(record, found))
+    const changed = !areSetsEqual(found, target)
+    if (changed) requireSets(found, expected)
     // The change ID of an interrupted attempt is lost. Submit the same change again to get an ID to wait for.
-    const changes = changed || !areSetsEqual(toRoute53Sets(previous), wanted) ? buildChangeBatch(found, wanted) : []
-    const insync = changes.length > 0 ? await submitAndAwaitInsync(api, changes, limits) : []
-    const confirmation = await readBack(config, api, name, wanted, limits)
-    const old = oldAnswersUntil(previous, !areSetsEqual(toRoute53Sets(previous), wanted))
-    const confirmedBy = [...insync, ...confirmation.confirmedBy]
-    return {
-      changed,
-      previous,
-      now: toRecordState(record, wanted),
-      confirmedBy,
-      silent: confirmation.silent,
-      seconds: secondsSince(startedAt),
-      oldAnswersUntil: old,
-    }
+    const isMove = !areSetsEqual(expected, target)
+    const changes = isMove ? buildChangeBatch(found, target) : []
+    if (changes.length > 0) await withRoute53Client(config, (client) => submitAndAwaitInsync(client, config, changes, options))
+    const confirmation = await confirm(target, options)
+    if (changes.length > 0) confirmation.confirmedBy.unshift('route53 INSYNC')
+    const [previous, now] = [toRecordState(record, expected), toRecordState(record, target)]
+    return { changed, previous, now, ...confirmation, seconds: secondsSince(startedAt), oldAnswersUntil: oldAnswersUntil(previous, isMove) }
   }
 
   return {
-    name,
     current,
-    precheck: async ({ signal }) => [
-      await runPrecheck('record can be read', async () => `${record} is ${describeRecordState(await current({ signal }))}`),
+    precheck: async (options) => [
+      await runPrecheck('record can be read', async () => `${record} is ${describeRecordState(await current(options))}`),
     ],
-    move: async (to, { previous, ...limits }) => {
-      const found = await api.list(limits.signal)
-      return change({
-        wanted: buildTargetSets(config, to, previous ? toRoute53Sets(previous) : found),
-        found,
-        expected: previous,
-        ...limits,
-      })
+    async move(to, options) {
+      const found = await list(options)
+      const expected = options.previous ? toRoute53Sets(options.previous) : found
+      return change(found, expected, buildTargetSets(config, to, expected), options)
     },
-    confirm: async (to, limits) => {
-      const found = await api.list(limits.signal)
-      return readBack(config, api, name, buildTargetSets(config, to, found), limits)
+    confirm: async (to, options) => confirm(buildTargetSets(config, to, await list(options)), options),
+    async undo(previous, options) {
+      const found = await list(options)
+      return change(found, options.expected ? toRoute53Sets(options.expected) : found, toRoute53Sets(previous), options)
     },
-    undo: async (previous, { expected, ...limits }) =>
-      change({ wanted: toRoute53Sets(previous), found: await api.list(limits.signal), expected, ...limits }),
   }
 }
 
-async function submitAndAwaitInsync(
-  api: Route53Api,
-  changes: ReturnType<typeof buildChangeBatch>,
-  { signal, timeoutMs = CONFIRM_TIMEOUT_MS }: WaitOptions,
-): Promise<string[]> {
-  const id = await api.change(changes, signal)
-  await api.awaitInsync(id, { signal, timeoutMs })
-  return ['route53 INSYNC']
-}
-
-async function readBack(
-  config: Route53Config,
-  api: Route53Api,
-  name: string,
-  wanted: AddressSet[],
-  limits: WaitOptions,
-): Promise<DnsConfirmation> {
-  const found = await api.list(limits.signal)
-  const record = normalizeDnsName(config.record)
-  if (!areSetsEqual(found, wanted)) throw recordConflictError(name, toRecordState(record, wanted), toRecordState(record, found))
-  const asked = await confirmOnPublicServers(config, api, toRecordState(record, wanted), limits)
-  return { confirmedBy: ['route53 record set', ...asked.confirmedBy], silent: asked.silent }
-}
-
 /**
- * Confirms the record on the zone's public name servers. Skips aliases and sets with a routing policy, because their DNS answers can differ
- * from the set.
+ * Returns the zone's public name servers that can confirm `target`. There are none for a private zone or a custom endpoint, and none for
+ * aliases and sets with a routing policy, because their DNS answers can differ from the set.
  */
-async function confirmOnPublicServers(
-  config: Route53Config,
-  api: Route53Api,
-  wanted: DnsRecordState,
-  { signal, timeoutMs = CONFIRM_TIMEOUT_MS }: WaitOptions,
-): Promise<DnsConfirmation> {
-  const plain = config.recordType !== 'ALIAS' && config.setIdentifier === undefined && !wanted.sets.some(({ ttl }) => ttl === undefined)
-  // A custom endpoint is an API without name servers.
-  const servers = plain && !config.endpoint ? await api.publicServers(signal) : []
-  return confirmOnNameServers(servers, wanted, { signal, timeoutMs, required: [] })
+async function listPublicServers(config: Route53Config, target: AddressSet[], abortSignal: AbortSignal): Promise<string[]> {
+  const isPlain = config.recordType !== 'ALIAS' && config.setIdentifier === undefined && target.every(({ TTL }) => TTL !== undefined)
+  if (!isPlain || config.endpoint) return []
+  const zone = await withRoute53Client(config, (client) => client.send(new GetHostedZoneCommand({ Id: config.zone }), { abortSignal }))
+  if (zone.HostedZone?.Config?.PrivateZone) return []
+  return (zone.DelegationSet?.NameServers ?? []).map((name) => formatNameServer(normalizeDnsName(name), 53))
 }
 
-export type AddressSet = ResourceRecordSet & { Name: string; Type: 'A' | 'AAAA' | 'CNAME' }
+type AddressSet = ResourceRecordSet & { Name: string; Type: 'A' | 'AAAA' | 'CNAME' }
 
 function isAddressSet(set: ResourceRecordSet): set is AddressSet {
-  return set.Name !== undefined && (set.Type === 'A' || set.Type === 'AAAA' || set.Type === 'CNAME')
+  return set.Name !== undefined && ADDRESS_RECORD_TYPES.includes(set.Type ?? '')
 }
 
 /** Decodes the octal escapes that Route 53 uses for `*` and other special characters in names. */
@@ -167,7 +127,7 @@ function toRecordSet(set: AddressSet): DnsRecordSet {
     ? [`alias ${normalizeDnsName(alias.DNSName ?? '')}`]
     : (set.ResourceRecords ?? []).map(({ Value = '' }) => (set.Type === 'CNAME' ? toAbsoluteName(Value) : Value))
   const exact = JSON.parse(JSON.stringify(set)) as Record<string, unknown>
-  return { type: set.Type, ...(set.TTL === undefined ? {} : { ttl: Number(set.TTL) }), values: values.sort(), exact }
+  return { type: set.Type, ttl: set.TTL === undefined ? undefined : Number(set.TTL), values: values.sort(), exact }
 }
 
 /** Returns true if both lists are equivalent, regardless of order and the spelling of names. */
@@ -210,9 +170,9 @@ function buildTargetSets(config: Route53Config, to: DnsDestination, previous: Ad
   }
   const found = recordForAddress(value)
   if (config.recordType === 'A' ? !isIP(value) : isIP(value)) {
-    const right =
+    const required =
       config.recordType === 'A' ? 'an IP address; for a host name set recordType: CNAME' : 'a host name; for an address set recordType: A'
-    throw errors.configInvalid(`Cannot point ${config.record} to site ${to.site}: "${value}" is not ${right}`, { object: config.record })
+    throw errors.configInvalid(`Cannot point ${config.record} to site ${to.site}: "${value}" is not ${required}`, { object: config.record })
   }
   return [{ Name, Type: found.type, ...routing, TTL: config.ttl, ResourceRecords: [{ Value: found.value }] }]
 }
@@ -220,18 +180,11 @@ function buildTargetSets(config: Route53Config, to: DnsDestination, previous: Ad
 type Routing = Omit<AddressSet, 'Name' | 'Type' | 'TTL' | 'ResourceRecords' | 'AliasTarget'>
 
 function getRoutingAttributes({ record, setIdentifier, weight }: Route53Config, previous: AddressSet | undefined): Routing {
-  const {
-    Name: _name,
-    Type: _type,
-    TTL: _ttl,
-    ResourceRecords: _records,
-    AliasTarget: _alias,
-    ...kept
-  } = previous ?? ({} as Partial<AddressSet>)
+  const { Name: _name, Type: _type, TTL: _ttl, ResourceRecords: _records, AliasTarget: _alias, ...routing } = { ...previous }
   if (setIdentifier && !previous && weight === undefined) {
     throw errors.configInvalid(`Cannot create the record set "${setIdentifier}" of ${record}: it needs a weight`, { object: record })
   }
-  return { ...kept, ...(setIdentifier ? { SetIdentifier: setIdentifier } : {}), ...(weight === undefined ? {} : { Weight: weight }) }
+  return { ...routing, SetIdentifier: setIdentifier || routing.SetIdentifier, Weight: weight ?? routing.Weight }
 }
 
 /**
@@ -239,47 +192,12 @@ function getRoutingAttributes({ record, setIdentifier, weight }: Route53Config, 
  */
 function buildChangeBatch(from: AddressSet[], to: AddressSet[]): Change[] {
   const matches = (a: AddressSet) => (b: AddressSet) => a.Type === b.Type && a.SetIdentifier === b.SetIdentifier
-  const gone = from.filter((set) => !to.some(matches(set)))
+  const removed = from.filter((set) => !to.some(matches(set)))
   return [
-    ...gone.map((ResourceRecordSet): Change => ({ Action: 'DELETE', ResourceRecordSet })),
+    ...removed.map((ResourceRecordSet): Change => ({ Action: 'DELETE', ResourceRecordSet })),
     // Use CREATE for a new set, because it fails if the set was created concurrently.
     ...to.map((ResourceRecordSet): Change => ({ Action: from.some(matches(ResourceRecordSet)) ? 'UPSERT' : 'CREATE', ResourceRecordSet })),
   ]
-}
-
-const POLL_MS = 1_000
-
-export interface Route53Api {
-  /** Lists the A, AAAA and CNAME sets of the record, filtered by `setIdentifier` if configured. */
-  list(signal: AbortSignal): Promise<AddressSet[]>
-  /** Submits an atomic change batch and returns its ID. */
-  change(changes: Change[], signal: AbortSignal): Promise<string>
-  /** Resolves once every name server of Route 53 has the change. */
-  awaitInsync(id: string, options: { signal: AbortSignal; timeoutMs: number }): Promise<void>
-  /** Returns the zone's public name servers, or an empty list for a private zone. */
-  publicServers(signal: AbortSignal): Promise<string[]>
-}
-
-function createRoute53Api(config: Route53Config): Route53Api {
-  const call = <T>(send: (client: Route53Client) => Promise<T>) => withRoute53Client(config, send)
-  return {
-    list: (signal) => call((client) => listAddressSets(client, config, signal)),
-    change: (Changes, signal) =>
-      call(async (client) => {
-        const reply = await client.send(new ChangeResourceRecordSetsCommand({ HostedZoneId: config.zone, ChangeBatch: { Changes } }), {
-          abortSignal: signal,
-        })
-        return reply.ChangeInfo?.Id ?? ''
-      }),
-    awaitInsync: (id, options) => call((client) => awaitInsync(client, config, id, options)),
-    publicServers: (signal) =>
-      call(async (client) => {
-        const { HostedZone, DelegationSet } = await client.send(new GetHostedZoneCommand({ Id: config.zone }), { abortSignal: signal })
-        return HostedZone?.Config?.PrivateZone
-          ? []
-          : (DelegationSet?.NameServers ?? []).map((name) => formatNameServer(normalizeDnsName(name), 53))
-      }),
-  }
 }
 
 /** Creates a new client for each call, because the credentials may be rotated between calls. */
@@ -293,8 +211,8 @@ async function withRoute53Client<T>(config: Route53Config, send: (client: Route5
     region,
     maxAttempts: 4,
     requestHandler: { connectionTimeout: 5_000, requestTimeout: 20_000 },
-    ...(endpoint ? { endpoint } : {}),
-    ...(credentials ? { credentials } : {}),
+    endpoint,
+    credentials,
   })
   try {
     return await send(client)
@@ -305,15 +223,11 @@ async function withRoute53Client<T>(config: Route53Config, send: (client: Route5
   }
 }
 
-async function listAddressSets(
-  client: Route53Client,
-  { zone, record, setIdentifier }: Route53Config,
-  signal: AbortSignal,
-): Promise<AddressSet[]> {
+/** Lists the A, AAAA and CNAME sets of the record, filtered by `setIdentifier` if configured. */
+async function listAddressSets(client: Route53Client, config: Route53Config, signal: AbortSignal): Promise<AddressSet[]> {
+  const { zone, record, setIdentifier } = config
   const found: AddressSet[] = []
-  let from: { StartRecordName?: string; StartRecordType?: AddressSet['Type']; StartRecordIdentifier?: string } = {
-    StartRecordName: toAbsoluteName(record),
-  }
+  let from: Partial<ListResourceRecordSetsRequest> = { StartRecordName: toAbsoluteName(record) }
   for (;;) {
     const page = await client.send(new ListResourceRecordSetsCommand({ HostedZoneId: zone, ...from }), { abortSignal: signal })
     const sets = page.ResourceRecordSets ?? []
@@ -321,11 +235,7 @@ async function listAddressSets(
     found.push(...own.filter(isAddressSet))
     // Results are sorted by name, so stop at the first other name.
     if (own.length < sets.length || !page.IsTruncated) break
-    from = {
-      StartRecordName: page.NextRecordName,
-      StartRecordType: page.NextRecordType as AddressSet['Type'],
-      StartRecordIdentifier: page.NextRecordIdentifier,
-    }
+    from = { StartRecordName: page.NextRecordName, StartRecordType: page.NextRecordType, StartRecordIdentifier: page.NextRecordIdentifier }
   }
   const mismatched = found.find((set) => (set.SetIdentifier === undefined) !== (setIdentifier === undefined))
   if (mismatched) {
@@ -340,22 +250,17 @@ async function listAddressSets(
   return found.filter((set) => set.SetIdentifier === setIdentifier)
 }
 
-async function awaitInsync(
-  client: Route53Client,
-  { record }: Route53Config,
-  Id: string,
-  { signal, timeoutMs }: { signal: AbortSignal; timeoutMs: number },
-): Promise<void> {
+/** Submits an atomic change batch, and waits until every name server of Route 53 has it. */
+async function submitAndAwaitInsync(client: Route53Client, { zone, record }: Route53Config, Changes: Change[], options: DnsWaitOptions) {
+  const { signal, timeoutMs = CONFIRM_TIMEOUT_MS } = options
+  const command = new ChangeResourceRecordSetsCommand({ HostedZoneId: zone, ChangeBatch: { Changes } })
+  const Id = (await client.send(command, { abortSignal: signal })).ChangeInfo?.Id ?? ''
   const isInsync = async () => (await client.send(new GetChangeCommand({ Id }), { abortSignal: signal })).ChangeInfo?.Status === 'INSYNC'
-  try {
-    await until(isInsync, { timeoutMs, everyMs: POLL_MS, what: `change ${Id} of ${record} to be INSYNC`, signal })
-  } catch (error) {
-    if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_TIMEOUT') throw error
-    throw errors.trafficUnconfirmed(`the change of ${record} is still PENDING after ${timeoutMs / 1000} s`, {
-      object: record,
-      next: `aws route53 get-change --id ${Id}`,
-    })
-  }
+  if (await becomesTrue(isInsync, { timeoutMs, everyMs: 1_000, what: `change ${Id} of ${record} to be INSYNC`, signal })) return
+  throw errors.trafficUnconfirmed(`the change of ${record} is still PENDING after ${timeoutMs / 1000} s`, {
+    object: record,
+    next: `aws route53 get-change --id ${Id}`,
+  })
 }
 
 const ACCESS_DENIED_ERRORS =

@@ -1,5 +1,6 @@
 /** Fences a host from outside with configured commands, for example by powering it off or cutting its network. */
 import { errors, messageOf } from '../../core/errors.ts'
+import { secondsSince } from '../../core/format.ts'
 import { run, type RunResult } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 
@@ -19,7 +20,8 @@ export interface CommandFenceReport {
   seconds: number
 }
 
-const ALL_EXIT_CODES = Array.from({ length: 256 }, (_, code) => code)
+/** Accepts every exit code, for a caller that evaluates the result itself. */
+export const ALL_EXIT_CODES = Array.from({ length: 256 }, (_, code) => code)
 
 /**
  * Runs `isolate` unless `readBack` shows that the host is already isolated, and then polls `readBack`.
@@ -33,17 +35,14 @@ export async function fenceByCommand(options: CommandFence): Promise<CommandFenc
     proved: true,
     isolated,
     readBack: { exitCode: 0, message: stdout.trim() },
-    seconds: Math.round(performance.now() - begun) / 1000,
+    seconds: secondsSince(begun),
   })
   const before = await readBack(options)
   if (before.exitCode === 0) return report('already', before)
-  let why = ''
   // The exit code of `isolate` is not conclusive either way. Only `readBack` decides.
-  await run(commandOf(options.isolate), { signal: options.signal, timeoutMs }).catch((error: unknown) => {
-    why = messageOf(error)
-  })
+  const failure = await run(commandOf(options.isolate), { signal: options.signal, timeoutMs }).then(() => '', messageOf)
   let last = before
-  const proved = await until(
+  const after = await until(
     async () => {
       last = await readBack(options)
       return last.exitCode === 0 && last
@@ -52,11 +51,11 @@ export async function fenceByCommand(options: CommandFence): Promise<CommandFenc
   ).catch((cause: unknown) => {
     if (options.signal?.aborted) throw cause
     throw errors.fenceUnproven(
-      `Cannot prove that the host is isolated: ${options.readBack[0]} ended with exit code ${last.exitCode}${why ? `; ${why}` : ''}`,
+      `Cannot prove that the host is isolated: ${options.readBack[0]} ended with exit code ${last.exitCode}${failure ? `; ${failure}` : ''}`,
       { object: options.readBack[0], cause, details: { exitCode: last.exitCode, output: `${last.stdout}${last.stderr}`.slice(-2000) } },
     )
   })
-  return report('now', proved)
+  return report('now', after)
 }
 
 /** Ends the isolation with the `release` command, if configured. */

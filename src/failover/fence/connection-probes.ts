@@ -1,8 +1,8 @@
 /** Network probes that test whether the server of a site is still alive. */
 import { connect, type Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
-import { closeSession, connect as openSession } from '../../postgres/client.ts'
-import { type Site, siteConnectionString, withSite } from '../site.ts'
+import { type Client, closeSession, connect as openSession, queryColumn } from '../../postgres/client.ts'
+import { querySite, type Site, siteConnectionString } from '../site.ts'
 
 /**
  * Two connections that are opened before a stop and must be dead afterwards: an authenticated session, and a socket that has not sent its
@@ -30,29 +30,16 @@ export async function openConnectionProbes(site: Site): Promise<ConnectionProbes
     openSocket(site),
     openSession(siteConnectionString(site), { applicationName: 'holdfast-fence', timeoutMs: CONNECT_TIMEOUT_MS }).catch(() => undefined),
   ])
-  const prepared = await Promise.race([
-    session?.query<{ gid: string }>('select gid from pg_prepared_xacts order by prepared').then(
-      ({ rows }) => rows.map(({ gid }) => gid),
-      () => undefined,
-    ),
-    delay(CONNECT_TIMEOUT_MS, undefined, { ref: false }),
-  ])
+  const gids = session && queryColumn(session, 'select gid from pg_prepared_xacts order by prepared').catch(() => undefined)
+  const prepared = await Promise.race([gids, delay(CONNECT_TIMEOUT_MS, undefined, { ref: false })])
   return {
     session: session ? 'open' : 'none',
     socket: socket ? 'open' : 'none',
-    prepared: prepared ?? undefined,
+    prepared,
     async survivors(timeoutMs) {
       const [loggedIn, silent] = await Promise.all([
-        session
-          ? isAlive(
-              session.query('select 1').then(
-                () => true,
-                () => false,
-              ),
-              timeoutMs,
-            )
-          : false,
-        socket ? isAlive(respondsToStartup(socket), timeoutMs) : false,
+        session && isAlive(respondsToQuery(session), timeoutMs),
+        socket && isAlive(respondsToStartup(socket), timeoutMs),
       ])
       return [...(loggedIn ? ['the session opened before'] : []), ...(silent ? ['the socket opened before'] : [])]
     },
@@ -79,6 +66,10 @@ function openSocket(site: Site): Promise<Socket | undefined> {
       resolve(undefined)
     })
   })
+}
+
+async function respondsToQuery(session: Client): Promise<boolean> {
+  return (await session.query('select 1').catch(() => undefined)) !== undefined
 }
 
 /**
@@ -122,7 +113,7 @@ const SLICE_MS = 100
  * a single timer would fire before an available answer is read.
  */
 async function awaitWithTimeout<T>(answer: Promise<T>, timeoutMs: number): Promise<T | undefined> {
-  for (let left = timeoutMs; left > 0; left -= SLICE_MS) {
+  for (let remaining = timeoutMs; remaining > 0; remaining -= SLICE_MS) {
     const found = await Promise.race([answer.then((value) => ({ value })), delay(SLICE_MS, undefined, { ref: false })])
     if (found) return found.value
   }
@@ -178,13 +169,13 @@ const BRIEF_WATCH_MS = 1_000
  * disabled. After half the timeout it requests a reply from an idle primary, so longer silence means that the primary is unreachable.
  */
 async function isStillReceiving(standby: Site, patienceMs: number): Promise<boolean> {
-  const readReceiver = () => withSite(standby, async (client) => (await client.query<WalReceiverRow>(WAL_RECEIVER_SQL)).rows[0])
+  const readReceiver = async () => (await querySite<WalReceiverRow>(standby, WAL_RECEIVER_SQL))[0]
   const begun = performance.now()
   const first = await readReceiver()
   for (let now = first; now; now = await readReceiver()) {
     if (now.heardAt !== first?.heardAt) return true
     if (now.silentMs > maxSilenceMs(now) || performance.now() - begun > patienceMs) return false
-    await delay(RECEIVER_POLL_MS, undefined, standby.signal ? { signal: standby.signal } : {})
+    await delay(RECEIVER_POLL_MS, undefined, { signal: standby.signal })
   }
   return false
 }

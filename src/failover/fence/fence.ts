@@ -7,28 +7,26 @@
 import { rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors, type HoldfastError } from '../../core/errors.ts'
+import { secondsSince } from '../../core/format.ts'
 import type { Command } from '../../process/command.ts'
 import { blockedControlFile, controlFile, isStartBlocked, readSiteControlData, type SiteControlData } from '../control-data.ts'
 import { raiseEpoch, runUnderEpoch } from '../epoch.ts'
 import { removePromotionIntents } from '../promote/promote.ts'
 import { listSitePids, type Site, sitePsqlEnvironment } from '../site.ts'
+import { ALL_EXIT_CODES } from './command-fence.ts'
+import { type ConnectionProbes, openConnectionProbes, probePort } from './connection-probes.ts'
 import {
   countAttachedProcesses,
   killSiteProcesses,
   readPidFile,
   removeSharedMemory,
   type SharedMemorySegment,
+  type SiteStopOptions,
   type SiteStopResult,
   stopSite,
 } from './stop.ts'
-import { probePort, openConnectionProbes, type ConnectionProbes } from './connection-probes.ts'
 
-export interface FenceOptions {
-  epoch: number
-  /** `planned` requires a clean shutdown. `unplanned` kills processes that do not stop. */
-  mode: 'planned' | 'unplanned'
-  /** Timeout of the clean shutdown. */
-  timeoutMs: number
+export interface FenceOptions extends SiteStopOptions {
   /** If true, rolls back prepared transactions before the stop. Set only at an operator's request. */
   rollbackPrepared?: boolean
   onStep?(name: string): void
@@ -61,9 +59,6 @@ export interface FenceReport {
   startRefused: { exitCode: number; message: string }
 }
 
-/** Accepts every exit code, because the caller evaluates the result. */
-const ALL_EXIT_CODES = Array.from({ length: 256 }, (_, code) => code)
-
 /**
  * Fences the site. Idempotent: on a fenced or partly fenced site, it repeats all checks.
  *
@@ -77,7 +72,7 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
     options.onStep?.(name)
     const begun = performance.now()
     const result = await work()
-    steps.push({ name, seconds: Math.round(performance.now() - begun) / 1000, detail: describeResult(result) })
+    steps.push({ name, seconds: secondsSince(begun), detail: describeResult(result) })
     return result
   }
   await step(
@@ -151,19 +146,18 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
 /** Runs one of the site's supervisor commands under the epoch lock. */
 export async function runSupervisorCommand(site: Site, epoch: number, verb: 'start' | 'stop' | 'mask' | 'unmask', accept = [0]) {
   const [program, ...args] = site.supervisor[verb] as [string, ...string[]]
-  const command: Command = { program, args }
-  return runUnderEpoch(site, epoch, command, { accept, timeoutMs: 180_000, leavesServer: verb === 'start' })
+  return runUnderEpoch(site, epoch, { program, args }, { accept, timeoutMs: 180_000, leavesServer: verb === 'start' })
 }
 
 async function rollbackPrepared(site: Site, epoch: number, gids: string[]): Promise<number> {
   for (const gid of gids) {
     const sql = `rollback prepared '${gid.replaceAll("'", "''")}'`
-    await runUnderEpoch(
-      site,
-      epoch,
-      { program: join(site.binDir, 'psql'), args: ['-X', '-q', '-v', 'ON_ERROR_STOP=1', '-c', sql], env: sitePsqlEnvironment(site) },
-      { timeoutMs: 30_000 },
-    )
+    const psql = {
+      program: join(site.binDir, 'psql'),
+      args: ['-X', '-q', '-v', 'ON_ERROR_STOP=1', '-c', sql],
+      env: sitePsqlEnvironment(site),
+    }
+    await runUnderEpoch(site, epoch, psql, { timeoutMs: 30_000 })
   }
   return gids.length
 }

@@ -6,7 +6,6 @@ import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, type HoldfastError } from '../../core/errors.ts'
-import type { Command } from '../../process/command.ts'
 import { processesIn, signalAll } from '../../process/find-processes.ts'
 import { run } from '../../process/run.ts'
 import { becomesTrue, until } from '../../process/wait.ts'
@@ -28,7 +27,9 @@ export interface SiteStopResult {
 
 export interface SiteStopOptions {
   epoch: number
+  /** `planned` requires a clean shutdown. `unplanned` kills processes that do not stop. */
   mode: 'planned' | 'unplanned'
+  /** Timeout of the clean shutdown. */
   timeoutMs: number
 }
 
@@ -64,12 +65,8 @@ async function pgCtlStop(site: Site, epoch: number, mode: 'fast' | 'immediate', 
   const postmaster = await readPidFile(site)
   if (!postmaster || !(await listSitePids(site)).includes(postmaster.pid)) return undefined
   const seconds = Math.max(1, Math.ceil(timeoutMs / 1000))
-  const command: Command = {
-    program: join(site.binDir, 'pg_ctl'),
-    args: ['stop', '-D', site.dataDir, '-m', mode, '-t', String(seconds)],
-    cwd: '/',
-    user: siteUser(site),
-  }
+  const args = ['stop', '-D', site.dataDir, '-m', mode, '-t', String(seconds)]
+  const command = { program: join(site.binDir, 'pg_ctl'), args, cwd: '/', user: siteUser(site) }
   return (await runUnderEpoch(site, epoch, command, { accept: [0, 1], timeoutMs: (seconds + 15) * 1000 })).exitCode
 }
 
@@ -78,11 +75,11 @@ export async function killSiteProcesses(site: Site, epoch: number): Promise<numb
   const killed = new Set<number>()
   await until(
     async () => {
-      const left = await processesIn(site.dataDir)
-      if (left.length === 0) return true
+      const remaining = await processesIn(site.dataDir)
+      if (remaining.length === 0) return true
       await assertEpoch(site, epoch)
-      for (const { pid } of left) killed.add(pid)
-      signalAll(left, 'SIGKILL')
+      for (const { pid } of remaining) killed.add(pid)
+      signalAll(remaining, 'SIGKILL')
       return false
     },
     { timeoutMs: 30_000, everyMs: 20, what: `the killed processes of site ${site.name} to end`, signal: site.signal },
@@ -90,36 +87,28 @@ export async function killSiteProcesses(site: Site, epoch: number): Promise<numb
   return [...killed]
 }
 
-function awaitNoProcesses(site: Site, timeoutMs: number): Promise<true> {
-  return until(async () => (await listSitePids(site)).length === 0, {
-    timeoutMs,
-    everyMs: 20,
-    what: `site ${site.name} to end`,
-    signal: site.signal,
-  })
+/** Waits until no process uses the data directory. Throws PROCESS_TIMEOUT after `timeoutMs`. */
+export async function awaitNoProcesses(site: Site, timeoutMs: number, everyMs = 20): Promise<void> {
+  const isStopped = async () => (await listSitePids(site)).length === 0
+  await until(isStopped, { timeoutMs, everyMs, what: `site ${site.name} to stop`, signal: site.signal })
 }
 
 async function stopTimeoutError(site: Site, timeoutMs: number): Promise<HoldfastError> {
-  const left = await processesIn(site.dataDir)
-  const names = left.map(({ pid, name }) => `${pid} (${name})`).join(', ')
+  const remaining = await processesIn(site.dataDir)
+  const names = remaining.map(({ pid, name }) => `${pid} (${name})`).join(', ')
   return errors.fenceUnproven(`site ${site.name} did not stop within ${timeoutMs / 1000} s: these processes still run: ${names}`, {
     object: site.dataDir,
-    details: { pids: left.map(({ pid }) => pid) },
+    details: { pids: remaining.map(({ pid }) => pid) },
     next: 'find out what it waits for (often a standby that hangs), then run: holdfast run retry-step <run> <step> --reason <text>; or abort, and fail over without --planned, which stops it by force and may lose writes',
   })
-}
-
-interface ServerProcess {
-  pid: number
-  /** The process title, such as `postgres: east: archiver archiving 00000001…`. */
-  title: string
 }
 
 const ARCHIVER_TITLE = /^postgres: (.*: )?archiver\b/
 /** Processes that exit when their own work is done. All others wait for a client or a standby, possibly forever. */
 const SELF_TERMINATING_TITLE = /^postgres: (.*: )?(archiver|checkpointer|background writer|walwriter|logger|stats collector|io worker)\b/
 
-async function listServerProcesses(site: Site): Promise<ServerProcess[]> {
+/** Lists the site's processes with their titles, such as `postgres: east: archiver archiving 00000001…`. */
+async function listServerProcesses(site: Site): Promise<{ pid: number; title: string }[]> {
   const titles = (await listSitePids(site)).map(async (pid) => {
     const line = await readFile(`/proc/${pid}/cmdline`, 'utf8').catch(() => '')
     return { pid, title: line.replaceAll('\0', ' ').trim() }
@@ -141,12 +130,12 @@ async function awaitServerExit(site: Site, timeoutMs: number): Promise<void> {
   let seen = ''
   let since = Date.now()
   const settled = async () => {
-    const left = await listServerProcesses(site)
-    const others = left.filter(({ title }) => title.startsWith('postgres: ') && !SELF_TERMINATING_TITLE.test(title))
+    const remaining = await listServerProcesses(site)
+    const others = remaining.filter(({ title }) => title.startsWith('postgres: ') && !SELF_TERMINATING_TITLE.test(title))
     const now = others.map(({ title }) => title).join()
     if (now !== seen) since = Date.now()
     seen = now
-    return left.length === 0 || (others.length > 0 && Date.now() - since >= STALLED_AFTER_MS)
+    return remaining.length === 0 || (others.length > 0 && Date.now() - since >= STALLED_AFTER_MS)
   }
   await becomesTrue(settled, { timeoutMs, what: `site ${site.name} to end`, signal: site.signal })
 }
@@ -186,13 +175,9 @@ export interface SharedMemorySegment {
   key: number
   id: string
 }
-export interface PostmasterPidFile {
-  pid: number
-  segment?: SharedMemorySegment
-}
 
 /** Parses postmaster.pid. Does not check whether the process exists. */
-export async function readPidFile(site: { dataDir: string }): Promise<PostmasterPidFile | undefined> {
+export async function readPidFile(site: { dataDir: string }): Promise<{ pid: number; segment?: SharedMemorySegment } | undefined> {
   const lines = (await readFile(join(site.dataDir, 'postmaster.pid'), 'utf8').catch(ifMissing(''))).split('\n')
   // The PID is negative for a single-user server, which pg_rewind may start.
   const pid = Math.abs(Number(lines[0]))

@@ -1,13 +1,9 @@
 /** Exports the surviving rows that lost transactions wrote in one database, and reports their schema changes. */
-import { createWriteStream } from 'node:fs'
-import { mkdir, rename, stat } from 'node:fs/promises'
-import { basename, join } from 'node:path'
-import { pipeline } from 'node:stream/promises'
-import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
-import type { Client } from '../../postgres/client.ts'
+import { join } from 'node:path'
+import { type Client, queryColumn, queryRows, queryValue } from '../../postgres/client.ts'
 import { longRunningEnvironment } from '../../postgres/session.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
-import { startChain } from '../../process/chain.ts'
+import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
 import type { RowChangeCounts } from './wal-scan.ts'
 
 export interface LostTable {
@@ -17,13 +13,14 @@ export interface LostTable {
   deletes: number
 }
 
-/** Receives the rows of one table as CSV with a header. Implemented by `ArtifactSink` and `folderSink`. */
+/** Receives the rows of one table as CSV with a header. Implemented by `ArtifactSink`. */
 export interface RowSink {
-  store(part: Parameters<ArtifactSink['store']>[0]): Promise<{ key: string; plainBytes?: number | undefined; storedBytes: number }>
+  store(part: Parameters<ArtifactSink['store']>[0]): Promise<{ key: string; plainBytes?: number; storedBytes: number }>
 }
 
-export interface DatabaseLoss {
+export interface LostRows {
   tables: LostTable[]
+  /** Keys of the exported files, as returned by the sink. */
   files: string[]
   bytes: number
   warnings: string[]
@@ -55,28 +52,23 @@ const RELATIONS_SQL = `
     (c.relkind = 'r' and c.relpersistence = 'p' and n.nspname !~ '^pg_' and n.nspname <> 'information_schema') or c.oid in ('pg_largeobject'::regclass, 'pg_largeobject_metadata'::regclass) as "user"
   from pg_class c join pg_namespace n on n.oid = c.relnamespace`
 
-export async function exportDatabase(query: LossQuery): Promise<DatabaseLoss> {
-  const { rows: relations } = await query.client.query<Relation>(RELATIONS_SQL)
+/** Exports the lost rows of one database, and adds its tables, files and warnings to `loss`. */
+export async function exportDatabase(query: LossQuery, loss: LostRows): Promise<void> {
+  const relations = await queryRows<Relation>(query.client, RELATIONS_SQL)
   const touched = selectDatabaseChanges(query.changes, query.database.oid)
   const known = new Set(relations.map(({ file }) => file))
-  const gone = [...touched].filter(([file]) => !known.has(file))
+  const unmatched = [...touched].filter(([file]) => !known.has(file))
   // A rewritten or dropped table no longer has the file node from the WAL. The affected table is unknown, so scan all tables.
-  const shouldScanAll = gone.length > 0 || !query.complete
-  const definitions = await listSchemaChanges({
-    ...query,
-    changed: indexChangesByName(
-      relations.filter(({ schema }) => schema === 'pg_catalog'),
-      touched,
-    ),
-  })
-  const loss: DatabaseLoss = { tables: [], files: [], bytes: 0, warnings: buildExportWarnings(query, gone, definitions) }
-  for (const relation of relations.filter((one) => one.user && (shouldScanAll || touched.has(one.file ?? '')))) {
+  const shouldScanAll = unmatched.length > 0 || !query.complete
+  const catalogs = relations.filter(({ schema }) => schema === 'pg_catalog')
+  const definitions = await listSchemaChanges(query, selectSchemaCatalogChanges(catalogs, touched))
+  loss.warnings.push(...buildExportWarnings(query, unmatched, definitions))
+  for (const relation of relations.filter(({ user, file }) => user && (shouldScanAll || touched.has(file ?? '')))) {
     await exportTable(query, relation, touched.get(relation.file ?? '')?.deletes ?? 0, loss)
   }
-  return loss
 }
 
-/** Returns the change counts of one database by file node. Database 0 holds the shared catalogs. */
+/** Returns the change counts of one database by file node. */
 export function selectDatabaseChanges(changes: LossQuery['changes'], database: number): Map<string, RowChangeCounts> {
   const prefix = `${database}/`
   return new Map(
@@ -84,10 +76,9 @@ export function selectDatabaseChanges(changes: LossQuery['changes'], database: n
   )
 }
 
-async function exportTable(query: LossQuery, relation: Relation, deletes: number, loss: DatabaseLoss): Promise<void> {
+async function exportTable(query: LossQuery, relation: Relation, deletes: number, loss: LostRows): Promise<void> {
   const selection = `from only ${quoteIdentifier(relation.schema)}.${quoteIdentifier(relation.name)} where xmin = any('${query.xids}'::xid[])`
-  const { rows: counted } = await query.client.query<{ rows: string }>(`select count(*) as rows ${selection}`)
-  const rows = Number(counted[0]?.rows)
+  const rows = Number(await queryValue(query.client, `select count(*) ${selection}`))
   if (rows === 0 && deletes === 0) return
   loss.tables.push({ database: query.database.name, name: `${relation.schema}.${relation.name}`, rows, deletes })
   if (rows === 0) return
@@ -106,24 +97,20 @@ async function exportTable(query: LossQuery, relation: Relation, deletes: number
   loss.bytes += stored.plainBytes ?? stored.storedBytes
 }
 
-/** Returns the change counts of the given relations by name instead of by file node. */
-export const indexChangesByName = (
-  relations: Pick<Relation, 'name' | 'file'>[],
-  touched: Map<string, RowChangeCounts>,
-): Map<string, RowChangeCounts> =>
-  new Map(
-    relations.flatMap(({ name, file }) => {
-      const changes = touched.get(file ?? '')
-      return changes ? [[name, changes]] : []
-    }),
-  )
+/** Returns the change counts of the catalogs that hold definitions, by name instead of by file node. */
+function selectSchemaCatalogChanges(catalogs: Relation[], touched: Map<string, RowChangeCounts>): [string, RowChangeCounts][] {
+  return catalogs.flatMap(({ name, file }) => {
+    const changes = touched.get(file ?? '')
+    return changes && !NON_SCHEMA_CATALOGS.includes(name) ? [[name, changes]] : []
+  })
+}
 
-function buildExportWarnings({ database, complete }: LossQuery, gone: [string, RowChangeCounts][], definitions: string[]): string[] {
+function buildExportWarnings({ database, complete }: LossQuery, unmatched: [string, RowChangeCounts][], definitions: string[]): string[] {
   const warnings: string[] = []
-  const deletes = gone.reduce((sum, [, changes]) => sum + changes.deletes, 0)
-  if (gone.length > 0) {
+  const deletes = unmatched.reduce((sum, [, changes]) => sum + changes.deletes, 0)
+  if (unmatched.length > 0) {
     warnings.push(
-      `${database.name}: ${gone.length} changed tables were dropped, truncated or rewritten afterwards, so the export of their rows may be incomplete, or have too many rows; the tables of ${deletes} deletions are unknown`,
+      `${database.name}: ${unmatched.length} changed tables were dropped, truncated or rewritten afterwards, so the export of their rows may be incomplete, or have too many rows; the tables of ${deletes} deletions are unknown`,
     )
   }
   if (definitions.length > 0)
@@ -137,27 +124,8 @@ function buildExportWarnings({ database, complete }: LossQuery, gone: [string, R
 const MAX_LISTED_NAMES = 10
 
 /** Lists the first ten names and counts the rest. */
-export const formatNameList = (names: string[]): string =>
+const formatNameList = (names: string[]): string =>
   [...names.slice(0, MAX_LISTED_NAMES), ...(names.length > MAX_LISTED_NAMES ? [`${names.length - MAX_LISTED_NAMES} more`] : [])].join(', ')
-
-/**
- * Returns a sink that writes plain files to a directory, for use without a repository. Each file appears atomically and replaces the file
- * of an earlier attempt.
- */
-export function folderSink(folder: string, signal?: AbortSignal): RowSink {
-  return {
-    async store({ part, stages }) {
-      await mkdir(folder, { recursive: true, mode: 0o700 })
-      const key = join(folder, basename(part))
-      const chain = startChain(stages, { signal })
-      await pipeline(chain.stdout, createWriteStream(`${key}.partial`, { mode: 0o600 }))
-      await chain.done
-      await rename(`${key}.partial`, key)
-      const { size } = await stat(key)
-      return { key, plainBytes: size, storedBytes: size }
-    },
-  }
-}
 
 /** Catalogs that hold no definitions: statistics, dependencies, and contents that are exported as rows. */
 const NON_SCHEMA_CATALOGS = [
@@ -194,48 +162,35 @@ const PERMANENT_OBJECTS_SQL: Readonly<Record<string, string>> = {
       and not exists (select from pg_catalog.pg_class c where c.oid = t.typrelid and c.relkind <> 'c')`,
 }
 
-export interface SchemaChangeQuery {
-  client: Client
-  /** Transaction ids, subtransactions included, as an array literal. */
-  xids: string
-  /** Change counts of those transactions by catalog name. */
-  changed: ReadonlyMap<string, RowChangeCounts>
-}
-
 /**
  * Lists the objects that the lost transactions created or altered, or the catalog name if the object is unknown. Ignores temporary tables.
  * Schema changes are only reported, not exported.
  */
-async function listSchemaChanges({ client, xids, changed }: SchemaChangeQuery): Promise<string[]> {
+async function listSchemaChanges({ client, xids }: LossQuery, changed: [string, RowChangeCounts][]): Promise<string[]> {
   const found = new Set<string>()
-  for (const [catalog, changes] of changed) {
-    if (NON_SCHEMA_CATALOGS.includes(catalog)) continue
-    const lasting = PERMANENT_OBJECTS_SQL[catalog]
-    if (lasting === undefined) found.add(catalog)
-    else {
-      for (const { name } of (await client.query<{ name: string }>(lasting, [xids])).rows) found.add(name)
-      if (await mayHaveDroppedObject(client, catalog, changes, xids)) found.add(`possibly a drop, by ${catalog}`)
-    }
+  for (const [catalog, { inserts, deletes }] of changed) {
+    const sql = PERMANENT_OBJECTS_SQL[catalog]
+    for (const name of sql ? await queryColumn(client, sql, xids) : [catalog]) found.add(name)
+    if (!sql || deletes === 0) continue
+    // If the transactions deleted more catalog rows than they inserted and removed again, they may have dropped an object. Updated rows
+    // and dropped temporary tables can cause false positives, which is the safe direction.
+    const remaining = await queryValue<number>(client, `select count(*)::int from pg_catalog.${catalog} where xmin = any($1::xid[])`, xids)
+    if (deletes > inserts - remaining) found.add(`possibly a drop, by ${catalog}`)
   }
   return [...found].sort()
 }
 
-/**
- * Returns true if the transactions deleted more catalog rows than they inserted and removed again, which suggests a dropped object. Updated
- * rows and dropped temporary tables can cause false positives, which is the safe direction.
- */
-async function mayHaveDroppedObject(
-  client: Client,
-  catalog: string,
-  { inserts, deletes }: RowChangeCounts,
-  xids: string,
-): Promise<boolean> {
-  if (deletes === 0) return false
-  const sql = `select count(*)::int as rows from pg_catalog.${catalog} where xmin = any($1::xid[])`
-  const left = (await client.query<{ rows: number }>(sql, [xids])).rows[0]?.rows ?? 0
-  return deletes > inserts - left
-}
+/** Database OID under which the WAL records changes to shared catalogs. */
+const SHARED_DATABASE_OID = 0
 
-/** Lists the changed shared catalogs that hold definitions, such as roles and databases. */
-export const listChangedSharedCatalogs = (changed: ReadonlyMap<string, RowChangeCounts>): string[] =>
-  [...changed.keys()].filter((catalog) => !NON_SCHEMA_CATALOGS.includes(catalog)).sort()
+/** Returns a warning if the lost transactions changed shared catalogs that hold definitions, such as roles and databases. */
+export async function checkSharedCatalogs(connection: string, changes: LossQuery['changes']): Promise<string[]> {
+  const touched = selectDatabaseChanges(changes, SHARED_DATABASE_OID)
+  if (touched.size === 0) return []
+  const catalogs = await queryRows<Relation>(connection, `${RELATIONS_SQL} where c.relisshared and c.relkind = 'r'`)
+  const names = selectSchemaCatalogChanges(catalogs, touched).map(([name]) => name)
+  if (names.length === 0) return []
+  return [
+    `the lost transactions changed roles, databases or settings of them (${formatNameList(names.sort())}); such changes are not exported`,
+  ]
+}

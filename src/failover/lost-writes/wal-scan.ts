@@ -3,38 +3,31 @@ import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Readable } from 'node:stream'
 import { errors } from '../../core/errors.ts'
+import { formatLsn, parseLsn } from '../../core/wal.ts'
 import { parseMajorVersion, readProgramVersion } from '../../postgres/programs.ts'
 import { startChain } from '../../process/chain.ts'
-import type { Command } from '../../process/command.ts'
-import { ifMissing } from '../../repository/stores/missing-files.ts'
 import {
-  type ArchiveGet,
   type CollectedSegments,
   collectSegments,
   findBranchLsn,
-  formatLsn,
-  historyFileName,
   linkSegment,
-  parseLsn,
+  parseStopLsn,
+  readHistoryFile,
   readSegmentBytes,
   segmentStart,
   type WalSegmentSource,
   xidPrecedes,
 } from '../wal-files.ts'
 
-export interface WalScanRequest {
+export interface WalScanRequest extends WalSegmentSource {
   binDir: string
-  walDir: string
-  /** Fetches segments that pg_wal has recycled. */
-  archiveGet?: ArchiveGet | undefined
-  timeline: number
   /** Segment size from the control file. By default it is read from the segments. */
-  segmentBytes?: number | undefined
+  segmentBytes?: number
   /** Commits at or after this position count. */
   from: string
   /** Private directory for links and messages. It is removed at the end. */
   workDir: string
-  signal?: AbortSignal | undefined
+  signal?: AbortSignal
 }
 
 export interface WalScanResult {
@@ -52,146 +45,103 @@ export interface WalScanResult {
 /** Size in bytes of the first page header of a segment. No record starts before this offset. */
 const FIRST_PAGE_HEADER = 40n
 
-/** Outcome of one pg_waldump run. */
-interface WaldumpOutcome {
-  nothingFound: boolean
-  stoppedAt: bigint | undefined
-  message: string
+/** A request with its segment size, and the consecutive segments that it reads. */
+interface WalScan extends WalScanRequest {
+  segmentBytes: number
+  segments: CollectedSegments
 }
 
 export async function scanCommitsAfter(request: WalScanRequest): Promise<WalScanResult> {
-  const unreadableResult = (unreadable: string): WalScanResult => ({
-    commits: [],
-    changesByTable: new Map(),
-    end: request.from,
-    complete: false,
-    unreadable,
-  })
   try {
-    const segmentBytes = request.segmentBytes ?? (await readSegmentBytes(request.walDir).catch(() => undefined))
-    if (segmentBytes === undefined) return unreadableResult(`${request.walDir} cannot be read, or has no WAL`)
-    return await scanWal(request, segmentBytes, unreadableResult)
+    const result = await scanWal(request)
+    if (typeof result !== 'string') return result
+    return { commits: [], changesByTable: new Map(), end: request.from, complete: false, unreadable: result }
   } finally {
     await rm(request.workDir, { recursive: true, force: true })
   }
 }
 
-async function scanWal(
-  request: WalScanRequest,
-  segmentBytes: number,
-  unreadableResult: (why: string) => WalScanResult,
-): Promise<WalScanResult> {
+/** Returns the result, or the reason why the WAL cannot be read to its end. */
+async function scanWal(request: WalScanRequest): Promise<WalScanResult | string> {
+  const segmentBytes = request.segmentBytes ?? (await readSegmentBytes(request.walDir).catch(() => undefined))
+  if (segmentBytes === undefined) return `${request.walDir} cannot be read, or has no WAL`
   const from = parseLsn(request.from)
   // If `from` is the first position of a segment, start one segment earlier. Otherwise WAL that ends exactly there is indistinguishable
   // from a missing segment.
   const begin = segmentStart(from - FIRST_PAGE_HEADER - 1n, segmentBytes)
-  const files = await collectSegments(request, begin, segmentBytes, join(request.workDir, 'wal'))
-  const missing = (position: bigint) =>
-    `the WAL of timeline ${request.timeline} at ${formatLsn(position)} is neither in ${request.walDir} nor in the archive`
-  if (files.end === begin) return unreadableResult(missing(begin))
-  if (files.beyondGap) return unreadableResult(`${missing(files.end)}, although ${files.beyondGap} exists`)
-  const tally = createTally(request.from)
-  const reading = await runWaldump(request, files, begin, tally)
-  if (reading.nothingFound) return unreadableResult(`pg_waldump found no record from ${formatLsn(begin)} on: ${reading.message}`)
-  const stoppedAt = reading.stoppedAt
-  if (stoppedAt !== undefined && stoppedAt < files.end - 2n * BigInt(segmentBytes))
-    return unreadableResult(`the WAL is damaged: ${reading.message}`)
-  const back = tally.coversAll() ? { changes: tally.changes, complete: true } : await scanEarlierWal(request, tally, files, segmentBytes)
-  const last = formatLsn(stoppedAt ?? files.end)
-  return { commits: tally.commits, changesByTable: back.changes, end: parseLsn(last) < from ? request.from : last, complete: back.complete }
+  const segments = await collectSegments(request, begin, segmentBytes, join(request.workDir, 'wal'))
+  const missing = `the WAL of timeline ${request.timeline} at ${formatLsn(segments.end)} is neither in ${request.walDir} nor in the archive`
+  if (segments.end === begin) return missing
+  if (segments.beyondGap) return `${missing}, although ${segments.beyondGap} exists`
+
+  const scan = { ...request, segmentBytes, segments }
+  const { tally, message } = await runWaldump(scan, begin)
+  if (tally.records === 0 && /could not find a valid record/.test(message))
+    return `pg_waldump found no record from ${formatLsn(begin)} on: ${message}`
+  const stoppedAt = parseStopLsn(message)
+  const end = stoppedAt ? parseLsn(stoppedAt) : segments.end
+  if (end < segments.end - 2n * BigInt(segmentBytes)) return `the WAL is damaged: ${message}`
+  return { commits: tally.commits, end: end < from ? request.from : formatLsn(end), ...(await findAllChanges(scan, tally)) }
 }
 
-/** Rescans from ever earlier segments, to find the changes of committed transactions that began before the scanned range. */
-async function scanEarlierWal(
-  request: WalScanRequest,
-  forward: CommitTally,
-  files: CollectedSegments,
-  segmentBytes: number,
-): Promise<{ changes: Map<string, RowChangeCounts>; complete: boolean }> {
-  let first = files.begin
-  let found = forward
-  for (let reach = 1; ; reach *= 4) {
-    const oldest = await linkBackwards(request, first, reach, segmentBytes, files.folder)
-    if (oldest === first) return { changes: found.changes, complete: await isTimelineStart(request, first, segmentBytes) }
+/** Rescans from ever earlier segments, until the scanned range includes the start of every committed transaction. */
+async function findAllChanges(scan: WalScan, firstTally: CommitTally): Promise<Pick<WalScanResult, 'changesByTable' | 'complete'>> {
+  let first = scan.segments.begin
+  let tally = firstTally
+  for (let count = 1; !tally.coversAll(); count *= 4) {
+    const oldest = await linkEarlierSegments(scan, first, count)
+    if (oldest === first) return { changesByTable: tally.changes, complete: await isTimelineStart(scan, first) }
     first = oldest
-    const tally = createTally(request.from)
-    await runWaldump(request, files, first, tally)
-    found = tally
-    if (found.coversAll()) return { changes: found.changes, complete: true }
+    tally = (await runWaldump(scan, first)).tally
   }
+  return { changesByTable: tally.changes, complete: true }
 }
 
-async function linkBackwards(
-  source: WalSegmentSource,
-  first: bigint,
-  reach: number,
-  segmentBytes: number,
-  folder: string,
-): Promise<bigint> {
+/** Links up to `count` segments before the position `first`, and returns the start of the oldest linked segment. */
+async function linkEarlierSegments(scan: WalScan, first: bigint, count: number): Promise<bigint> {
+  const { segmentBytes, segments } = scan
   let oldest = first
-  for (let step = 0; step < reach; step++) {
+  for (let step = 0; step < count; step++) {
     const before = oldest - BigInt(segmentBytes)
-    if (before < BigInt(segmentBytes) || !(await linkSegment(source, before, segmentBytes, folder))) break
+    if (before < BigInt(segmentBytes) || !(await linkSegment(scan, before, segmentBytes, segments.folder))) break
     oldest = before
   }
   return oldest
 }
 
 /** Returns true if the timeline began in or after the segment at `position`, so that it has no earlier transactions. */
-async function isTimelineStart({ walDir, timeline }: WalScanRequest, position: bigint, segmentBytes: number): Promise<boolean> {
+async function isTimelineStart({ walDir, timeline, segmentBytes }: WalScan, position: bigint): Promise<boolean> {
   if (timeline === 1) return position <= BigInt(segmentBytes)
-  const history = await readFile(join(walDir, historyFileName(timeline)), 'utf8').catch(ifMissing(''))
-  const start = findBranchLsn(history, timeline - 1)
+  const start = findBranchLsn(await readHistoryFile(walDir, timeline), timeline - 1)
   return start !== undefined && parseLsn(start) >= position
 }
 
+const CAPTURE_EXIT_SCRIPT = 'messages=$1; shift; "$@" 2>"$messages"; echo "exit $?"'
+
 /**
- * Runs pg_waldump and feeds its lines to `tally`. pg_waldump exits with 1 at the normal end of the WAL, which would fail the pipeline. A
- * shell wrapper therefore reports the exit code on stdout and writes stderr to a file.
+ * Runs pg_waldump from `start`, and returns the tally of its records and its stderr. pg_waldump exits with 1 at the normal end of the WAL,
+ * which would fail the pipeline. A shell wrapper therefore reports the exit code on stdout and writes stderr to a file.
  */
-async function runWaldump(
-  request: WalScanRequest,
-  { folder, end }: CollectedSegments,
-  start: bigint,
-  tally: CommitTally,
-): Promise<WaldumpOutcome> {
-  const messages = join(request.workDir, 'messages')
-  const chain = startChain([await buildWaldumpCommand(request, folder, { start, end }, messages)], { signal: request.signal })
-  let ended = ''
+async function runWaldump(scan: WalScan, start: bigint): Promise<{ tally: CommitTally; message: string }> {
+  const { folder, end } = scan.segments
+  const messages = join(scan.workDir, 'messages')
+  const program = join(scan.binDir, 'pg_waldump')
+  // With an explicit end position, pg_waldump does not wait five seconds for the next segment to appear.
+  const range = ['-p', folder, '-t', String(scan.timeline), '-s', formatLsn(start), '-e', formatLsn(end)]
+  const args = ['-c', CAPTURE_EXIT_SCRIPT, 'sh', messages, program, ...range, ...(await resourceManagerFilters(program))]
+  const chain = startChain([{ program: 'sh', args, env: { TZ: 'UTC', LC_ALL: 'C' } }], { signal: scan.signal })
+  const tally = createTally(scan.from)
+  let exit = ''
   for await (const lines of readLineBatches(chain.stdout)) {
     for (const line of lines) {
-      if (line.startsWith('exit ')) ended = line
+      if (line.startsWith('exit ')) exit = line
       else tally.add(line)
     }
   }
   await chain.done
   const message = (await readFile(messages, 'utf8')).trim()
-  if (ended !== 'exit 0' && ended !== 'exit 1')
-    throw errors.processFailed(`pg_waldump could not read ${folder} (${ended}): ${message}`, { object: folder })
-  const at = /error in WAL record at ([0-9A-F]+\/[0-9A-F]+)/.exec(message)?.[1]
-  return {
-    nothingFound: tally.records === 0 && /could not find a valid record/.test(message),
-    stoppedAt: at ? parseLsn(at) : undefined,
-    message,
-  }
-}
-
-const CAPTURE_EXIT_SCRIPT = 'messages=$1; shift; "$@" 2>"$messages"; echo "exit $?"'
-
-async function buildWaldumpCommand(
-  request: WalScanRequest,
-  folder: string,
-  range: { start: bigint; end: bigint },
-  messages: string,
-): Promise<Command> {
-  const program = join(request.binDir, 'pg_waldump')
-  // With an explicit end position, pg_waldump does not wait five seconds for the next segment to appear.
-  const part = ['-p', folder, '-t', String(request.timeline), '-s', formatLsn(range.start), '-e', formatLsn(range.end)]
-  return {
-    program: 'sh',
-    args: ['-c', CAPTURE_EXIT_SCRIPT, 'sh', messages, program, ...part, ...(await resourceManagerFilters(program))],
-    env: { TZ: 'UTC', LC_ALL: 'C' },
-  }
+  if (exit === 'exit 0' || exit === 'exit 1') return { tally, message }
+  throw errors.processFailed(`pg_waldump could not read ${folder} (${exit}): ${message}`, { object: folder })
 }
 
 /** Yields lines in batches, because awaiting each line would cost more than parsing it. */
@@ -253,7 +203,7 @@ export function parseRecord(line: string): WalRecord | undefined {
 }
 
 /** Parses a commit record, including the commit of a prepared transaction. pg_waldump must have run with `TZ=UTC`. */
-export function parseCommit(record: WalRecord): WalCommit | undefined {
+function parseCommit(record: WalRecord): WalCommit | undefined {
   if (record.manager !== 'Transaction') return undefined
   const [, prepared, day, time] = COMMIT.exec(record.description) ?? []
   if (!day) return undefined
@@ -286,7 +236,7 @@ function countRowChanges(description: string): RowChangeCounts | undefined {
 /**
  * Returns the next transaction ID from a RUNNING_XACTS record. Transactions with this or a later ID had written nothing before the record.
  */
-export function parseNextXid(record: WalRecord): number | undefined {
+function parseNextXid(record: WalRecord): number | undefined {
   if (record.manager !== 'Standby') return undefined
   const found = /^RUNNING_XACTS nextXid (\d+)/.exec(record.description)?.[1]
   return found === undefined ? undefined : Number(found)
@@ -322,7 +272,11 @@ export function createTally(from: string): CommitTally {
       tally.records++
       firstNextXid ??= parseNextXid(record)
       const change = parseChange(record)
-      if (change) return recordUncommittedChange(open, record.xid, change.relation, change.changes)
+      if (change) {
+        const uncommitted = open.get(record.xid) ?? new Map<string, RowChangeCounts>()
+        open.set(record.xid, uncommitted)
+        return addChanges(uncommitted, change.relation, change.changes)
+      }
       const commit = parseCommit(record)
       if (!commit) return
       const counts = parseLsn(record.lsn) >= start
@@ -334,21 +288,10 @@ export function createTally(from: string): CommitTally {
     },
     coversAll() {
       const next = firstNextXid
-      return tally.commits.every(({ xid, subxids }) => next !== undefined && [xid, ...subxids].every((one) => !xidPrecedes(one, next)))
+      return tally.commits.every(({ xid, subxids }) => next !== undefined && [xid, ...subxids].every((id) => !xidPrecedes(id, next)))
     },
   }
   return tally
-}
-
-function recordUncommittedChange(
-  open: Map<number, Map<string, RowChangeCounts>>,
-  xid: number,
-  relation: string,
-  changes: RowChangeCounts,
-): void {
-  const mine = open.get(xid) ?? new Map<string, RowChangeCounts>()
-  open.set(xid, mine)
-  addChanges(mine, relation, changes)
 }
 
 function addChanges(sum: Map<string, RowChangeCounts>, relation: string, { inserts, updates, deletes }: RowChangeCounts): void {

@@ -2,11 +2,12 @@
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { until } from '../../process/wait.ts'
+import { pathExists } from '../../repository/stores/missing-files.ts'
 import { raiseEpoch } from '../epoch.ts'
 import { runSupervisorCommand, unblockStart } from '../fence/fence.ts'
-import { listPromotionIntents, isPromoted, fileExists, removePromotionIntents } from './promote.ts'
-import { inspectSite, listSitePids, type Site, type SiteState, withSite } from '../site.ts'
-import { killSiteProcesses } from '../fence/stop.ts'
+import { awaitNoProcesses, killSiteProcesses } from '../fence/stop.ts'
+import { inspectSite, listSitePids, querySite, type Site, type SiteState } from '../site.ts'
+import { isPromoted, listPromotionIntents, removePromotionIntents } from './promote.ts'
 
 export interface RevokeResult {
   epoch: number
@@ -23,7 +24,7 @@ export interface RevokeResult {
  * @throws STANDBY_UNHEALTHY if the standby runs but does not answer.
  */
 export async function revokePromotion(site: Site, to: number, { patienceMs }: { patienceMs?: number } = {}): Promise<RevokeResult> {
-  const { killed } = await raiseEpoch(site, to, patienceMs === undefined ? {} : { patienceMs })
+  const { killed } = await raiseEpoch(site, to, { patienceMs })
   if (await isPromoted(site)) return { epoch: to, killed, restarted: false, promoted: true }
   const pending = killed.length > 0 || (await isPromotionPending(site))
   if (pending) await restart(site, to)
@@ -33,23 +34,15 @@ export async function revokePromotion(site: Site, to: number, { patienceMs }: { 
 }
 
 async function isPromotionPending(site: Site): Promise<boolean> {
-  if (await fileExists(join(site.dataDir, 'promote'))) return true
+  if (await pathExists(join(site.dataDir, 'promote'))) return true
   if ((await listPromotionIntents(site)).length > 0) return true
-  return withSite(site, async (client) => {
-    const { rows } = await client.query(
-      "select 1 from pg_stat_activity where pid <> pg_backend_pid() and query ilike '%pg_promote%' and state = 'active'",
-    )
-    return rows.length > 0
-  })
+  const sql = "select 1 from pg_stat_activity where pid <> pg_backend_pid() and query ilike '%pg_promote%' and state = 'active'"
+  return (await querySite(site, sql)).length > 0
 }
 
 async function restart(site: Site, epoch: number): Promise<void> {
   await runSupervisorCommand(site, epoch, 'stop')
-  await until(async () => (await listSitePids(site)).length === 0, {
-    timeoutMs: 60_000,
-    what: `site ${site.name} to stop`,
-    signal: site.signal,
-  })
+  await awaitNoProcesses(site, 60_000, 50)
   await rm(join(site.dataDir, 'promote'), { force: true })
   await runSupervisorCommand(site, epoch, 'start')
 }
@@ -60,7 +53,7 @@ async function restart(site: Site, epoch: number): Promise<void> {
  *
  * @throws EPOCH_STALE if a newer run owns the site.
  */
-export async function unfenceSite(site: Site, epoch: number, { timeoutMs = 120_000 }: { timeoutMs?: number } = {}): Promise<SiteState> {
+export async function unfenceSite(site: Site, epoch: number, { timeoutMs = 120_000 } = {}): Promise<SiteState> {
   await raiseEpoch(site, epoch)
   const before = await inspectSite(site)
   if (before.role === 'down') {

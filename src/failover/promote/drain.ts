@@ -2,15 +2,25 @@
 import { mkdtemp, readdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
+import { parseLsn } from '../../core/wal.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
-import { listUnarchivedWal, markArchived, type ArchivePush } from '../archive-status.ts'
-import { type SiteControlData, readSiteControlData, withControlFileDir } from '../control-data.ts'
+import { type ArchivePush, listUnarchivedWal, markArchived } from '../archive-status.ts'
+import { readSiteControlData, type SiteControlData, withControlFileDir } from '../control-data.ts'
+import { listSitePids, querySite, readPosition, type Site, siteUser, withSite } from '../site.ts'
+import {
+  type ArchiveGet,
+  collectSegments,
+  holdsSegment,
+  parseStopLsn,
+  readSegmentBytes,
+  SEGMENT_NAME,
+  segmentNameAt,
+  segmentStart,
+} from '../wal-files.ts'
 import { readTimelineBranchPoint } from './promote.ts'
-import { listSitePids, readPosition, type Site, siteUser, withSite } from '../site.ts'
-import { type ArchiveGet, collectSegments, holdsSegment, parseLsn, readSegmentBytes, segmentName, segmentStart } from '../wal-files.ts'
 
 export interface DrainResult {
   /** False if the pg_wal of the old primary cannot be read, with the reason in `why`. Only archived and streamed WAL is available then. */
@@ -34,10 +44,8 @@ export interface DrainOptions {
    * True if the promoted site has received all WAL, and so has the partly filled last segment on its own timeline. That segment is then
    * skipped. Archiving it would make the old timeline appear to continue, and the latest state would be ambiguous.
    */
-  arrived?: boolean | undefined
+  arrived?: boolean
 }
-
-const SEGMENT = /^[0-9A-F]{24}$/
 
 /**
  * Archives the remaining WAL of a stopped site: first the files that are marked ready, then the segments from the last checkpoint to the
@@ -48,7 +56,7 @@ const SEGMENT = /^[0-9A-F]{24}$/
 export async function drainArchive(site: Site, push: ArchivePush, { arrived = false }: DrainOptions = {}): Promise<DrainResult> {
   const pids = await listSitePids(site)
   if (pids.length > 0)
-    throw errors.fenceUnproven(`site ${site.name} still runs (process ${pids.join(', ')}), so its log may still grow`, {
+    throw errors.fenceUnproven(`site ${site.name} still runs (process ${pids.join(', ')}), so its WAL may still grow`, {
       object: site.dataDir,
     })
   const walDir = join(site.dataDir, 'pg_wal')
@@ -59,7 +67,7 @@ export async function drainArchive(site: Site, push: ArchivePush, { arrived = fa
     const { partial, lastRecord, timeline } = found
     const names = found.names.filter((name) => !arrived || name !== partial)
     await archiveFiles(site, names, push)
-    return { reachable: true, segments: names, timeline, ...(partial ? { partial } : {}), ...(lastRecord ? { lastRecord } : {}) }
+    return { reachable: true, segments: names, timeline, partial, lastRecord }
   } finally {
     await rm(work, { recursive: true, force: true })
   }
@@ -77,32 +85,28 @@ const MAX_ARCHIVE_FAILURES = 3
 
 /** Archives the files in order. Continues after a rejected file, and throws the first error at the end. */
 async function archiveFiles(site: Site, names: string[], push: ArchivePush): Promise<void> {
-  const walDir = join(site.dataDir, 'pg_wal')
-  const errors: unknown[] = []
+  const failures: unknown[] = []
   await withControlFileDir(site, async (pgPath) => {
     for (const name of names) {
-      const command = { user: siteUser(site), cwd: '/', ...push({ name, path: join(walDir, name), pgPath }) }
       try {
-        await run(command, { signal: site.signal, timeoutMs: 120_000 })
-        await markArchived(walDir, name)
+        await archiveFile(site, name, pgPath, push)
       } catch (error) {
-        errors.push(error)
-        const { code } = error as { code?: string }
-        if (code !== 'PROCESS_FAILED' || errors.length === MAX_ARCHIVE_FAILURES) break
+        failures.push(error)
+        if (!hasErrorCode(error, 'PROCESS_FAILED') || failures.length === MAX_ARCHIVE_FAILURES) break
       }
     }
   })
-  if (errors.length > 0) throw errors[0]
+  if (failures.length > 0) throw failures[0]
 }
 
-interface RemainingWal {
-  names: string[]
-  partial?: string
-  lastRecord?: string
-  timeline: number
+async function archiveFile(site: Site, name: string, pgPath: string, push: ArchivePush): Promise<void> {
+  const walDir = join(site.dataDir, 'pg_wal')
+  const command = { user: siteUser(site), cwd: '/', ...push({ name, path: join(walDir, name), pgPath }) }
+  await run(command, { signal: site.signal, timeoutMs: 120_000 })
+  await markArchived(walDir, name)
 }
 
-async function findRemainingWal(site: Site, walDir: string, links: string): Promise<RemainingWal> {
+async function findRemainingWal(site: Site, walDir: string, links: string) {
   const control = await readSiteControlData(site)
   const segmentBytes = await readSegmentBytes(walDir)
   if (segmentBytes === undefined) throw new Error('it has no WAL')
@@ -113,9 +117,9 @@ async function findRemainingWal(site: Site, walDir: string, links: string): Prom
   const lastRecord = await findLastRecordLsn(site, links, written, control)
   const unsent = written.filter((name) => !done.has(`${name}.done`) && !ready.includes(name))
   // Archive history files first. They would otherwise sort after the segments, and a standby requests them first.
-  const names = [...ready.filter((name) => !SEGMENT.test(name)), ...ready.filter((name) => SEGMENT.test(name)), ...unsent]
+  const names = [...ready.filter((name) => !SEGMENT_NAME.test(name)), ...ready.filter((name) => SEGMENT_NAME.test(name)), ...unsent]
   const last = written.at(-1)
-  return { names, timeline: control.timeline, lastRecord, ...(last && unsent.includes(last) ? { partial: last } : {}) }
+  return { names, timeline: control.timeline, lastRecord, partial: last && unsent.includes(last) ? last : undefined }
 }
 
 /**
@@ -127,7 +131,7 @@ async function findLastRecordLsn(site: Site, folder: string, written: string[], 
   const dump = (script: string, words: string[]) =>
     run({ program: 'sh', args: ['-c', script, 'sh', ...waldump, ...words], env: { LC_ALL: 'C' } }, { signal: site.signal })
   const quiet = await dump('"$@" 2>&1 || true', ['-q', '-s', control.redoLsn])
-  const stopped = /error in WAL record at ([0-9A-F]+\/[0-9A-F]+)/.exec(quiet.stdout)?.[1]
+  const stopped = parseStopLsn(quiet.stdout)
   if (stopped) return stopped
   const lines = await dump('"$@" 2>/dev/null | tail -n 1', [written.at(-1) ?? ''])
   const last = /lsn: ([0-9A-F]+\/[0-9A-F]+)/.exec(lines.stdout)?.[1]
@@ -152,7 +156,7 @@ export async function awaitReplayEnd(
   standby: Site,
   options: { quietMs: number; mustPass?: string; timeoutMs?: number },
 ): Promise<ReplayEnd> {
-  const { quietMs, mustPass } = options
+  const { quietMs, mustPass, timeoutMs = 120_000 } = options
   let last: ReplayEnd | undefined
   let since = Date.now()
   const poll = async (): Promise<ReplayEnd | false> => {
@@ -163,36 +167,26 @@ export async function awaitReplayEnd(
     return mustPass === undefined && Date.now() - since >= quietMs && { ...now, reached: true }
   }
   try {
-    return await until(poll, {
-      timeoutMs: options.timeoutMs ?? 120_000,
-      everyMs: 50,
-      what: `site ${standby.name} to replay all there is`,
-      signal: standby.signal,
-    })
+    return await until(poll, { timeoutMs, everyMs: 50, what: `site ${standby.name} to replay all WAL`, signal: standby.signal })
   } catch (error) {
     // After the timeout, the operator decides whether the missing WAL may be lost.
-    if (last && error instanceof HoldfastError && error.code === 'PROCESS_TIMEOUT') return last
+    if (last && hasErrorCode(error, 'PROCESS_TIMEOUT')) return last
     throw error
   }
 }
 
+const REPLAY_SQL = `select pg_is_in_recovery() as standby,
+  case when pg_is_in_recovery() then pg_get_wal_replay_pause_state() else '' end as paused,
+  pg_last_wal_receive_lsn()::text as received, pg_last_wal_replay_lsn()::text as replayed`
+
 async function readReplayPosition(standby: Site): Promise<ReplayEnd> {
-  const row = await withSite(
-    standby,
-    async (client) =>
-      (
-        await client.query<{ standby: boolean; paused: string; received: string | null; replayed: string | null }>(
-          `select pg_is_in_recovery() as standby, case when pg_is_in_recovery() then pg_get_wal_replay_pause_state() else '' end as paused,
-       pg_last_wal_receive_lsn()::text as received, pg_last_wal_replay_lsn()::text as replayed`,
-        )
-      ).rows[0],
-  )
+  const [row] = await querySite<{ standby: boolean; paused: string; received: string | null; replayed: string | null }>(standby, REPLAY_SQL)
   const unhealthy = (why: string, next: string) => errors.standbyUnhealthy(`site ${standby.name}: ${why}`, { object: standby.name, next })
   if (!row?.standby || !row.replayed)
     throw unhealthy('it is not a standby', 'read its log; if it was promoted by hand, rebuild it: holdfast standby rebuild <group>')
   if (row.paused !== 'not paused')
     throw unhealthy(`its replay is ${row.paused}`, `run select pg_wal_replay_resume() on ${standby.address}:${standby.port}`)
-  return { replayedLsn: row.replayed, reached: false, ...(row.received ? { receivedLsn: row.received } : {}) }
+  return { replayedLsn: row.replayed, reached: false, receivedLsn: row.received ?? undefined }
 }
 
 /**
@@ -217,7 +211,7 @@ export async function archiveInheritedWal(site: Site, archive: { push: ArchivePu
   try {
     let found = 0
     for (let at = segmentStart(parseLsn(fork.lsn), bytes) - BigInt(bytes); found < ARCHIVED_SEGMENTS_TO_FIND; at -= BigInt(bytes)) {
-      const name = segmentName(fork.timeline, at, bytes)
+      const name = segmentNameAt(fork.timeline, at, bytes)
       if (at <= 0n || !(await holdsSegment(join(walDir, name), at))) break
       if (await archive.get(name, join(work, name))) found++
       else missing.unshift(name)
@@ -225,10 +219,6 @@ export async function archiveInheritedWal(site: Site, archive: { push: ArchivePu
   } finally {
     await rm(work, { recursive: true, force: true })
   }
-  for (const name of missing) {
-    const command = archive.push({ name, path: join(walDir, name), pgPath: site.dataDir })
-    await run({ user: siteUser(site), cwd: '/', ...command }, { signal: site.signal, timeoutMs: 120_000 })
-    await markArchived(walDir, name)
-  }
+  for (const name of missing) await archiveFile(site, name, site.dataDir, archive.push)
   return missing
 }

@@ -1,5 +1,6 @@
 /** Shortens the downtime of a planned switchover by doing the slow parts of a shutdown while the primary still serves clients. */
 import { join } from 'node:path'
+import { queryValue } from '../../postgres/client.ts'
 import { becomesTrue } from '../../process/wait.ts'
 import { listUnarchivedWal } from '../archive-status.ts'
 import { type Site, withSite } from '../site.ts'
@@ -22,8 +23,8 @@ export async function prepareSwitchover(site: Site, timeoutMs: number): Promise<
   await becomesTrue(sent, { timeoutMs, everyMs: 250, what: 'the archive', signal: site.signal })
   await withSite(site, async (client) => {
     await client.query('checkpoint')
-    const { rows } = await client.query<{ lsn: string }>('select pg_current_wal_lsn()::text as lsn')
-    const replayed = async () => (await client.query(LAGGING_STANDBY_SQL, [site.database.slot, rows[0]?.lsn])).rows.length === 0
+    const lsn = await queryValue(client, 'select pg_current_wal_lsn()::text')
+    const replayed = async () => (await client.query(LAGGING_STANDBY_SQL, [site.database.slot, lsn])).rows.length === 0
     await becomesTrue(replayed, { timeoutMs, everyMs: 250, what: 'the standby', signal: site.signal })
   })
   return { waiting: await waiting() }

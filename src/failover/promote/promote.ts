@@ -4,15 +4,17 @@
  * The epoch is checked immediately before the command is sent. A stale attempt that resumes before that check fails, and a stale attempt
  * that resumes after it has no further effect.
  */
-import { lstat, readdir, readFile, rm } from 'node:fs/promises'
+import { readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, type HoldfastError } from '../../core/errors.ts'
+import { secondsSince } from '../../core/format.ts'
+import { parseHistory, parseLsn } from '../../core/wal.ts'
 import { until } from '../../process/wait.ts'
-import { ifMissing } from '../../repository/stores/missing-files.ts'
+import { pathExists } from '../../repository/stores/missing-files.ts'
 import { writeCanary } from '../checks/canary.ts'
 import { epochFolder, raiseEpoch, readEpochFolderFile, runUnderEpoch, writeEpochFolderFile } from '../epoch.ts'
-import { sitePsqlEnvironment, listSitePids, readPosition, type Site, withSite } from '../site.ts'
-import { historyFileName, findParentTimeline, parseLsn } from '../wal-files.ts'
+import { listSitePids, readPosition, type Site, sitePsqlEnvironment, withSite } from '../site.ts'
+import { historyFileName } from '../wal-files.ts'
 
 export interface PromoteOptions {
   epoch: number
@@ -107,8 +109,8 @@ export async function promoteStandby(site: Site, options: PromoteOptions): Promi
     forkLsn: fork.lsn,
     alreadyPromoted,
     replayedLsn,
-    ...(canary ? { canary: { at: canary.at, lsn: canary.lsn } } : {}),
-    seconds: Math.round(performance.now() - begun) / 1000,
+    canary: canary && { at: canary.at, lsn: canary.lsn },
+    seconds: secondsSince(begun),
   }
 }
 
@@ -126,10 +128,8 @@ export async function isPromoted(site: Site): Promise<boolean> {
     })
   }
   // A promotion removes standby.signal before the server accepts writes.
-  return !(await fileExists(join(site.dataDir, 'standby.signal')))
+  return !(await pathExists(join(site.dataDir, 'standby.signal')))
 }
-
-export const fileExists = (path: string): Promise<boolean> => lstat(path).then(() => true, ifMissing(false))
 
 async function sendPromotion(site: Site, epoch: number, timeoutMs: number): Promise<void> {
   const sql = `select case when pg_is_in_recovery() then pg_promote(true, ${Math.ceil(timeoutMs / 1000)}) end`
@@ -164,14 +164,11 @@ export async function awaitReplayPast(
       `is on timeline ${seen.timeline}, but the old primary stopped on ${timeline}`,
       'rebuild it: holdfast standby rebuild <group>',
     )
-  const reached = () => parseLsn(seen.lsn ?? '0/0') > parseLsn(lsn)
-  await until(
-    async () => {
-      seen = await withSite(site, readPosition)
-      return reached()
-    },
-    { timeoutMs, what: `site ${site.name} to replay past ${lsn}`, signal: site.signal },
-  ).catch((error: unknown) => {
+  const hasPassed = async () => {
+    seen = await withSite(site, readPosition)
+    return parseLsn(seen.lsn ?? '0/0') > parseLsn(lsn)
+  }
+  await until(hasPassed, { timeoutMs, what: `site ${site.name} to replay past ${lsn}`, signal: site.signal }).catch((error: unknown) => {
     if (site.signal?.aborted) throw error
     throw errors.lagTooLarge(`site ${site.name} has replayed the log up to ${seen.lsn}, but the old primary stopped at ${lsn}`, {
       object: site.name,
@@ -193,7 +190,7 @@ async function readIntent(site: Site, epoch: number): Promise<PromotionIntent | 
  */
 export async function readTimelineBranchPoint(site: Site, timeline: number): Promise<{ timeline: number; lsn: string }> {
   const path = join(site.dataDir, 'pg_wal', historyFileName(timeline))
-  const fork = findParentTimeline(await readFile(path, 'utf8'))
+  const fork = parseHistory(await readFile(path, 'utf8')).at(-1)
   if (!fork) throw standbyUnhealthyError(site, `has no history of timeline ${timeline}`, `check ${path}`)
   return fork
 }

@@ -1,25 +1,25 @@
 /** Configures a data directory as a standby, starts it, and verifies that it streams from the primary. */
-import { appendFile, mkdir, readdir, readFile, rm } from 'node:fs/promises'
+import { appendFile, readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import { formatConnection } from '../../postgres/client.ts'
-import { changeOwner } from '../../postgres/instance.ts'
+import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
+import { secondsSince } from '../../core/format.ts'
+import { giveToPostgres, makePostgresFolder } from '../../postgres/instance.ts'
 import { run } from '../../process/run.ts'
-import { until } from '../../process/wait.ts'
+import { becomesTrue } from '../../process/wait.ts'
 import { writeDurably } from '../../repository/stores/durable-files.ts'
-import { ifMissing } from '../../repository/stores/missing-files.ts'
+import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
 import { expandCommandTemplate, markInheritedWalArchived, readSiteSetting } from '../archive-status.ts'
 import { hasCanary, writeCanary } from '../checks/canary.ts'
-import { controlFile, isStartBlocked, readSiteControlData, withControlFileDir } from '../control-data.ts'
+import { controlFile, isShutDownBefore, isStartBlocked, readSiteControlData, withControlFileDir } from '../control-data.ts'
 import { raiseEpoch } from '../epoch.ts'
 import { runSupervisorCommand, unblockStart } from '../fence/fence.ts'
-import { findDivergence, hasDiverged } from './divergence.ts'
-import { exists, findUnexportedCopy, standbySignalPath, syncTree } from './old-data-dir.ts'
 import { removePromotionIntents } from '../promote/promote.ts'
-import { getRebuildPaths } from './state.ts'
 import { ensureSlot, removeObsoleteSlots } from '../replication.ts'
-import { listSitePids, readPosition, type Site, siteUser, withSite } from '../site.ts'
-import { historyFileName, parseLsn } from '../wal-files.ts'
+import { formatSiteConnection, listSitePids, querySite, readPosition, type Site, siteUser, withSite } from '../site.ts'
+import { historyFileName } from '../wal-files.ts'
+import { findDivergence, hasDiverged } from './divergence.ts'
+import { findUnexportedCopy, standbySignalPath, syncTree } from './old-data-dir.ts'
+import { getRebuildPaths } from './state.ts'
 
 /** Unmasks and starts a site that is already configured as a standby. Idempotent. */
 export async function startStandby(site: Site, epoch: number): Promise<void> {
@@ -27,7 +27,7 @@ export async function startStandby(site: Site, epoch: number): Promise<void> {
   await removePromotionIntents(site, epoch)
   for (const verb of ['unmask', 'start'] as const) {
     await runSupervisorCommand(site, epoch, verb).catch((cause: unknown) => {
-      if (!(cause instanceof HoldfastError) || cause.code !== 'PROCESS_FAILED') throw cause
+      if (!hasErrorCode(cause, 'PROCESS_FAILED')) throw cause
       throw errors.standbyUnhealthy(`site ${site.name}: ${verb} failed: ${messageOf(cause)}`, {
         object: site.name,
         cause,
@@ -51,33 +51,23 @@ export type SiteDataKind = 'nothing' | 'standby' | 'own'
  * @throws SOURCE_UNREACHABLE if the primary does not answer.
  */
 export async function classifySiteData(site: Site, primary: Site): Promise<SiteDataKind> {
-  const folders = getRebuildPaths(site.dataDir)
+  const paths = getRebuildPaths(site.dataDir)
   if (await hasCluster(site))
-    return (await exists(standbySignalPath(site.dataDir))) && !(await hasDiverged(site, primary)) ? 'standby' : 'own'
-  return (await findUnexportedCopy(folders)) ? 'own' : 'nothing'
+    return (await pathExists(standbySignalPath(site.dataDir))) && !(await hasDiverged(site, primary)) ? 'standby' : 'own'
+  return (await findUnexportedCopy(paths)) ? 'own' : 'nothing'
 }
 
 /** Returns true if the data directory has a control file, including a file that fencing has renamed. */
 export async function hasCluster(site: Pick<Site, 'dataDir'>): Promise<boolean> {
-  return (await exists(controlFile(site))) || isStartBlocked(site)
+  return (await pathExists(controlFile(site))) || isStartBlocked(site)
 }
 
 /** Creates an empty data directory for a site on a new host, owned by the PostgreSQL user. */
-export async function createDataDirectory(site: Site): Promise<void> {
-  await mkdir(site.dataDir, { recursive: true, mode: 0o700 })
-  const user = siteUser(site)
-  if (user) await changeOwner(user, site.dataDir)
-}
+export const createDataDirectory = (site: Site): Promise<void> => makePostgresFolder(site.dataDir, site.osUser)
 
 /** Returns true if the data directory holds a standby that is ready to start. */
 export async function isStandby(dataDir: string): Promise<boolean> {
-  return (await exists(standbySignalPath(dataDir))) && (await exists(join(dataDir, 'global', 'pg_control')))
-}
-
-export interface RejoinRequest {
-  site: Site
-  primary: Site
-  epoch: number
+  return (await pathExists(standbySignalPath(dataDir))) && (await pathExists(controlFile({ dataDir })))
 }
 
 /**
@@ -86,13 +76,13 @@ export interface RejoinRequest {
  *
  * @throws STANDBY_UNHEALTHY if the site runs as a primary, or has writes that the new primary lacks and must be rewound.
  */
-export async function rejoinAsStandby({ site, primary, epoch }: RejoinRequest): Promise<void> {
+export async function rejoinAsStandby({ site, primary, epoch }: { site: Site; primary: Site; epoch: number }): Promise<void> {
   await raiseEpoch(site, epoch)
   if ((await listSitePids(site)).length === 0) {
     if (!(await isStandby(site.dataDir))) await requireCleanStopBeforeDivergence(site, primary)
-    await configureStandby({ site, primary, dir: site.dataDir, configFrom: site.dataDir })
+    await configureStandby(site, primary, site.dataDir, site.dataDir)
     await unblockStart(site, epoch)
-  } else if (!(await exists(join(site.dataDir, 'standby.signal')))) {
+  } else if (!(await pathExists(standbySignalPath(site.dataDir)))) {
     throw errors.standbyUnhealthy(`Cannot start site ${site.name} as a standby: it runs as a primary`, {
       object: site.name,
       next: 'fence it first',
@@ -103,7 +93,7 @@ export async function rejoinAsStandby({ site, primary, epoch }: RejoinRequest): 
 
 async function requireCleanStopBeforeDivergence(site: Site, primary: Site): Promise<void> {
   const [control, fork] = [await readSiteControlData(site), await findDivergence(site, primary)]
-  if (control.state === 'shut down' && parseLsn(control.checkpointLsn) < parseLsn(fork.lsn)) return
+  if (isShutDownBefore(control, fork.lsn)) return
   throw errors.standbyUnhealthy(
     `site ${site.name} (${control.state}, checkpoint at ${control.checkpointLsn}) has writes after ${fork.lsn}, where ${primary.name} left timeline ${fork.timeline}`,
     {
@@ -120,39 +110,31 @@ const PG_FOLDER = /^pg_(?!hba|ident)/
 /** Settings from an earlier role or recovery, which are removed from postgresql.auto.conf. */
 const OBSOLETE_SETTING = /^\s*(primary_conninfo|primary_slot_name|recovery_target\w*)\b/
 
-export interface StandbyConfigRequest {
-  site: Site
-  primary: Site
-  /** The data directory to configure. Its server must be stopped. */
-  dir: string
-  /** Directory with the site's own configuration, or undefined if that was lost with the disk. */
-  configFrom: string | undefined
-}
-
 /**
  * Configures a complete data directory as a standby: the site's own configuration, standby.signal, the connection to the primary and the
  * slot. Syncs the directory to disk.
+ *
+ * @param dir - The data directory to configure. Its server must be stopped.
+ * @param configFrom - Directory with the site's own configuration, or undefined if that was lost with the disk.
  */
-export async function configureStandby({ site, primary, dir, configFrom }: StandbyConfigRequest): Promise<void> {
+export async function configureStandby(site: Site, primary: Site, dir: string, configFrom: string | undefined): Promise<void> {
   if (configFrom && configFrom !== dir) await restoreSiteConfig(configFrom, dir)
   const passfile = await writePassfile(site, primary)
   const own = configFrom ? await readFile(join(configFrom, 'postgresql.auto.conf'), 'utf8').catch(ifMissing('')) : addressLines(site)
   const kept = own.split('\n').filter((line) => line !== '' && !OBSOLETE_SETTING.test(line))
-  const lines = [
-    ...kept,
-    formatSetting('primary_conninfo', primaryConninfo(site, primary, passfile)),
-    formatSetting('primary_slot_name', primary.database.slot),
-  ]
+  const { replicationUser, dbname, slot } = primary.database
+  // Streaming replication ignores `dbname`, but PostgreSQL 17 needs it to synchronize slots.
+  const conninfo = formatSiteConnection(primary, { user: replicationUser, dbname, application_name: site.name, passfile })
+  const lines = [...kept, formatSetting('primary_conninfo', conninfo), formatSetting('primary_slot_name', slot)]
   const settings = join(dir, 'postgresql.auto.conf')
   await writeDurably(settings, `${lines.join('\n')}\n`)
   for (const name of ['recovery.signal', 'postmaster.pid', 'postmaster.opts', 'backup_manifest']) await rm(join(dir, name), { force: true })
   await writeDurably(join(dir, 'standby.signal'), '')
-  const user = siteUser(site)
-  if (user) for (const name of ['postgresql.auto.conf', 'standby.signal']) await changeOwner(user, join(dir, name))
+  for (const name of ['postgresql.auto.conf', 'standby.signal']) await giveToPostgres(join(dir, name), site.osUser)
   const { timeline } = await withSite(primary, readPosition)
   if (await hasStrayTimeline({ ...site, dataDir: dir }, timeline))
     await appendFile(settings, `${formatSetting('recovery_target_timeline', String(timeline))}\n`)
-  await markInheritedWalArchived({ dir, before: configFrom, timeline })
+  await markInheritedWalArchived(dir, timeline, configFrom)
   await removeObsoleteSlots(dir, site.database.slot)
   await ensureSlot(primary)
   await syncTree(site, dir)
@@ -169,20 +151,6 @@ async function restoreSiteConfig(from: string, dir: string): Promise<void> {
   }
 }
 
-function primaryConninfo(site: Site, primary: Site, passfile: string | undefined): string {
-  const { replicationUser, dbname, sslmode } = primary.database
-  return formatConnection({
-    host: primary.address,
-    port: String(primary.port),
-    user: replicationUser,
-    // Streaming replication ignores `dbname`, but PostgreSQL 17 needs it to synchronize slots.
-    dbname,
-    sslmode,
-    application_name: site.name,
-    ...(passfile ? { passfile } : {}),
-  })
-}
-
 /** Writes the password file next to the data directory, so that neither pg_rewind nor a backup copies it to the other site. */
 async function writePassfile(site: Site, primary: Site): Promise<string | undefined> {
   const { replicationPassword, replicationUser } = primary.database
@@ -190,8 +158,7 @@ async function writePassfile(site: Site, primary: Site): Promise<string | undefi
   const { passfile } = getRebuildPaths(site.dataDir)
   const field = (text: string) => text.replace(/[\\:]/g, '\\$&')
   await writeDurably(passfile, `${field(primary.address)}:${primary.port}:*:${field(replicationUser)}:${field(replicationPassword)}\n`)
-  const user = siteUser(site)
-  if (user) await changeOwner(user, passfile)
+  await giveToPostgres(passfile, site.osUser)
   return passfile
 }
 
@@ -199,7 +166,8 @@ function addressLines(site: Site): string {
   return [formatSetting('listen_addresses', site.address), formatSetting('port', String(site.port))].join('\n')
 }
 
-function formatSetting(name: string, value: string): string {
+/** Formats a line for postgresql.auto.conf. */
+export function formatSetting(name: string, value: string): string {
   return `${name} = '${value.replaceAll("'", "''")}'`
 }
 
@@ -222,21 +190,9 @@ async function hasStrayTimeline(site: Site, timeline: number): Promise<boolean> 
       { signal: site.signal, timeoutMs: 60_000 },
     ),
   ).catch(() => site.signal?.throwIfAborted())
-  const found = await exists(into)
+  const found = await pathExists(into)
   await rm(into, { force: true })
   return found
-}
-
-export interface StreamingReport {
-  streaming: true
-  slot: string
-  canaryAt: string
-  seconds: number
-}
-
-export interface StreamingOptions {
-  timeoutMs: number
-  epoch: number
 }
 
 /**
@@ -244,56 +200,35 @@ export interface StreamingOptions {
  *
  * @throws STANDBY_UNHEALTHY after `timeoutMs`, with the condition that was not met.
  */
-export async function awaitStreaming(primary: Site, standby: Site, { timeoutMs, epoch }: StreamingOptions): Promise<StreamingReport> {
-  const began = performance.now()
-  const remainingMs = () => Math.max(1_000, timeoutMs - (performance.now() - began))
-  const { slot } = primary.database
-  await awaitStandbyCondition(
-    () => checkStreaming(primary, standby),
-    remainingMs(),
-    primary,
-    (why) => `site ${standby.name} does not stream from ${primary.name} through slot ${slot}: ${why}`,
-    standby,
-  )
-  const written = await writeCanary(primary, { epoch, note: `site ${standby.name} streams` })
-  const arrives = async () => (await hasCanary(standby, written)) || 'it has not arrived yet'
-  await awaitStandbyCondition(
-    arrives,
-    remainingMs(),
-    primary,
-    (why) => `a row that was written on ${primary.name} at ${written.at} does not arrive on ${standby.name}: ${why}`,
-    standby,
-  )
-  return { streaming: true, slot, canaryAt: written.at, seconds: (performance.now() - began) / 1000 }
-}
-
-/** Polls until `check` returns true. After a timeout, its last message or error becomes the reason in a STANDBY_UNHEALTHY error. */
-async function awaitStandbyCondition(
-  check: () => Promise<true | string>,
-  timeoutMs: number,
-  primary: Site,
-  describe: (why: string) => string,
-  standby: Site,
-): Promise<void> {
-  let why = 'no answer yet'
-  const poll = async () => {
-    const answer = await check().catch((error: unknown) => messageOf(error))
-    if (answer !== true) why = answer
-    return answer === true
+export async function awaitStreaming(primary: Site, standby: Site, { timeoutMs, epoch }: { timeoutMs: number; epoch: number }) {
+  const startedAt = performance.now()
+  // Polls until `check` returns true. After a timeout, its last message or error becomes the reason of the failure.
+  const awaitCondition = async (check: () => Promise<true | string>, failure: string) => {
+    let reason = 'no answer yet'
+    const poll = async () => {
+      const answer = await check().catch(messageOf)
+      if (answer !== true) reason = answer
+      return answer === true
+    }
+    const remainingMs = Math.max(1_000, timeoutMs - (performance.now() - startedAt))
+    if (await becomesTrue(poll, { timeoutMs: remainingMs, everyMs: 100, what: 'the standby', signal: primary.signal })) return
+    throw errors.standbyUnhealthy(`${failure}: ${reason}`, { object: standby.name })
   }
-  await until(poll, { timeoutMs, everyMs: 100, what: 'the standby', signal: primary.signal }).catch((cause: unknown) => {
-    if (cause instanceof HoldfastError && cause.code === 'CANCELLED') throw cause
-    throw errors.standbyUnhealthy(describe(why), { object: standby.name, cause })
-  })
+
+  const { slot } = primary.database
+  const isStreaming = () => checkStreaming(primary, standby)
+  await awaitCondition(isStreaming, `site ${standby.name} does not stream from ${primary.name} through slot ${slot}`)
+  const written = await writeCanary(primary, { epoch, note: `site ${standby.name} streams` })
+  const hasArrived = async () => (await hasCanary(standby, written)) || 'it has not arrived yet'
+  await awaitCondition(hasArrived, `a row that was written on ${primary.name} at ${written.at} does not arrive on ${standby.name}`)
+  return { streaming: true as const, slot, canaryAt: written.at, seconds: secondsSince(startedAt) }
 }
 
 const WAL_SENDERS_SQL = `select s.state, exists (select from pg_replication_slots where slot_name = $2 and active_pid = s.pid) as "ours"
   from pg_stat_replication s where s.application_name = $1`
 
 async function checkStreaming(primary: Site, standby: Site): Promise<true | string> {
-  const { rows } = await withSite(primary, (client) =>
-    client.query<{ state: string; ours: boolean }>(WAL_SENDERS_SQL, [standby.name, primary.database.slot]),
-  )
+  const rows = await querySite<{ state: string; ours: boolean }>(primary, WAL_SENDERS_SQL, standby.name, primary.database.slot)
   if (rows.some(({ state, ours }) => state === 'streaming' && ours)) return true
   return rows.map(({ state, ours }) => `${state}${ours ? '' : ', not through the slot'}`).join('; ') || 'it is not connected'
 }

@@ -4,7 +4,7 @@ import { rm } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import { readJson, removeDurably, renameDurably, writeDurably } from '../../repository/stores/durable-files.ts'
-import { controlFile, isStartBlocked, blockedControlFile } from '../control-data.ts'
+import { blockedControlFile, controlFile, isStartBlocked } from '../control-data.ts'
 
 export interface RebuildPaths {
   data: string
@@ -46,33 +46,29 @@ export interface RebuildProgress {
   token: string
 }
 
-export async function readRebuildProgress(folders: RebuildPaths): Promise<RebuildProgress | undefined> {
-  return readJson<RebuildProgress>(folders.mark)
-}
+export const readRebuildProgress = (paths: RebuildPaths) => readJson<RebuildProgress>(paths.mark)
 
-export async function markRebuildBegun(folders: RebuildPaths, method: RebuildProgress['method']): Promise<RebuildProgress> {
-  const mark: RebuildProgress = { method, stage: 'begun', token: randomUUID() }
-  await writeDurably(folders.mark, JSON.stringify(mark))
-  return mark
+export async function markRebuildBegun(paths: RebuildPaths, method: RebuildProgress['method']): Promise<RebuildProgress> {
+  const progress: RebuildProgress = { method, stage: 'begun', token: randomUUID() }
+  await writeDurably(paths.mark, JSON.stringify(progress))
+  return progress
 }
 
 /**
  * Records that the rebuild directory is complete.
  * @throws EPOCH_STALE if another attempt has started in the meantime.
  */
-export async function markRebuildCopied(folders: RebuildPaths, mine: RebuildProgress): Promise<RebuildProgress> {
-  const now = await readRebuildProgress(folders)
-  if (now?.token !== mine.token) {
-    throw errors.epochStale(`this attempt is stale: a newer one rebuilds ${folders.data}`, { object: folders.mark, details: { now, mine } })
+export async function markRebuildCopied(paths: RebuildPaths, begun: RebuildProgress): Promise<RebuildProgress> {
+  const now = await readRebuildProgress(paths)
+  if (now?.token !== begun.token) {
+    throw errors.epochStale(`this attempt is stale: a newer one rebuilds ${paths.data}`, { object: paths.mark, details: { now, begun } })
   }
-  const mark: RebuildProgress = { ...mine, stage: 'copied' }
-  await writeDurably(folders.mark, JSON.stringify(mark))
-  return mark
+  const progress: RebuildProgress = { ...begun, stage: 'copied' }
+  await writeDurably(paths.mark, JSON.stringify(progress))
+  return progress
 }
 
-export async function clearRebuildProgress(folders: RebuildPaths): Promise<void> {
-  await removeDurably(folders.mark)
-}
+export const clearRebuildProgress = (paths: RebuildPaths) => removeDurably(paths.mark)
 
 /**
  * Makes a stopped data directory startable as a primary. Undoes the rename of the control file, and removes the PID file and recovery

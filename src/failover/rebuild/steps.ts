@@ -4,11 +4,22 @@
  */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
+import { errors } from '../../core/errors.ts'
+import { queryValue } from '../../postgres/client.ts'
+import { pathExists } from '../../repository/stores/missing-files.ts'
 import { raiseEpoch, runUnderEpoch } from '../epoch.ts'
-import { exists, hasOldDataCopy, type DivergencePoint } from './old-data-dir.ts'
-import { clearRebuildProgress, type RebuildPaths, getRebuildPaths, type RebuildProgress, readRebuildProgress } from './state.ts'
+import { ensureSlot } from '../replication.ts'
+import { readPosition, type Site, withSite } from '../site.ts'
+import { type DivergencePoint, hasOldDataCopy } from './old-data-dir.ts'
 import { configureStandby, isStandby, startStandby } from './standby.ts'
-import type { Site } from '../site.ts'
+import {
+  clearRebuildProgress,
+  getRebuildPaths,
+  markRebuildCopied,
+  readRebuildProgress,
+  type RebuildPaths,
+  type RebuildProgress,
+} from './state.ts'
 
 export interface RebuildResult {
   method: RebuildProgress['method']
@@ -19,80 +30,84 @@ export interface RebuildResult {
 }
 
 export interface RebuildRequest {
+  /** The site to rebuild. It must be fenced. */
   site: Site
   primary: Site
-  fork?: DivergencePoint | undefined
+  /** Undefined if the site has no data that can be rewound. */
+  fork?: DivergencePoint
   epoch: number
+  onProgress?: (phase: string) => void
+  /** True if all of the site's data came from the primary. The copy of the old data can then be deleted without an export. */
+  worthless?: boolean
 }
-
-export interface FinishRebuildRequest extends RebuildRequest {
-  folders: RebuildPaths
-  mark: RebuildProgress
-  configFrom: string | undefined
-  timeline: number
-  resumed?: boolean
-}
-
-export type ResumeRebuildRequest = Omit<FinishRebuildRequest, 'mark' | 'configFrom'> & { method: RebuildProgress['method'] }
 
 /**
- * Raises the site's epoch. If an earlier attempt moved the data directory away, first creates a placeholder, because raising the epoch
- * requires the directory.
+ * Claims the site, copies the data unless an earlier attempt has completed the copy, and starts the site as a standby.
+ *
+ * @param copyData - Fills the rebuild directory, and returns the result of its call to `markRebuildBegun`.
  */
-export async function claimSite({ site, epoch }: RebuildRequest): Promise<RebuildPaths> {
-  const folders = getRebuildPaths(site.dataDir)
-  if (await readRebuildProgress(folders)) await ensurePlaceholderDir(folders)
+export async function runRebuild(
+  request: RebuildRequest,
+  method: RebuildProgress['method'],
+  copyData: (paths: RebuildPaths) => Promise<RebuildProgress>,
+): Promise<RebuildResult> {
+  const { site, primary, epoch } = request
+  const paths = getRebuildPaths(site.dataDir)
+  // Raising the epoch requires the data directory, which an earlier attempt may have moved away.
+  if (await readRebuildProgress(paths)) await ensurePlaceholderDir(paths)
   await raiseEpoch(site, epoch)
-  return folders
+  const timeline = await checkpointPrimary(primary)
+  // Create the slot first, so that the primary retains the WAL that is written during the rebuild.
+  await ensureSlot(primary)
+
+  const earlier = await readRebuildProgress(paths)
+  let resumed = true
+  if (earlier?.stage === 'copied' && (await pathExists(paths.rebuild))) {
+    await moveIntoPlace(request, paths, earlier)
+  } else if (earlier?.stage === 'begun' || !(await isStandby(paths.data))) {
+    resumed = false
+    await moveIntoPlace(request, paths, await markRebuildCopied(paths, await copyData(paths)))
+  }
+  await clearRebuildProgress(paths)
+  await startStandby(site, epoch)
+  return { method: resumed && earlier ? earlier.method : method, timeline, resumed }
 }
 
-/** Finishes the rebuild if an earlier attempt completed the copy. Returns undefined if the copy is still to be made. */
-export async function resumeRebuild(request: ResumeRebuildRequest): Promise<RebuildResult | undefined> {
-  const { site, epoch, folders, method, timeline } = request
-  const mark = await readRebuildProgress(folders)
-  if (mark?.stage === 'copied' && (await exists(folders.rebuild))) {
-    return finishRebuild({ ...request, mark, configFrom: await findConfigSource(folders, request.fork), resumed: true })
-  }
-  if (mark?.stage === 'begun' || !(await isStandby(folders.data))) return undefined
-  await clearRebuildProgress(folders)
-  await startStandby(site, epoch)
-  return { method: mark?.method ?? method, timeline, resumed: true }
+/**
+ * Runs a checkpoint on the primary and returns its timeline.
+ *
+ * pg_rewind reads the timeline from the control file, which only a checkpoint updates. Right after a promotion it would otherwise print "no
+ * rewind required" and exit with 0.
+ */
+export async function checkpointPrimary(primary: Site): Promise<number> {
+  return withSite(primary, async (client) => {
+    await client.query('checkpoint')
+    const { timeline, standby } = await readPosition(client)
+    const recorded = await queryValue<number>(client, 'select timeline_id from pg_control_checkpoint()')
+    if (!standby && recorded === timeline) return timeline
+    const state = standby ? 'a standby' : `on timeline ${timeline}, and its control file on ${recorded}`
+    throw errors.notReady(`site ${primary.name} is ${state}`, { object: primary.name })
+  })
 }
 
 const MOVE_INTO_PLACE_SCRIPT = 'grep -qF -- "$1" "$2" && mv -T -- "$3" "$4" && sync -- "$5"'
 
 /**
- * Configures the rebuilt directory as a standby, moves it into place under the epoch lock and starts it. The data directory is empty until
- * the move, so the site can never start as a primary.
+ * Configures the rebuilt directory as a standby and moves it into place under the epoch lock. The data directory is empty until the move,
+ * so the site can never start as a primary.
  */
-export async function finishRebuild({
-  site,
-  primary,
-  epoch,
-  folders,
-  mark,
-  configFrom,
-  timeline,
-  resumed = false,
-}: FinishRebuildRequest): Promise<RebuildResult> {
-  await configureStandby({ site, primary, dir: folders.rebuild, configFrom })
-  await ensurePlaceholderDir(folders)
-  const args = ['-c', MOVE_INTO_PLACE_SCRIPT, 'place', mark.token, folders.mark, folders.rebuild, folders.data, join(folders.data, '..')]
+async function moveIntoPlace({ site, primary, epoch, fork }: RebuildRequest, paths: RebuildPaths, { token }: RebuildProgress) {
+  // The copy of the old data directory holds the site's configuration.
+  const hasCopy = fork ? await hasOldDataCopy(paths, fork) : await pathExists(paths.kept)
+  await configureStandby(site, primary, paths.rebuild, hasCopy ? paths.kept : undefined)
+  await ensurePlaceholderDir(paths)
+  const args = ['-c', MOVE_INTO_PLACE_SCRIPT, 'place', token, paths.mark, paths.rebuild, paths.data, join(paths.data, '..')]
   await runUnderEpoch(site, epoch, { program: 'sh', args, cwd: '/' }, { waitMs: 30_000 })
-  await clearRebuildProgress(folders)
-  await startStandby(site, epoch)
-  return { method: mark.method, timeline, resumed }
 }
 
 /** Creates an empty data directory if none exists. It cannot be started, and a rename replaces it atomically. */
-export async function ensurePlaceholderDir(folders: RebuildPaths): Promise<void> {
-  await mkdir(folders.data, { mode: 0o700 }).catch((error: NodeJS.ErrnoException) => {
+export async function ensurePlaceholderDir(paths: RebuildPaths): Promise<void> {
+  await mkdir(paths.data, { mode: 0o700 }).catch((error: NodeJS.ErrnoException) => {
     if (error.code !== 'EEXIST') throw error
   })
-}
-
-/** Returns the copy of the old data directory, which holds the site's configuration, or undefined if no copy exists. */
-export async function findConfigSource(folders: RebuildPaths, fork: DivergencePoint | undefined): Promise<string | undefined> {
-  const kept = fork ? await hasOldDataCopy(folders, fork) : await exists(folders.kept)
-  return kept ? folders.kept : undefined
 }

@@ -1,6 +1,7 @@
 /** Tests the WAL parsers against recorded output of pg_waldump 15. */
 import { expect, test } from 'vitest'
-import { findBranchLsn, formatLsn, historyFileName, parseLsn, segmentName, xidPrecedes } from '../../../src/failover/wal-files.ts'
+import { formatLsn, parseLsn } from '../../../src/core/wal.ts'
+import { findBranchLsn, historyFileName, segmentNameAt, xidPrecedes } from '../../../src/failover/wal-files.ts'
 import { createTally, parseChange, parseRecord } from '../../../src/failover/lost-writes/wal-scan.ts'
 
 /**
@@ -78,8 +79,8 @@ test('finds the LSN at which a timeline forked in the history file', () => {
 test('formats LSNs and segment names, and compares transaction IDs across wraparound', () => {
   expect(formatLsn(parseLsn('1A/6B374D80'))).toBe('1A/6B374D80')
   expect(() => parseLsn('6B374D80')).toThrow(expect.objectContaining({ code: 'INPUT_INVALID' }))
-  expect(segmentName(2, parseLsn('1/6B374D80'), 16 * 1024 * 1024)).toBe('00000002000000010000006B')
-  expect(segmentName(2, parseLsn('1/6B374D80'), 1024 * 1024 * 1024)).toBe('000000020000000100000001')
+  expect(segmentNameAt(2, parseLsn('1/6B374D80'), 16 * 1024 * 1024)).toBe('00000002000000010000006B')
+  expect(segmentNameAt(2, parseLsn('1/6B374D80'), 1024 * 1024 * 1024)).toBe('000000020000000100000001')
   expect([xidPrecedes(3, 4), xidPrecedes(4, 4), xidPrecedes(4_294_967_000, 5), xidPrecedes(5, 4_294_967_000)]).toEqual([
     true,
     false,
