@@ -4,6 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { errors } from '../core/errors.ts'
 import { parseLsn } from '../core/wal.ts'
+import { parseControlData } from '../postgres/programs.ts'
 import { run } from '../process/run.ts'
 import { pathExists } from '../repository/stores/missing-files.ts'
 
@@ -28,15 +29,10 @@ export async function isStartBlocked(site: { dataDir: string }): Promise<boolean
 }
 
 /**
- * Parses the output of pg_controldata in the C locale.
+ * Selects the values that a failover needs.
  * @throws INTEGRITY if a required line is missing.
  */
-function parseControlData(text: string): SiteControlData {
-  const raw: Record<string, string> = {}
-  for (const line of text.split('\n')) {
-    const [, label, value] = /^([^:]+):\s*(.*)$/.exec(line) ?? []
-    if (label) raw[label] = value ?? ''
-  }
+function toSiteControlData(raw: Record<string, string>): SiteControlData {
   const getValue = (label: string): string => {
     const value = raw[label]
     if (value === undefined)
@@ -66,7 +62,7 @@ export async function readSiteControlData(site: { dataDir: string; binDir: strin
       { program: join(site.binDir, 'pg_controldata'), args: ['-D', dir], env: { LC_ALL: 'C' } },
       { signal: site.signal, timeoutMs: 30_000 },
     )
-    return parseControlData(stdout)
+    return toSiteControlData(parseControlData(stdout))
   })
 }
 

@@ -123,3 +123,8 @@ export const readServerVersion = (connection: string): Promise<string> => queryV
 export async function resolveDumpPrograms<C extends { binDir?: string }>(config: C, connection: string): Promise<WithPrograms<C>> {
   return { ...config, binDir: config.binDir ?? (await findBinDir({ version: await readServerVersion(connection), newer: true })) }
 }
+
+/** Parses the output of pg_controldata in the C locale, and returns its values by label. */
+export function parseControlData(output: string): Record<string, string> {
+  return Object.fromEntries([...output.matchAll(/^([^:\n]+):[ \t]*(.*)$/gm)].map(([, label, value]) => [label, value]))
+}

@@ -9,6 +9,7 @@ import { quoteShellArg } from '../../core/shell.ts'
 import { run } from '../../process/run.ts'
 import type { ReplayStopTarget } from '../job.ts'
 import { giveToPostgres, resolvePostgresUser } from '../../postgres/instance.ts'
+import { parseControlData } from '../../postgres/programs.ts'
 
 /** Where replay stops: at a restore target, or at the end of the backup (`immediate`). */
 export type RecoveryStop = ReplayStopTarget | { immediate: true }
@@ -79,7 +80,7 @@ export type ControlFileFields = Readonly<Record<string, string>>
 export async function readControlData(dataDir: string, binDir: string, osUser?: string): Promise<ControlFileFields> {
   const user = resolvePostgresUser(osUser)
   const { stdout } = await run({ program: join(binDir, 'pg_controldata'), args: [dataDir], env: { LC_ALL: 'C' }, user, cwd: '/' })
-  return Object.fromEntries([...stdout.matchAll(/^([^:\n]+):[ \t]*(.*)$/gm)].map(([, label, value]) => [label, value]))
+  return parseControlData(stdout)
 }
 
 /** Settings that must not be lower during recovery than on the primary, mapped to their labels in pg_controldata. */
