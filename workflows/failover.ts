@@ -38,7 +38,7 @@ export const failover = defineWorkflow('failover', {
         const result = await switchOver(job, clock)
         if (mode === 'planned') await rejoinAsStandby(job)
         run.phase('ended')
-        run.degradeIf(!result.fenceProven)
+        run.degradeIf(!result.fenceVerified)
         return { ...result, approvals: run.view.plan?.approvals ?? [], guaranteesLost: steps.guaranteesLost }
       })
     })

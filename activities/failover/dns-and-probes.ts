@@ -56,7 +56,7 @@ export function createFailoverActivities(services: Services) {
     /**
      * Powers off or isolates an unreachable host with the configured command, and confirms the effect with its read-back command.
      *
-     * @throws FENCE_UNPROVEN if the site has no such command.
+     * @throws FENCE_UNVERIFIED if the site has no such command.
      */
     fenceByCommand: withContext(async ({ group, site }: SiteRef, { signal }): Promise<FenceSummary> => {
       const fence = findFenceCommand(config, group, site)
@@ -64,19 +64,19 @@ export function createFailoverActivities(services: Services) {
       const started = Date.now()
       await fenceByCommand({ ...fence, signal })
       const seconds = { command: (Date.now() - started) / 1000 }
-      return { proved: true, how: 'command', clean: false, killed: 0, preparedTransactions: [], seconds }
+      return { verified: true, how: 'command', clean: false, killed: 0, preparedTransactions: [], seconds }
     }),
 
     /**
      * Reverses `fenceByCommand`.
      *
-     * @throws FENCE_UNPROVEN if no release command is configured. An operator must then end the isolation.
+     * @throws FENCE_UNVERIFIED if no release command is configured. An operator must then end the isolation.
      */
     releaseFence: withContext(async ({ group, site }: SiteRef, { signal }) => {
       const fence = findFenceCommand(config, group, site)
       if (!fence) return
       if (!fence.release)
-        throw errors.fenceUnproven(`Cannot end the isolation of the host of ${site}: its fence has no release command`, {
+        throw errors.fenceUnverified(`Cannot end the isolation of the host of ${site}: its fence has no release command`, {
           object: site,
           next: `undo by hand what ${fence.isolate[0]} did`,
         })
@@ -102,11 +102,11 @@ async function firstGoodWrite({ group, site, signal }: SiteJob, input: SiteRef &
 async function noFenceCommandError(site: Site): Promise<HoldfastError> {
   const reason = `the worker on the host of ${site.name} does not answer, and the group has no command that fences ${site.name}`
   if (!(await isListening(site)))
-    return errors.fenceUnproven(reason, {
+    return errors.fenceUnverified(reason, {
       object: site.name,
       next: 'make sure that the host accepts no writes, then confirm it with a second person: holdfast run attest-fenced <run> --second <name> --reason <text>',
     })
-  return errors.fenceUnproven(`${site.name} is alive: its server answers at ${site.address}:${site.port}; only ${reason}`, {
+  return errors.fenceUnverified(`${site.name} is alive: its server answers at ${site.address}:${site.port}; only ${reason}`, {
     object: site.name,
     next: `start a worker there: holdfast worker --roles host:${site.host}; then holdfast run retry-step <run> <step> --reason <text>. Or abort: nothing has changed yet`,
   })
@@ -125,12 +125,12 @@ export async function signsOfLife({ site, getSite }: SiteJob, { standby, brief =
 /**
  * Confirms that the old primary shows no sign of life.
  *
- * @throws FENCE_UNPROVEN if it still runs.
+ * @throws FENCE_UNVERIFIED if it still runs.
  */
 export async function requireSiteDown(old: Site, standby: Site): Promise<void> {
   const signs = await findSignsOfLife(old, standby)
   if (signs.length === 0) return
-  throw errors.fenceUnproven(`Cannot promote ${standby.name}: ${old.name} still runs: ${signs.join('; ')}`, {
+  throw errors.fenceUnverified(`Cannot promote ${standby.name}: ${old.name} still runs: ${signs.join('; ')}`, {
     object: old.name,
     next: `stop ${old.name} or power off its host, then run: holdfast run retry-step <run> <step> --reason <text>`,
   })

@@ -59,7 +59,7 @@ const HOST_STEPS = {
   async fenceOldPrimary(job: SiteJob, { epoch, mode }: { epoch: number; mode: 'planned' | 'unplanned' }): Promise<FenceSummary> {
     const report = await fenceSite(job.site, { epoch, mode, timeoutMs: getStopTimeoutMs(job.group), onStep: job.reportPhase })
     return {
-      proved: report.proved,
+      verified: report.verified,
       how: 'stop-instance',
       clean: report.cleanShutdown && report.controlState === 'shut down',
       lsn: report.lsn,

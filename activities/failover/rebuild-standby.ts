@@ -116,7 +116,7 @@ export const createRebuildActivities = (services: SiteServices) => createSiteAct
 
 async function prepareRebuild({ site, getSite, reportPhase }: SiteJob, { epoch, isDisposable, ...input }: RebuildInput) {
   const primary = await getSite(input.primary)
-  return { site, primary, fork: await tryFindDivergence(site, primary), epoch, onProgress: reportPhase, worthless: isDisposable }
+  return { site, primary, fork: await tryFindDivergence(site, primary), epoch, onProgress: reportPhase, isDisposable }
 }
 
 /**

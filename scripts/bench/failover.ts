@@ -42,7 +42,7 @@ export async function benchFailover(bench: Bench, stack: Stack): Promise<void> {
     (phase) => `${phase} ${round(median(phases[phase] ?? []), 2)} s`,
   )
   const against = 'a clean stop through the same supervisor, pg_promote and nsupdate on the same pair, the other way'
-  const limit = `${parts.join(', ')}; each step is an activity on the host it is about, and the fence is proved by a start that must be refused`
+  const limit = `${parts.join(', ')}; each step is an activity on the host it is about, and the fence is verified by a start that must be refused`
   const goal = { factor: 1, plusSeconds: 2 }
   bench.add(
     buildComparisonRow({ name: "failover's machine time, readiness, fence and proof included", against, limit }, machine, bare, goal),

@@ -21,7 +21,7 @@ export interface QuickstartReport {
     lost: number
     reportedLost: number
     unknown: number
-    fenceProven: boolean
+    fenceVerified: boolean
   }
   failback?: { method: string; seconds: number; acknowledged: number; lost: number }
   /** Results of the sources that were restored in place, with `--all` or `--in-place`. */
@@ -45,7 +45,7 @@ export function findUnmetExpectations({
   for (const step of steps) expect(step.ok, `${step.name}: ${step.detail}`)
   if (verifications.length > 0) expect(verifications.every((p) => p.ok) && backups.length >= 2, 'two backups, each verification passed')
   if (pitr) expect(pitr.rowsFound === pitr.rowsExpected && pitr.rowsFound > 0, `${pitr.rowsFound} of ${pitr.rowsExpected} rows are back`)
-  if (failover) expect(failover.fenceProven, 'the fence is proved')
+  if (failover) expect(failover.fenceVerified, 'the fence is verified')
   if (failover && failback) {
     const { lost, reportedLost, unknown } = failover
     expect(lost > 0, 'the crash lost something, so that there is something to count')

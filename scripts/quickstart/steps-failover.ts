@@ -60,7 +60,7 @@ export async function crashAndFailOver(session: QuickstartSession): Promise<stri
     lost: lost.length,
     reportedLost: 0,
     unknown: outcomes.unknown.size,
-    fenceProven: result.fenceProven,
+    fenceVerified: result.fenceVerified,
   }
   return `RTO ${result.rtoSeconds.toFixed(1)} s, ${lost.length} acknowledged writes had not reached the standby, ${writesAgain} writes on the new primary`
 }

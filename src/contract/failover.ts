@@ -37,7 +37,7 @@ export interface FailoverPlan {
 
 /** The result of fencing the old primary, so that it accepts no more writes. */
 export interface FenceSummary {
-  proved: boolean
+  verified: boolean
   how: 'stop-instance' | 'command' | 'attested'
   clean: boolean
   /** End of the old primary's WAL, from its control file. In a planned switchover, the standby must replay up to this position. */
@@ -97,7 +97,7 @@ export interface SwitchReport {
   rtoObjective?: { seconds: number; met: boolean }
   phases: PhaseDurations
   fence: FenceSummary
-  fenceProven: boolean
+  fenceVerified: boolean
   drain: DrainSummary
   promote: PromoteSummary
   /** Upper bound of the data loss, as far as it is known without reading the old primary's data. */

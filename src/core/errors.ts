@@ -120,7 +120,7 @@ export const ERRORS = {
     EXIT.refused,
     'wait until the standby has caught up, or accept the loss: holdfast failover <group> --accept-loss --reason <text>',
   ),
-  FENCE_UNPROVEN: entry(
+  FENCE_UNVERIFIED: entry(
     false,
     EXIT.refused,
     'stop the old primary manually and confirm that with two people (holdfast run attest-fenced), or make its host reachable again',

@@ -134,7 +134,7 @@ test('a backend that outlives its postmaster fails a planned fence and is killed
   await killPostmaster()
   await until(async () => (await listSitePids(east)).length === 1, { timeoutMs: 60_000, what: 'all but the procedure to end' })
   await expect(fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 2_000 })).rejects.toMatchObject({
-    code: 'FENCE_UNPROVEN',
+    code: 'FENCE_UNVERIFIED',
     next: expect.stringContaining('fail over without --planned'),
   })
   expect((await listSitePids(east)).length).toBeGreaterThan(0)
@@ -165,10 +165,10 @@ test('a suspended WAL receiver on the standby blocks a planned fence but not an 
   process.kill(receiver?.['pid'] as number, 'SIGSTOP')
   try {
     await pair.primary.query("insert into writes values ('unseen')")
-    await expect(fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 3_000 })).rejects.toMatchObject({ code: 'FENCE_UNPROVEN' })
+    await expect(fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 3_000 })).rejects.toMatchObject({ code: 'FENCE_UNVERIFIED' })
     expect((await inspectSite(east)).running).toBe(true)
     const report = await fenceSite(east, { epoch, mode: 'unplanned', timeoutMs: 1_000 })
-    expect(report).toMatchObject({ proved: true, cleanShutdown: false })
+    expect(report).toMatchObject({ verified: true, cleanShutdown: false })
   } finally {
     process.kill(receiver?.['pid'] as number, 'SIGCONT')
   }

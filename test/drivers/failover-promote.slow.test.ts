@@ -216,7 +216,7 @@ describe('a failover group, from streaming to a planned switch', () => {
     })
 
     test('refuses to drain the WAL of a running cluster', async () => {
-      await expect(drainArchive(east, push)).rejects.toMatchObject({ code: 'FENCE_UNPROVEN' })
+      await expect(drainArchive(east, push)).rejects.toMatchObject({ code: 'FENCE_UNVERIFIED' })
     })
 
     test('fails the canary write with advice if commits wait for a missing synchronous standby', async () => {

@@ -20,20 +20,20 @@ test('reports a host as fenced once the read-back succeeds, and a second call fi
     release: ['rm', cut],
     timeoutMs: 20_000,
   }
-  expect(await fenceByCommand(fence)).toMatchObject({ proved: true, isolated: 'now', readBack: { exitCode: 0 } })
-  expect(await fenceByCommand({ ...fence, isolate: ['false'] })).toMatchObject({ proved: true, isolated: 'already' })
+  expect(await fenceByCommand(fence)).toMatchObject({ verified: true, isolated: 'now', readBack: { exitCode: 0 } })
+  expect(await fenceByCommand({ ...fence, isolate: ['false'] })).toMatchObject({ verified: true, isolated: 'already' })
   await releaseCommandFence(fence)
-  await expect(fenceByCommand({ ...fence, isolate: ['true'], timeoutMs: 500 })).rejects.toMatchObject({ code: 'FENCE_UNPROVEN' })
+  await expect(fenceByCommand({ ...fence, isolate: ['true'], timeoutMs: 500 })).rejects.toMatchObject({ code: 'FENCE_UNVERIFIED' })
 })
 
-test('throws FENCE_UNPROVEN if the isolate command succeeds but the read-back fails', async () => {
+test('throws FENCE_UNVERIFIED if the isolate command succeeds but the read-back fails', async () => {
   await expect(fenceByCommand({ isolate: ['true'], readBack: ['test', '-e', cut], timeoutMs: 500 })).rejects.toMatchObject({
-    code: 'FENCE_UNPROVEN',
+    code: 'FENCE_UNVERIFIED',
     details: { exitCode: 1 },
   })
 })
 
 test('succeeds if the isolate command fails but the read-back succeeds', async () => {
   const fence = { isolate: ['sh', '-c', `touch ${cut}; exit 1`], readBack: ['test', '-e', cut], timeoutMs: 20_000 }
-  expect(await fenceByCommand(fence)).toMatchObject({ proved: true, isolated: 'now' })
+  expect(await fenceByCommand(fence)).toMatchObject({ verified: true, isolated: 'now' })
 })

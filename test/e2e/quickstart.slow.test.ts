@@ -59,8 +59,8 @@ test('the quickstart verifies two backups, runs a PITR, reports the failover los
     ['full', true],
   ])
   expect(report.pitr.rowsFound).toBe(report.pitr.rowsExpected)
-  const { lost, reportedLost, unknown, fenceProven } = report.failover
-  expect(fenceProven).toBe(true)
+  const { lost, reportedLost, unknown, fenceVerified } = report.failover
+  expect(fenceVerified).toBe(true)
   expect(lost).toBeGreaterThan(0)
   expect(reportedLost).toBeGreaterThanOrEqual(lost)
   expect(reportedLost).toBeLessThanOrEqual(lost + unknown)

@@ -211,7 +211,7 @@ test('inspects unresponsive sites again before it fails with NOT_READY', async (
 
 test('rejects an attestation if fencing a reachable site failed, in both modes', async () => {
   const fenceOldPrimary = async () => {
-    throw ApplicationFailure.nonRetryable('it did not stop within 10 s', 'FENCE_UNPROVEN')
+    throw ApplicationFailure.nonRetryable('it did not stop within 10 s', 'FENCE_UNVERIFIED')
   }
   for (const mode of ['planned', 'unplanned']) {
     await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { fenceOldPrimary }), async () => {
@@ -230,12 +230,12 @@ test('retries an unconfirmed fence in an unplanned failover before asking an ope
   const verified = failoverGroupFakes()['fenceOldPrimary']
   let tries = 0
   const fenceOldPrimary = async (input: object) => {
-    if (++tries === 1) throw ApplicationFailure.nonRetryable('the socket opened before did not end', 'FENCE_UNPROVEN')
+    if (++tries === 1) throw ApplicationFailure.nonRetryable('the socket opened before did not end', 'FENCE_UNVERIFIED')
     return verified?.(input)
   }
   await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { fenceOldPrimary }), async () => {
     const report = (await (await start({ ...INPUT, acceptLoss: true })).result()) as FailoverReport
-    expect(report.fenceProven).toBe(true)
+    expect(report.fenceVerified).toBe(true)
   })
   expect(tries).toBe(2)
 })
@@ -251,7 +251,7 @@ test('falls back to the fence command if the host died after planning', async ()
     failoverGroupFakes({ approvals: { count: 0, withinMs: 1 }, fromHost: 'nobody-serves-it' }, { fenceByCommand }),
     async () => {
       const report = (await (await start({ ...INPUT, acceptLoss: true })).result()) as FailoverReport
-      expect(report).toMatchObject({ fenceProven: true, fence: { how: 'command', site: 'east' } })
+      expect(report).toMatchObject({ fenceVerified: true, fence: { how: 'command', site: 'east' } })
     },
   )
 })
@@ -276,20 +276,20 @@ test('does not promote if the fence command succeeds but the old primary is stil
 
 test('fences on the host itself if it is reachable when an operator retries the step', async () => {
   const fenceByCommand = async () => {
-    throw ApplicationFailure.nonRetryable('the group has no command that fences east', 'FENCE_UNPROVEN')
+    throw ApplicationFailure.nonRetryable('the group has no command that fences east', 'FENCE_UNVERIFIED')
   }
   const fakes = failoverGroupFakes({ approvals: { count: 0, withinMs: 1 }, fromReachable: false }, { fenceByCommand })
   await stage.play(fakes, async () => {
     const handle = await start({ ...INPUT, acceptLoss: true })
     await awaitView(handle, (v) => v.awaiting?.what === 'fenceOldPrimary')
     await handle.executeUpdate(retryStep, { args: [{ actor: 'bo', reason: 'its worker is back', step: 'fenceOldPrimary' }] })
-    expect(await handle.result()).toMatchObject({ fenceProven: true, fence: { how: 'stop-instance' } })
+    expect(await handle.result()).toMatchObject({ fenceVerified: true, fence: { how: 'stop-instance' } })
   })
 })
 
 test('an abort after a fence command releases the fence', async () => {
   const fenceByCommand = async () => {
-    throw ApplicationFailure.nonRetryable('the read-back says no', 'FENCE_UNPROVEN')
+    throw ApplicationFailure.nonRetryable('the read-back says no', 'FENCE_UNVERIFIED')
   }
   const fakes = failoverGroupFakes({ approvals: { count: 0, withinMs: 1 }, fromReachable: false }, { fenceByCommand })
   await stage.play(fakes, async () => {
@@ -393,7 +393,7 @@ test('an unreachable host needs an attestation by two people, and its fence is r
     const report = (await handle.result()) as FailoverReport
     expect(report).toMatchObject({
       outcome: 'degraded',
-      fenceProven: false,
+      fenceVerified: false,
       fence: { how: 'attested', attestedBy: 'bo and cy: powered off by hand' },
     })
   })

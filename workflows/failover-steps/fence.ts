@@ -22,7 +22,7 @@ export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary>
     run.setStep(STEP_NAME, 'running', plan.from)
     try {
       const fence = await (isHostReachable ? fenceOnHost(job) : fenceByCommand(plan))
-      run.setStep(STEP_NAME, 'done', fence.clean ? 'clean stop, confirmed' : 'proved')
+      run.setStep(STEP_NAME, 'done', fence.clean ? 'clean stop, confirmed' : 'verified')
       return fence
     } catch (error) {
       if (isCancellation(error)) throw error
@@ -32,7 +32,7 @@ export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary>
       if (mode === 'unplanned' && isHostReachable && isActivityTimeout(error)) {
         // The host has failed since the plan was made, so fall back to the fence command.
         isHostReachable = false
-      } else if (isHostReachable && canAutoRetry && code === 'FENCE_UNPROVEN') {
+      } else if (isHostReachable && canAutoRetry && code === 'FENCE_UNVERIFIED') {
         // Retries once without an operator. Fencing is idempotent, and the second attempt may succeed.
         canAutoRetry = false
       } else if (mode === 'planned' || isHostReachable) {
@@ -62,7 +62,7 @@ async function awaitManualConfirmation({ run, operator, plan }: SwitchJob, first
       run.setStep(STEP_NAME, 'done', `confirmed by ${people}`)
       return decision
     }
-    problem = `FENCE_UNPROVEN: the confirmation of ${people} is not accepted: ${contradiction}`
+    problem = `FENCE_UNVERIFIED: the confirmation of ${people} is not accepted: ${contradiction}`
     run.setStep(STEP_NAME, 'failed', problem)
   }
 }
@@ -90,17 +90,21 @@ async function fenceByCommand({ group, from, to, toHost }: FailoverPlan): Promis
   const fence = await control.fenceByCommand({ group, site: from }, from)
   const { signs } = await siteWorker(toHost).signsOfLife({ group, site: from, standby: to, brief: true }, from)
   if (signs.length === 0) return fence
-  throw workflowFailure('FENCE_UNPROVEN', `the command that fences ${from} reported success, but ${from} still runs: ${signs.join('; ')}`, {
-    object: from,
-    next: `power off the host of ${from} or correct the command, then run: holdfast run retry-step <run> <step> --reason <text>`,
-  })
+  throw workflowFailure(
+    'FENCE_UNVERIFIED',
+    `the command that fences ${from} reported success, but ${from} still runs: ${signs.join('; ')}`,
+    {
+      object: from,
+      next: `power off the host of ${from} or correct the command, then run: holdfast run retry-step <run> <step> --reason <text>`,
+    },
+  )
 }
 
 const isActivityTimeout = (error: unknown): boolean => error instanceof ActivityFailure && error.cause instanceof TimeoutFailure
 
 function toAttestedFence({ actor, secondPerson, reason }: Attestation): FenceSummary {
   const attestedBy = `${actor} and ${secondPerson}: ${reason}`
-  return { proved: false, how: 'attested', clean: false, killed: 0, preparedTransactions: [], attestedBy, seconds: {} }
+  return { verified: false, how: 'attested', clean: false, killed: 0, preparedTransactions: [], attestedBy, seconds: {} }
 }
 
 /**

@@ -44,7 +44,7 @@ export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<Swi
   }
 
   run.phase('fence')
-  run.onRollback('unfence', () => rollBackFence(plan), 'FENCE_UNPROVEN')
+  run.onRollback('unfence', () => rollBackFence(plan), 'FENCE_UNVERIFIED')
   const fence = await fenceOldPrimarySite(job)
   clock.mark('fence')
 
@@ -79,7 +79,7 @@ async function completeSwitchOver(job: SwitchJob, clock: PhaseTimer, fence: Fenc
   const mustReach = streamed && fence.lsn && fence.timeline ? { lsn: fence.lsn, timeline: fence.timeline } : undefined
   const promote = await steps.required(
     'promoteReplica',
-    () => siteWorker(toHost).promoteReplica({ group, site: to, epoch, mustReach, attested: !fence.proved }, `${to}, epoch ${epoch}`),
+    () => siteWorker(toHost).promoteReplica({ group, site: to, epoch, mustReach, attested: !fence.verified }, `${to}, epoch ${epoch}`),
     ({ timeline }) => `timeline ${timeline}`,
   )
   clock.mark('promote')
@@ -114,7 +114,7 @@ async function completeSwitchOver(job: SwitchJob, clock: PhaseTimer, fence: Fenc
     rtoObjective: objective === undefined ? undefined : { seconds: objective, met: rtoSeconds <= objective },
     phases: clock.phases,
     fence,
-    fenceProven: fence.proved,
+    fenceVerified: fence.verified,
     drain,
     promote,
     loss: describeDataLoss(plan, fence, drain, promote),

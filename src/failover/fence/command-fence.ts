@@ -14,7 +14,7 @@ export interface CommandFence {
 }
 
 export interface CommandFenceReport {
-  proved: true
+  verified: true
   isolated: 'already' | 'now'
   readBack: { exitCode: 0; message: string }
   seconds: number
@@ -26,13 +26,13 @@ export const ALL_EXIT_CODES = Array.from({ length: 256 }, (_, code) => code)
 /**
  * Runs `isolate` unless `readBack` shows that the host is already isolated, and then polls `readBack`.
  *
- * @throws FENCE_UNPROVEN if `readBack` does not exit with 0 within `timeoutMs` (default: 60 s) after `isolate` has ended.
+ * @throws FENCE_UNVERIFIED if `readBack` does not exit with 0 within `timeoutMs` (default: 60 s) after `isolate` has ended.
  */
 export async function fenceByCommand(options: CommandFence): Promise<CommandFenceReport> {
   const begun = performance.now()
   const timeoutMs = options.timeoutMs ?? 60_000
   const report = (isolated: 'already' | 'now', { stdout }: RunResult): CommandFenceReport => ({
-    proved: true,
+    verified: true,
     isolated,
     readBack: { exitCode: 0, message: stdout.trim() },
     seconds: secondsSince(begun),
@@ -50,8 +50,8 @@ export async function fenceByCommand(options: CommandFence): Promise<CommandFenc
     { timeoutMs, everyMs: 200, what: `${options.readBack[0]} to say that the host is isolated`, signal: options.signal },
   ).catch((cause: unknown) => {
     if (options.signal?.aborted) throw cause
-    throw errors.fenceUnproven(
-      `Cannot prove that the host is isolated: ${options.readBack[0]} ended with exit code ${last.exitCode}${failure ? `; ${failure}` : ''}`,
+    throw errors.fenceUnverified(
+      `Cannot verify that the host is isolated: ${options.readBack[0]} ended with exit code ${last.exitCode}${failure ? `; ${failure}` : ''}`,
       { object: options.readBack[0], cause, details: { exitCode: last.exitCode, output: `${last.stdout}${last.stderr}`.slice(-2000) } },
     )
   })

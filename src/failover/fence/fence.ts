@@ -39,7 +39,7 @@ export interface FenceStep {
 }
 
 export interface FenceReport {
-  proved: true
+  verified: true
   site: string
   epoch: number
   mode: 'planned' | 'unplanned'
@@ -62,7 +62,7 @@ export interface FenceReport {
 /**
  * Fences the site. Idempotent: on a fenced or partly fenced site, it repeats all checks.
  *
- * @throws FENCE_UNPROVEN if the fence cannot be verified. An operator must then decide how to continue.
+ * @throws FENCE_UNVERIFIED if the fence cannot be verified. An operator must then decide how to continue.
  * @throws EPOCH_STALE if a newer run owns the failover group.
  */
 export async function fenceSite(site: Site, options: FenceOptions): Promise<FenceReport> {
@@ -123,7 +123,7 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
     const control = await readSiteControlData(site)
     if (mode === 'planned' && !(stopped.clean && control.state === 'shut down')) throw uncleanShutdownError(site, control)
     return {
-      proved: true,
+      verified: true,
       site: site.name,
       epoch,
       mode,
@@ -163,18 +163,18 @@ async function rollbackPrepared(site: Site, epoch: number, gids: string[]): Prom
 }
 
 /**
- * Throws FENCE_UNPROVEN if any part of the server is still alive. Otherwise removes the PID file and shared memory that a killed server
+ * Throws FENCE_UNVERIFIED if any part of the server is still alive. Otherwise removes the PID file and shared memory that a killed server
  * left behind.
  */
 async function verifyStopped(site: Site, probes: ConnectionProbes, segment: SharedMemorySegment | undefined): Promise<string[]> {
   const pids = await listSitePids(site)
-  if (pids.length > 0) throw fenceUnprovenError(site, `the processes ${pids.join(', ')} use ${site.dataDir}`)
+  if (pids.length > 0) throw fenceUnverifiedError(site, `the processes ${pids.join(', ')} use ${site.dataDir}`)
   const attached = segment ? await countAttachedProcesses(segment) : 0
-  if (attached > 0) throw fenceUnprovenError(site, `${attached} processes use its shared memory ${segment?.id}`)
+  if (attached > 0) throw fenceUnverifiedError(site, `${attached} processes use its shared memory ${segment?.id}`)
   const answer = await probePort(site)
-  if (answer !== 'refused') throw fenceUnprovenError(site, `${site.address}:${site.port} answers "${answer}" instead of refusing`)
+  if (answer !== 'refused') throw fenceUnverifiedError(site, `${site.address}:${site.port} answers "${answer}" instead of refusing`)
   const survivors = await probes.survivors(5_000)
-  if (survivors.length > 0) throw fenceUnprovenError(site, `${survivors.join(' and ')} did not end`)
+  if (survivors.length > 0) throw fenceUnverifiedError(site, `${survivors.join(' and ')} did not end`)
   // pg_ctl and postgres treat a zombie process as alive, so remove the PID file now that it is known to be stale.
   await rm(join(site.dataDir, 'postmaster.pid'), { force: true })
   if (segment) await removeSharedMemory(segment)
@@ -193,7 +193,7 @@ async function blockStartAndRecheck(site: Site, { epoch, mode }: FenceOptions, s
   if (late.length === 0) return
   stopped.killed.push(...(await killSiteProcesses(site, epoch)))
   stopped.clean = false
-  if (mode === 'planned') throw fenceUnprovenError(site, `the processes ${late.join(', ')} were started after the stop`)
+  if (mode === 'planned') throw fenceUnverifiedError(site, `the processes ${late.join(', ')} were started after the stop`)
 }
 
 /**
@@ -210,24 +210,24 @@ async function verifyStartFails(site: Site, epoch: number): Promise<{ exitCode: 
   const answer = await probePort(site)
   if (exitCode === 0 || pids.length > 0 || answer !== 'refused') {
     await killSiteProcesses(site, epoch)
-    throw fenceUnprovenError(
+    throw fenceUnverifiedError(
       site,
       `its supervisor can still start it: exit code ${exitCode} (processes: ${pids.join(', ') || 'none'}; port: ${answer})`,
     )
   }
-  if (!(await isStartBlocked(site))) throw fenceUnprovenError(site, 'somebody moved its control file back')
+  if (!(await isStartBlocked(site))) throw fenceUnverifiedError(site, 'somebody moved its control file back')
   return { exitCode, message }
 }
 
-function fenceUnprovenError(site: Site, why: string): HoldfastError {
-  return errors.fenceUnproven(`Cannot prove that site ${site.name} is fenced: ${why}`, {
+function fenceUnverifiedError(site: Site, why: string): HoldfastError {
+  return errors.fenceUnverified(`Cannot verify that site ${site.name} is fenced: ${why}`, {
     object: site.dataDir,
     next: 'repair what the message names, then run: holdfast run retry-step <run> <step> --reason <text>; or stop the host by hand, and confirm that with a second person: holdfast run attest-fenced <run> --second <name> --reason <text>',
   })
 }
 
 function uncleanShutdownError(site: Site, control: SiteControlData): HoldfastError {
-  return errors.fenceUnproven(`site ${site.name} is fenced, but was not stopped cleanly (its control file says "${control.state}")`, {
+  return errors.fenceUnverified(`site ${site.name} is fenced, but was not stopped cleanly (its control file says "${control.state}")`, {
     object: site.dataDir,
     details: { fenced: true, controlState: control.state, lsn: control.checkpointLsn },
     next: 'abort the run, then fail over without --planned, which may lose writes',
@@ -247,7 +247,7 @@ const durableRenameCommand = (from: string, to: string): Command => ({
 async function blockStart(site: Site, epoch: number): Promise<void> {
   if (!(await isStartBlocked(site))) await runUnderEpoch(site, epoch, durableRenameCommand(controlFile(site), blockedControlFile(site)))
   if (!(await isStartBlocked(site)))
-    throw errors.fenceUnproven(`Cannot block the start of site ${site.name}: ${controlFile(site)} is still there`, {
+    throw errors.fenceUnverified(`Cannot block the start of site ${site.name}: ${controlFile(site)} is still there`, {
       object: controlFile(site),
     })
 }

@@ -96,7 +96,7 @@ export async function awaitNoProcesses(site: Site, timeoutMs: number, everyMs = 
 async function stopTimeoutError(site: Site, timeoutMs: number): Promise<HoldfastError> {
   const remaining = await processesIn(site.dataDir)
   const names = remaining.map(({ pid, name }) => `${pid} (${name})`).join(', ')
-  return errors.fenceUnproven(`site ${site.name} did not stop within ${timeoutMs / 1000} s: these processes still run: ${names}`, {
+  return errors.fenceUnverified(`site ${site.name} did not stop within ${timeoutMs / 1000} s: these processes still run: ${names}`, {
     object: site.dataDir,
     details: { pids: remaining.map(({ pid }) => pid) },
     next: 'find out what it waits for (often a standby that hangs), then run: holdfast run retry-step <run> <step> --reason <text>; or abort, and fail over without --planned, which stops it by force and may lose writes',

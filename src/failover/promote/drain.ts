@@ -51,12 +51,12 @@ export interface DrainOptions {
  * Archives the remaining WAL of a stopped site: first the files that are marked ready, then the segments from the last checkpoint to the
  * end. Safe to retry. Errors of the archive command are rethrown.
  *
- * @throws FENCE_UNPROVEN if the site is still running.
+ * @throws FENCE_UNVERIFIED if the site is still running.
  */
 export async function drainArchive(site: Site, push: ArchivePush, { arrived = false }: DrainOptions = {}): Promise<DrainResult> {
   const pids = await listSitePids(site)
   if (pids.length > 0)
-    throw errors.fenceUnproven(`site ${site.name} still runs (process ${pids.join(', ')}), so its WAL may still grow`, {
+    throw errors.fenceUnverified(`site ${site.name} still runs (process ${pids.join(', ')}), so its WAL may still grow`, {
       object: site.dataDir,
     })
   const walDir = join(site.dataDir, 'pg_wal')

@@ -56,12 +56,12 @@ async function locateOldData({ site, fork }: RebuildRequest, paths: RebuildPaths
  * Empties the data directory without losing data. Its content becomes the preserved copy, or is deleted if a copy for this divergence point
  * exists.
  */
-async function vacateDataDir({ fork, worthless }: RebuildRequest, paths: RebuildPaths, old: OldDataLocation): Promise<void> {
+async function vacateDataDir({ fork, isDisposable }: RebuildRequest, paths: RebuildPaths, old: OldDataLocation): Promise<void> {
   if (old === 'kept') {
     await removeFolder(paths.partial)
     await renameDurably(paths.data, paths.partial)
   } else if (old === 'only here') {
-    await writeOldDataRecord(paths, fork, worthless)
+    await writeOldDataRecord(paths, fork, isDisposable)
     await renameDurably(paths.data, paths.kept)
   }
   await ensurePlaceholderDir(paths)

@@ -36,7 +36,7 @@ export async function rewind(request: RewindRequest): Promise<RebuildResult> {
   if (!fork) throw rewindError(site, `its data is missing, or belongs to another branch than that of ${primary.name}`)
   return runRebuild(request, 'rewind', async (paths) => {
     request.onProgress?.('keeping the old data')
-    await ensureOldDataCopy(site, fork, request.worthless).catch(throwAsRewindFailure)
+    await ensureOldDataCopy(site, fork, request.isDisposable).catch(throwAsRewindFailure)
     const progress = await markRebuildBegun(paths, 'rewind')
     await prepareTarget(site, paths)
     request.onProgress?.('rewinding')

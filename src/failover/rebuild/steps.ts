@@ -38,7 +38,7 @@ export interface RebuildRequest {
   epoch: number
   onProgress?: (phase: string) => void
   /** True if all of the site's data came from the primary. The copy of the old data can then be deleted without an export. */
-  worthless?: boolean
+  isDisposable?: boolean
 }
 
 /**

@@ -160,7 +160,7 @@ function formatFailoverReport(report: FailoverReport): string[] {
   const phases = Object.entries(report.phases).map(([name, seconds]) => `${name} ${seconds.toFixed(1)} s`)
   return [
     `${report.to} is the primary of ${report.group}; RTO ${report.rtoSeconds.toFixed(1)} s${formatRtoObjective(report)} (${phases.join(', ')})`,
-    report.fenceProven
+    report.fenceVerified
       ? 'The old primary is fenced'
       : `The old primary is fenced according to ${report.fence.attestedBy}; Holdfast could not check it`,
     `Loss: ${report.loss.text}`,

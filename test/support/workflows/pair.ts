@@ -37,7 +37,7 @@ export function failoverGroupFakes(plan: Partial<FailoverPlan> = {}, own: Fakes 
     planSwitch: async () => ({ ...PLAN, ...plan }),
     prepareStop: async () => ({ waiting: 0 }),
     fenceOldPrimary: async () => ({
-      proved: true,
+      verified: true,
       how: 'stop-instance',
       clean: true,
       lsn: '0/1',

@@ -43,15 +43,15 @@ describe('fencing by command', () => {
 
   it('runs only the command of the fenced site', async () => {
     const { fenceByCommand } = activities(configOf({ fence: commands('east') + commands('west') }))
-    expect(await inActivity(() => fenceByCommand({ group: 'shop', site: 'west' }))).toMatchObject({ proved: true, how: 'command' })
+    expect(await inActivity(() => fenceByCommand({ group: 'shop', site: 'west' }))).toMatchObject({ verified: true, how: 'command' })
     expect(await readFile(join(dir, 'west'), 'utf8')).toBe('')
     await expect(readFile(join(dir, 'east'))).rejects.toThrow('ENOENT')
   })
 
-  it('fails with FENCE_UNPROVEN if only the other site has a command', async () => {
+  it('fails with FENCE_UNVERIFIED if only the other site has a command', async () => {
     const { fenceByCommand } = activities(configOf({ fence: commands('east') }))
     await expect(inActivity(() => fenceByCommand({ group: 'shop', site: 'west' }))).rejects.toMatchObject({
-      code: 'FENCE_UNPROVEN',
+      code: 'FENCE_UNVERIFIED',
       message: expect.stringContaining('no command that fences west'),
     })
   })
@@ -63,7 +63,7 @@ describe('fencing by command', () => {
     await expect(readFile(join(dir, 'west'))).rejects.toThrow('ENOENT')
     const without = activities(configOf({ fence: commands('west') }))
     await expect(inActivity(() => without.releaseFence({ group: 'shop', site: 'west' }))).rejects.toMatchObject({
-      code: 'FENCE_UNPROVEN',
+      code: 'FENCE_UNVERIFIED',
       next: 'undo by hand what touch did',
     })
   })
