@@ -88,6 +88,8 @@ describe('restoring a cluster in place', () => {
     expect(await readFile(join(dataDir, 'postgresql.auto.conf'), 'utf8')).not.toMatch(/recovery|restore_command/)
     expect((await stat(dataDir)).mode & 0o077).toBe(0)
 
+    // A kill during the removal of the staging directory can leave some of its contents without the marker file.
+    await mkdir(join(dirname(staged.path), 'engine'), { recursive: true })
     expect(await live.commit(manifest, confirm, staged)).toMatchObject({ keptAs: done.keptAs })
     await live.rollback(manifest)
     expect(await listSiblingDirs()).toEqual([basename(done.keptAs ?? '')])

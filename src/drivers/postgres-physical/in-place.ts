@@ -4,7 +4,7 @@
  * The backup is staged and verified next to the data directory, and then swapped in. The live server finishes the recovery, so that its new
  * timeline is archived from the start.
  */
-import { readdir, readFile } from 'node:fs/promises'
+import { readdir, readFile, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -20,7 +20,7 @@ import type { ConfirmedJob, InPlace, InPlaceCommitResult, LiveTarget } from '../
 import type { Job, RestoredInstance, RestoreJob } from '../job.ts'
 import { requireChecksPassed } from '../kit/checks.ts'
 import { openSwapJournal, requireUnused, rollBackSwap, type StagedDirectory, stageDirectory, swapDirectory } from '../kit/directory-swap.ts'
-import { removeMarkedDir, unlinkShortPath } from '../kit/scratch-dir.ts'
+import { unlinkShortPath } from '../kit/scratch-dir.ts'
 import { switchWalAndAwaitArchive } from './archiver.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import { type PhysicalEngine, type WalArchive, withWalDelivery } from './engine.ts'
@@ -136,8 +136,9 @@ async function commit(
     ? await finishRecovery(job, archive, staged.target, started)
     : [`start the server on ${dataDir}: it finishes its recovery, and then accepts writes`]
   await openSwapJournal(dataDir).remove()
-  // Without `service` the staging directory stays, because the pending recovery needs it.
-  await (started ? removeMarkedDir(stagingDir) : unlinkShortPath(stagingDir))
+  await unlinkShortPath(stagingDir)
+  // Without `service` the pending recovery needs the staging directory. Its marker is not checked: a killed attempt may have removed it.
+  if (started) await rm(stagingDir, { recursive: true, force: true, maxRetries: 5 })
   const notes = [
     `it continues from ${staged.target.description}`,
     started && 'lsn' in started && `it accepts writes on timeline ${started.timeline}, since ${started.lsn}`,
