@@ -10,10 +10,9 @@ import { errors, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
-import { renameDurably } from '../../repository/stores/durable-files.ts'
+import { openJournal, renameDurably } from '../../repository/stores/durable-files.ts'
 import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
 import type { ConfirmedJob } from '../driver.ts'
-import { openJournal } from './journal.ts'
 import { syncFileSystem } from './scratch-dir.ts'
 
 /** The live directory that a restore in place replaces, and the rules of the engine that uses it. */

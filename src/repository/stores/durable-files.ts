@@ -45,3 +45,13 @@ export async function readJson<T>(path: string): Promise<T | undefined> {
   })
   return text === undefined ? undefined : (JSON.parse(text) as T)
 }
+
+/**
+ * Opens a JSON file that records the progress of a commit, so that a retry or a rollback can continue after a crash. `read` returns
+ * undefined if there is no journal.
+ */
+export const openJournal = <T>(path: string) => ({
+  read: () => readJson<T>(path),
+  write: (entry: T) => writeDurably(path, JSON.stringify(entry)),
+  remove: () => removeDurably(path),
+})

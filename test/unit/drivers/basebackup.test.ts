@@ -6,7 +6,7 @@ import { Readable } from 'node:stream'
 import { describe, expect, it, onTestFinished } from 'vitest'
 import type { Manifest } from '../../../src/core/records.ts'
 import { readTar } from '../../../src/drivers/kit/tar-reader.ts'
-import { planWalPruning } from '../../../src/drivers/postgres-physical/basebackup/prune-wal.ts'
+import { planWalPruning } from '../../../src/drivers/postgres-physical/basebackup/wal-archive.ts'
 
 const BLOCK = 512
 

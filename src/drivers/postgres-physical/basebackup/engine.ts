@@ -18,9 +18,8 @@ import { getPhysicalBackup, pitrBaseFromManifest, rejectSequenceTarget, selectBa
 import { requireSpace, resolveServerBinDir } from '../restore.ts'
 import { backup } from './backup.ts'
 import { listBackupArchives } from './pg-basebackup.ts'
-import { getArchiveName, planWalPruning, selectBasesSince } from './prune-wal.ts'
+import { getArchiveName, openEmptyArchive, openPushedArchive, planWalPruning, readRecoverableWindows, selectBasesSince } from './wal-archive.ts'
 import { installWalRequestScript, walRequestCommand } from './serve-wal.ts'
-import { openEmptyArchive, openPushedArchive, readRecoverableWindows } from './wal-archive.ts'
 
 export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
   capabilities: { sharesObjects: true },

@@ -1,14 +1,19 @@
-/** Read access to the WAL archive that `holdfast wal push` fills. */
+/** Reads the WAL archive that `holdfast wal push` fills, and plans its pruning. */
 import { errors } from '../../../core/errors.ts'
+import { parseDurationSeconds } from '../../../core/format.ts'
 import { computePitrWindows, type RecoveryWindows } from '../../../core/pitr-plan.ts'
+import type { Manifest } from '../../../core/records.ts'
 import { DEFAULT_SEGMENT_BYTES, formatLsn, parseSegmentName, parseSegmentTimeline } from '../../../core/wal.ts'
+import { planArchivePruning, type WalPrunePlan } from '../../../core/wal-retention.ts'
 import { readWalWithFallback } from '../../../repository/fallback.ts'
 import { fetchWal } from '../../../repository/wal/fetch.ts'
 import { type FetchableWalArchive, findWalRecord, parseWalName } from '../../../repository/wal/layout.ts'
 import { listWalFiles, readPostgresArchive } from '../../../repository/wal/list.ts'
+import type { WalPruneRequest } from '../../capabilities.ts'
 import type { SourceContext } from '../../job.ts'
 import type { BasebackupConfig } from '../config.ts'
 import type { WalArchive } from '../engine.ts'
+import { getPhysicalBackup, type PhysicalBackup } from '../pitr-plan.ts'
 import { serveWal } from './serve-wal.ts'
 
 type BasebackupSource = SourceContext<BasebackupConfig>
@@ -58,4 +63,42 @@ export async function readRecoverableWindows(source: BasebackupSource): Promise<
     return { label: name, timeline: parseSegmentTimeline(wal), systemId: '', walStart: wal, walStop: wal, lsnStop, stoppedAt }
   })
   return computePitrWindows(listing, bases)
+}
+
+/** Returns the name of the archive that continues a backup, or undefined for a recovery point of another engine. */
+export const getArchiveName = ({ consistency }: Manifest): string | undefined =>
+  (consistency['backup'] as PhysicalBackup | undefined)?.archive
+
+/**
+ * Returns the base backups that cover all times from `since` (epoch milliseconds): the newest backup completed by then and all later
+ * backups, oldest first.
+ */
+export function selectBasesSince(points: readonly Manifest[], since: number): Manifest[] {
+  const sorted = points.toSorted((a, b) => Date.parse(a.completedAt) - Date.parse(b.completedAt))
+  const first = sorted.findLastIndex(({ completedAt }) => Date.parse(completedAt) <= since)
+  return sorted.slice(Math.max(first, 0))
+}
+
+/** Selects the WAL that the recovery window no longer needs. Older recovery points stay restorable, because each contains its own WAL. */
+export function planWalPruning(
+  { wal, pitrWindow }: Pick<BasebackupConfig, 'wal' | 'pitrWindow'>,
+  { archive, files, points, unusable = [], before }: WalPruneRequest,
+  now = Date.now(),
+): WalPrunePlan {
+  const since = Math.min(before.getTime(), now - parseDurationSeconds(pitrWindow) * 1000)
+  const own = points.filter((manifest) => getArchiveName(manifest) === archive)
+  const usable = own.filter(({ id }) => !unusable.includes(id))
+  const bases = [...selectBasesSince(own, since), ...selectBasesSince(usable, since)]
+  const segmentBytes = bases[0] && getPhysicalBackup(bases[0]).segmentBytes
+  const numberOf = (name: string) => parseSegmentName(name.slice(0, 24), segmentBytes)?.number ?? 0
+  // Take the minimum over all bases. After a restore in place to an earlier time, a newer backup may start at a lower WAL position.
+  const [oldest] = bases
+    .map((manifest) => ({ id: manifest.id, position: numberOf(getPhysicalBackup(manifest).walStart) }))
+    .sort((a, b) => a.position - b.position)
+  // Timelines overlap, so a recent file may precede expired ones. It is left out here, or it would stop the pruning.
+  const expired = files
+    .filter(({ name, archivedAt }) => archivedAt < before && !['history', 'other'].includes(parseWalName(name).kind))
+    .map((file) => ({ ...file, position: numberOf(file.name) }))
+    .sort((a, b) => a.position - b.position || (a.name < b.name ? -1 : 1))
+  return planArchivePruning(expired, { before, oldest, isCurrent: archive === wal.archive })
 }
