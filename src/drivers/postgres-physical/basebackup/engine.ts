@@ -18,7 +18,14 @@ import { getPhysicalBackup, pitrBaseFromManifest, rejectSequenceTarget, selectBa
 import { requireSpace, resolveServerBinDir } from '../restore.ts'
 import { backup } from './backup.ts'
 import { listBackupArchives } from './pg-basebackup.ts'
-import { getArchiveName, openEmptyArchive, openPushedArchive, planWalPruning, readRecoverableWindows, selectBasesSince } from './wal-archive.ts'
+import {
+  getArchiveName,
+  openEmptyArchive,
+  openPushedArchive,
+  planWalPruning,
+  readRecoverableWindows,
+  selectBasesSince,
+} from './wal-archive.ts'
 import { installWalRequestScript, walRequestCommand } from './serve-wal.ts'
 
 export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
