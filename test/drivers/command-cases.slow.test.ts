@@ -307,6 +307,11 @@ describe('a restore in place', () => {
     expect(await readdir(scratch())).toEqual(['.holdfast-scratch'])
   })
 
+  it('reports both errors if the test restore and the cleanup command fail', async () => {
+    const driver = driverOf({ restore: sh('cat >/dev/null; echo no room >&2; exit 1'), cleanup: sh('echo busy >&2; exit 1') })
+    await expect(live(driver).stage(request())).rejects.toThrow(/no room.*could not be removed.*busy/s)
+  })
+
   it('fails if the live store fails verification after the commit', async () => {
     const unusable = driverOf({ verify: sh('test "$HOLDFAST_TARGET" = scratch') })
     const confirm = await live().fingerprint(contextFor())

@@ -1,7 +1,7 @@
 /** Passes a recovery point to the source's `restore` command, for a scratch directory or for a restore in place. */
 import { chmod } from 'node:fs/promises'
 import { join } from 'node:path'
-import { errors, HoldfastError } from '../../core/errors.ts'
+import { amendError, errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { createSilentContext } from '../../core/progress.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { startChain } from '../../process/chain.ts'
@@ -75,9 +75,14 @@ export const inPlace: InPlace<CommandSourceConfig, undefined> = {
     try {
       await restore({ ...job, dir })
       await requireVerified(job, { target: 'scratch', dir, depth: 'full' }, 'restored to a test folder')
-    } finally {
-      await removeTestRestore(job)
+    } catch (error) {
+      await removeTestRestore(job).catch((cleanupError: unknown) => {
+        if (!(error instanceof HoldfastError)) throw cleanupError
+        throw amendError(error, { message: `${error.message}; and ${dir} could not be removed: ${messageOf(cleanupError)}` })
+      })
+      throw error
     }
+    await removeTestRestore(job)
     return { database: job.source, bytes: job.manifest.sizeBytes, staged: undefined }
   },
 
