@@ -14,7 +14,7 @@ export const driver: Driver<TemporalSourceConfig> = {
   verify,
   inPlace,
   restoreOptions: ['parts'],
-  partsHint: 'namespaces',
+  partsHint: 'parts of the namespace, like schedules or histories',
   isIncremental: true,
   sharesObjects: true,
   startsServers: true,
