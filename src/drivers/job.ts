@@ -164,7 +164,7 @@ export interface ReplayStopTarget {
 
 /** A restored, isolated instance, or the destination of a restore. It is JSON-serializable, because activities exchange it. */
 export interface RestoredInstance {
-  kind: 'scratch' | 'new-instance' | 'in-place'
+  kind: 'scratch' | 'new-instance'
   /** The directory that contains all its files. */
   dir: string
   /** A libpq connection string, URL or path, without secrets. Scratch instances listen on a socket in `dir`, or on loopback. */

@@ -2,12 +2,15 @@
  * Exports the settings, schedules and workflow histories of a namespace. An incremental backup reuses the base's bundles of closed runs.
  */
 import { Readable } from 'node:stream'
+import { messageOf } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
 import { createOmissions, excludedBy } from '../../core/omissions.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { mapOrdered } from '../../process/concurrency.ts'
+import { run } from '../../process/run.ts'
 import { type ExecutionInfo, type NamespaceSession, paginate } from '../../temporal/namespace-session.ts'
-import type { BackupJob, BackupOutput } from '../job.ts'
+import type { BackupJob, BackupOutput, PreflightResult, SourcePreflightCheck } from '../job.ts'
+import { adviceCheck, warningCheck } from '../kit/checks.ts'
 import {
   getBundleArtifacts,
   type HistoryCoverage,
@@ -20,7 +23,7 @@ import {
 } from './bundles.ts'
 import type { TemporalSourceConfig } from './config.ts'
 import { CLOSED_STATUSES, type FetchedHistory, fetchHistory } from './history.ts'
-import { readNamespace, readSearchAttributes, summarizeNamespace, withLiveNamespace } from './namespace.ts'
+import { readNamespace, readSearchAttributes, summarizeNamespace, type TemporalJob, withLiveNamespace } from './namespace.ts'
 import { hashSchedule, isPaused, readSchedules, summarizeSchedules } from './schedules.ts'
 
 type TemporalBackupJob = BackupJob<TemporalSourceConfig>
@@ -134,4 +137,36 @@ const listPage = ({ call, namespace }: NamespaceSession, query: string, nextPage
 
 async function* listRuns(session: NamespaceSession, query: string): AsyncGenerator<ExecutionInfo> {
   for await (const page of paginate((token) => listPage(session, query, token))) yield* page.executions
+}
+
+/** Assumed average size of an uncompressed history. Runs are not measured before the backup. */
+const ESTIMATED_HISTORY_BYTES = 5000
+
+/** Checks, without changing anything, that a namespace can be backed up. */
+export async function preflight(job: TemporalJob): Promise<PreflightResult> {
+  job.onProgress({ phase: 'preflight' })
+  return withLiveNamespace(job, async (session) => {
+    const { namespace } = session
+    const cluster = await session.call(({ workflowService }) => workflowService.getClusterInfo({}))
+    await readNamespace(session)
+    await readSearchAttributes(session)
+    const { count } = await session.call(({ workflowService }) => workflowService.countWorkflowExecutions({ namespace }))
+    return {
+      versions: { temporal: cluster.serverVersion ?? '' },
+      estimateBytes: (1 + Number(count)) * ESTIMATED_HISTORY_BYTES,
+      checks: [warningCheck('runs', true, `${count} runs in ${namespace}`), await checkTemporalCli(job)],
+    }
+  })
+}
+
+/** Checks for the Temporal CLI. A backup does not need it, but a verification starts its dev server. */
+async function checkTemporalCli({ config, signal }: TemporalJob): Promise<SourcePreflightCheck> {
+  try {
+    const { stdout } = await run({ program: config.programs.temporal, args: ['--version'] }, { signal, timeoutMs: 30_000 })
+    return adviceCheck('scratch server', true, stdout.trim())
+  } catch (error) {
+    if (signal.aborted) throw error
+    const next = 'install the Temporal CLI on the worker, or set programs.temporal of the source'
+    return adviceCheck('scratch server', false, `backups cannot be verified on this worker: ${messageOf(error)}`, next)
+  }
 }

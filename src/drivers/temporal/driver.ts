@@ -1,9 +1,8 @@
 /** The driver for a Temporal namespace. It recreates settings and schedules, and restores workflow histories as files to read or replay. */
 import type { Driver } from '../driver.ts'
-import { backup } from './backup.ts'
+import { backup, preflight } from './backup.ts'
 import type { TemporalSourceConfig } from './config.ts'
 import { inPlace } from './in-place.ts'
-import { preflight } from './preflight.ts'
 import { restore } from './restore.ts'
 import { verify } from './verify.ts'
 
