@@ -169,7 +169,7 @@ describe('a Redis server monitored by Sentinel', () => {
     expect(await ask(sentinel.url, 'SENTINEL', 'GET-MASTER-ADDR-BY-NAME', 'shop')).toEqual(['127.0.0.1', String(master.port)])
   })
 
-  it('recognizes a paused Sentinel that requires a password', async () => {
+  it('logs in to a paused Sentinel, but only at a configured address', async () => {
     await ask(sentinel.url, 'SENTINEL', 'SET', 'shop', 'down-after-milliseconds', '86400000')
     await ask(sentinel.url, 'ACL', 'SETUSER', 'default', 'resetpass', '>sesame')
     const manifest = await takePoint(redisDriver(redisConfig(master.url, dir)), repository, nextRequest())
@@ -178,6 +178,8 @@ describe('a Redis server monitored by Sentinel', () => {
       return live.check(manifest, await live.fingerprint())
     }
     await expect(check({})).rejects.toMatchObject({ code: 'SOURCE_UNFIT', next: expect.stringContaining('sentinel.password') })
-    await check({ sentinel: { password: 'sesame' } })
+    const unlisted = { sentinel: { addresses: ['127.0.0.1:1'], password: 'sesame' } }
+    await expect(check(unlisted)).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
+    await check({ sentinel: { addresses: [new URL(sentinel.url).host], password: 'sesame' } })
   })
 })

@@ -36,7 +36,11 @@ const shape = z.strictObject({
     })
     .prefault({}),
   sentinel: z
-    .strictObject({ username: secret.optional(), password: secret })
+    .strictObject({
+      addresses: z.array(z.string()).min(1).describe('host:port that each Sentinel announces. The password is sent to no other address'),
+      username: secret.optional(),
+      password: secret,
+    })
     .optional()
     .describe('credentials for the Sentinels that monitor the server. A restore in place uses them to check that failover is paused'),
   fetch: z

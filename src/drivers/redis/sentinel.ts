@@ -46,7 +46,7 @@ export async function requireNoFailover(job: RedisJob, client: RedisClient): Pro
   const current = [...new Set(reachable.map(({ downAfterMs }) => downAfterMs))].join(', ')
   const steps: string[] = []
   if (silent.length > 0)
-    steps.push(`the Sentinel at ${silent.join(', ')} does not answer this worker: stop it, or set sentinel.password of the source`)
+    steps.push(`the Sentinel at ${silent.join(', ')} does not answer this worker: stop it, or set sentinel.addresses and sentinel.password of the source`)
   if (commands && job.config.sentinel) steps.push("export Sentinel's password as REDISCLI_AUTH")
   if (commands) steps.push(`pause Sentinel, then start the restore again (set ${DOWN_AFTER} back to ${current} afterwards): ${commands}`)
   const message = `Cannot restore in place: Sentinel watches the live server as ${master}, and would promote a replica during the restore`
@@ -77,8 +77,8 @@ async function collectHelloMessages(job: RedisJob, count: number): Promise<Senti
 }
 
 async function readDownAfterMs(job: RedisJob, { host, port, master }: Sentinel): Promise<number | undefined> {
-  // The server's own credentials are never used here, because any client that can publish a hello message chooses the address.
-  const { sentinel: login } = job.config
+  // Any client that can publish a hello message chooses the address, so only configured addresses receive credentials.
+  const login = job.config.sentinel?.addresses.includes(`${host}:${port}`) ? job.config.sentinel : undefined
   const [username, password] = await Promise.all([login?.username, login?.password].map((value) => value && job.secret(value)))
   const endpoint = { host, port: Number(port), username, password, tls: (await resolveEndpoint(job)).tls }
   return withServer(endpoint, async (sentinel) => {
