@@ -42,8 +42,11 @@ export async function ensureMarkedDir(dir: string): Promise<void> {
 export async function removeMarkedDir(dir: string): Promise<void> {
   await requireMarkedDir(dir)
   await unlinkShortPath(dir)
-  // Node's recursive `rm` keeps a list of all entries in memory.
-  await run({ program: 'rm', args: ['-rf', '--', dir] })
+  if (!(await pathExists(dir))) return
+  // The marker is removed last, so that a retry after a kill still recognizes the directory. Node's `rm` would list all files in memory.
+  const contents = [resolve(dir), '-mindepth', '1', '-maxdepth', '1', '!', '-name', MARKER_FILE]
+  await run({ program: 'find', args: [...contents, '-exec', 'rm', '-rf', '--', '{}', '+'] })
+  await rm(dir, { recursive: true, force: true })
 }
 
 /**

@@ -1,8 +1,8 @@
-import { chown, mkdir, mkdtemp, readdir, rm, stat, utimes } from 'node:fs/promises'
+import { chown, mkdir, mkdtemp, readdir, rm, stat, utimes, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterEach, beforeEach, expect, it } from 'vitest'
-import { keepDirAlive, removeAbandonedDirs } from '../../../src/drivers/kit/scratch-dir.ts'
+import { afterEach, beforeEach, expect, it, vi } from 'vitest'
+import { createMarkedDir, keepDirAlive, removeAbandonedDirs, removeMarkedDir } from '../../../src/drivers/kit/scratch-dir.ts'
 import { until } from '../../../src/process/wait.ts'
 
 let root: string
@@ -35,4 +35,16 @@ it('removes directories abandoned for a day, but not those in use or with anothe
   await removeAbandonedDirs(root, 'holdfast-dump-')
   expect((await readdir(root)).sort()).toEqual(kept.sort())
   await removeAbandonedDirs(join(root, 'nowhere'), 'holdfast-dump-')
+})
+
+it('finishes the removal of a scratch directory after an interrupted attempt', async () => {
+  const dir = join(root, 'scratch')
+  await createMarkedDir(dir)
+  await writeFile(join(dir, 'data'), '')
+  // Replaces an `rm` that is killed after its first deletion, which happens to be the marker if that is among its targets.
+  await writeFile(join(root, 'rm'), '#!/bin/sh\nfind "$3" -name .holdfast-scratch -delete\nexit 1\n', { mode: 0o755 })
+  vi.stubEnv('PATH', `${root}:${process.env['PATH']}`)
+  await expect(removeMarkedDir(dir).finally(() => vi.unstubAllEnvs())).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
+  await removeMarkedDir(dir)
+  expect(await readdir(root)).toEqual(['rm'])
 })
