@@ -143,14 +143,14 @@ export async function rollBackCommit(config: RaftClusterConfig): Promise<void> {
  * directories. With this order, a retry never mistakes old data for new data and deletes it.
  */
 async function restoreOldData(node: RaftNode, oldDir: string): Promise<void> {
-  if (!(await existsOnNode(node, oldDir))) return
   const marker = join(oldDir, MOVED_MARKER)
   const sync = sh`sync -f ${oldDir}`
   const pairs = STATE_DIRS.map((name) => ({ live: join(node.dataDir, name), old: join(oldDir, name) }))
   const removeNew = pairs.map(({ live, old }) => sh`if [ ! -e ${old} ]; then rm -rf -- ${live}; fi`)
   const moveBack = pairs.map(({ live, old }) => sh`if [ -e ${old} ]; then rm -rf -- ${live}; mv -T ${old} ${live}; fi`)
-  if (await existsOnNode(node, marker)) await runOnNode(node, ...removeNew, sync, sh`rm -f ${marker}`, sync)
-  await runOnNode(node, ...moveBack, sync, sh`rmdir ${oldDir}`)
+  // Test the marker in the same script. Between two scripts, another rollback could move the old data back, and this one would delete it.
+  const ifMoved = `${sh`if [ -e ${marker} ]`}; then ${[...removeNew, sync, sh`rm -f ${marker}`, sync].join('; ')}; fi`
+  await runOnNode(node, sh`[ -d ${oldDir} ] || exit 0`, ifMoved, ...moveBack, sync, sh`rmdir ${oldDir}`)
 }
 
 const removeJournal = (node: RaftNode) => runOnNode(node, sh`rm -f -- ${journalPath(node)}; sync -f ${dirname(node.dataDir)}`)
