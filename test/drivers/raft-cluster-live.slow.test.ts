@@ -1,4 +1,4 @@
-import { mkdir, mkdtemp, readdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
+import { mkdir, mkdtemp, readdir, readFile, rename, rm, symlink, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { basename, dirname, join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
@@ -80,6 +80,16 @@ describe('restoring a Raft cluster in place', () => {
     const { service: _, ...without } = source.config().nodes['node-1'] ?? {}
     const bare = liveOf({ nodes: { ...source.config().nodes, 'node-1': without } })
     await expect(bare.check(request(), fingerprint)).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
+  })
+
+  it('is rejected if the data directory of a node is on another file system than its parent', async () => {
+    const dataDir = join(source.dir, 'mounted')
+    await symlink('/dev', dataDir)
+    const { nodes } = source.config()
+    const live = liveOf({ nodes: { ...nodes, 'node-2': { ...nodes['node-2'], dataDir } } })
+    const refusal = { code: 'SOURCE_UNFIT', object: 'node-2', message: expect.stringContaining('another file system') }
+    await expect(live.check(request(), await live.fingerprint(contextFor()))).rejects.toMatchObject(refusal)
+    await expect(live.stage(request())).rejects.toMatchObject(refusal)
   })
 })
 

@@ -54,6 +54,7 @@ export const inPlace: InPlace<RaftClusterConfig, StagedData> = {
     for (const node of nodes) requireService(node)
     if (options.to !== undefined) await planReplay(job, toStopTarget(options.to), manifest)
     await requireNewArchive(job, manifest)
+    for (const node of await listReachableNodes(job)) await requireSameFileSystem(node)
     if (await awaitsProvisioning(nodes[0])) return
     await requireShell(nodes[0], ', or put another node first in nodes')
     await requireNodeSpace(nodes[0], manifest.sizeBytes, 'restore in place')
@@ -63,6 +64,8 @@ export const inPlace: InPlace<RaftClusterConfig, StagedData> = {
     const { manifest, options } = job
     const [node] = listNodes(job)
     await provisionNodes(job)
+    // The precondition checks skip machines that did not exist yet.
+    for (const member of listNodes(job)) await requireSameFileSystem(member)
     await removeStagingDirs(node, manifest)
     await requireNodeSpace(node, manifest.sizeBytes, 'restore in place')
     // Use a new directory in each attempt, so that a stale attempt cannot write to this attempt's data.
@@ -83,6 +86,22 @@ export const inPlace: InPlace<RaftClusterConfig, StagedData> = {
 
 /** True if the node's machine is missing and `provision` will create it. */
 const awaitsProvisioning = async (node: RaftNode) => node.config.provision !== undefined && (await getShellError(node)) !== undefined
+
+/**
+ * Checks that directories can be renamed between `dataDir` and its parent. Across file systems or mounts, `mv` copies and deletes, and a
+ * rollback after an interruption would replace the live data with a partial copy.
+ */
+async function requireSameFileSystem(node: RaftNode): Promise<void> {
+  const { name, dataDir } = node
+  if (!(await existsOnNode(node, dataDir))) return
+  const parent = dirname(dataDir)
+  const identifyMount = (path: string) => runOnNode(node, sh`stat -L -c %d ${path}; df --output=target ${path}`)
+  if ((await identifyMount(dataDir)) === (await identifyMount(parent))) return
+  throw errors.sourceUnfit(`Cannot restore in place: ${dataDir} on ${name} is on another file system than ${parent}`, {
+    object: name,
+    next: `move the data into a subdirectory of its file system, and set nodes.${name}.dataDir to the real path of that directory`,
+  })
+}
 
 const stagingPrefix = ({ dataDir }: RaftNode, { id }: Manifest): string => `${dataDir}.restore-${id}-`
 
