@@ -5,6 +5,7 @@ import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { RestoreJob } from '../job.ts'
 import { readPart } from '../kit/manifest.ts'
+import { parseLines } from '../kit/sorted-index.ts'
 import type { QdrantNodes, QdrantServer } from './client.ts'
 import { type CollectionSettings, getShardInfo, hasCollection, SLOW } from './collections.ts'
 import type { QdrantSourceConfig } from './config.ts'
@@ -78,7 +79,7 @@ export async function loadFromExport(
     points = []
     bytes = 0
   }
-  for await (const line of splitLines(await job.artifacts.read(artifact))) {
+  for await (const line of parseLines(await job.artifacts.read(artifact), String)) {
     points.push(parseJson(line) as Schemas['PointStruct'])
     bytes += line.length
     if (bytes > BATCH_BYTES || points.length >= BATCH_POINTS) await flush()
@@ -123,18 +124,6 @@ async function createCollection(
 export async function readStoredSample(job: QdrantRestoreJob, collection: string): Promise<string> {
   const [artifact] = findArtifacts(job.manifest, collection, 'sample')
   return artifact && !isExportRestore(job) ? readPart(job.manifest, job.artifacts, artifact.part) : ''
-}
-
-/** Unlike `node:readline`, this splits only at line feeds. JSON may contain other line separators. */
-async function* splitLines(stream: AsyncIterable<Buffer>): AsyncGenerator<string> {
-  const decoder = new TextDecoder()
-  let rest = ''
-  for await (const chunk of stream) {
-    const lines = (rest + decoder.decode(chunk, { stream: true })).split('\n')
-    rest = lines.pop() ?? ''
-    yield* lines
-  }
-  if (rest !== '') yield rest
 }
 
 /** Returns the differences of the server's major, minor and patch number from the version that took the backup. */
