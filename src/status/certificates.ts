@@ -9,7 +9,7 @@ export interface CertificateExpiry {
 
 const PEM = /-----BEGIN CERTIFICATE-----[\s\S]+?-----END CERTIFICATE-----/g
 
-/** Returns the expiry date of each certificate file. Skips unreadable and malformed files; their users report the error. */
+/** Returns the expiry date of each certificate file. Skips unreadable files and malformed certificates, which fail when used. */
 export async function readCertificateExpiries(config: object, env: NodeJS.ProcessEnv = process.env): Promise<CertificateExpiry[]> {
   const clientCertificates = findConfigValues(config, /^certFile$/)
   const authorities = findConfigValues(config, /^caFile$/)
@@ -21,14 +21,18 @@ export async function readCertificateExpiries(config: object, env: NodeJS.Proces
     // A CA bundle may hold several authorities, for example during a rotation. The latest expiry counts.
     ...[...authorities].map((file) => readExpiry(file, (ends) => Math.max(...ends))),
   ])
-  return found.flatMap((one) => one ?? [])
+  return found.flatMap((expiry) => expiry ?? [])
 }
 
 async function readExpiry(file: string, choose: (ends: readonly number[]) => number): Promise<CertificateExpiry | undefined> {
-  const parse = (text: string) => (text.match(PEM) ?? []).map((pem) => Date.parse(new X509Certificate(pem).validTo))
-  const ends = await readFile(file, 'utf8')
-    .then(parse)
-    .catch(() => [])
+  const text = await readFile(file, 'utf8').catch(() => '')
+  const ends = (text.match(PEM) ?? []).flatMap((pem) => {
+    try {
+      return Date.parse(new X509Certificate(pem).validTo)
+    } catch {
+      return []
+    }
+  })
   return ends.length === 0 ? undefined : { file, endsAt: new Date(choose(ends)).toISOString() }
 }
 

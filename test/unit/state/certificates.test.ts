@@ -42,3 +42,9 @@ it('a malformed certificate does not hide the expiry of the other files', async 
   await writeFile(valid, pem[10] ?? '')
   expect(await readCertificateExpiries({ tls: { certFile: valid, caFile: malformed } }, {})).toMatchObject([{ file: valid }])
 })
+
+it('a malformed certificate does not hide the other certificates of its file', async () => {
+  const bundle = join(dir, 'bundle.pem')
+  await writeFile(bundle, `-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n${pem[10]}`)
+  expect(await readCertificateExpiries({ tls: { caFile: bundle } }, {})).toMatchObject([{ file: bundle }])
+})
