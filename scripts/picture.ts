@@ -37,8 +37,8 @@ function samplePoints(source: string, count: number, newest: number, bytes: numb
   })
 }
 
-const completedRun = (type: string, about: string, minutes: number, seconds: number): RunListing => ({
-  ...{ workflowId: `${type}/${about}/${ago(minutes).slice(0, 10)}`, type, about, outcome: 'success' },
+const completedRun = (type: string, subject: string, minutes: number, seconds: number): RunListing => ({
+  ...{ workflowId: `${type}/${subject}/${ago(minutes).slice(0, 10)}`, type, subject, outcome: 'success' },
   ...{ startedAt: ago(minutes), endedAt: ago(minutes - seconds / 60) },
 })
 

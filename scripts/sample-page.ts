@@ -41,7 +41,7 @@ export const emptyObservations = (): Observations => ({
   ...{
     sources: [],
     repositories: [],
-    silent: {},
+    unreachable: {},
     groups: [],
     waiting: [],
     runs: [],

@@ -8,13 +8,13 @@ import { errors } from '../core/errors.ts'
 /** The public age keys in the `encryption` section of the configuration. */
 interface RecipientSettings {
   recipients: readonly string[]
-  breakGlass?: string | undefined
+  breakGlass?: string
 }
 
 /** The `signing` section of the configuration. */
 interface SigningSettings {
   keyId: string
-  privateKeyFile?: string | undefined
+  privateKeyFile?: string
   /** Base64-encoded public keys by key ID. */
   publicKeys: Record<string, string>
 }
@@ -34,8 +34,8 @@ export async function readKeyFile(what: keyof typeof KEY_FILE_HINTS, file: strin
     return await readFile(file, 'utf8')
   } catch (cause) {
     const { code } = cause as NodeJS.ErrnoException
-    const why = code === 'ENOENT' ? 'there is no such file' : code
-    throw errors.keyMissing(`Cannot read the ${what} ${file}: ${why}`, { object: file, next: KEY_FILE_HINTS[what], cause })
+    const reason = code === 'ENOENT' ? 'there is no such file' : code
+    throw errors.keyMissing(`Cannot read the ${what} ${file}: ${reason}`, { object: file, next: KEY_FILE_HINTS[what], cause })
   }
 }
 
@@ -53,8 +53,8 @@ export function listRecipients({ recipients, breakGlass }: RecipientSettings): s
 export async function openSigner({ keyId, privateKeyFile: file, publicKeys }: SigningSettings): Promise<Signer | undefined> {
   if (!file) return undefined
   const privateKeyPem = await readKeyFile('signing key', file)
-  const own = Buffer.from(derivePublicKey(privateKeyPem, { keyId, file }), 'base64')
-  if (own.equals(Buffer.from(publicKeys[keyId] ?? '', 'base64'))) return createSigner({ keyId, privateKeyPem, file })
+  const derivedKey = Buffer.from(derivePublicKey(privateKeyPem, { keyId, file }), 'base64')
+  if (derivedKey.equals(Buffer.from(publicKeys[keyId] ?? '', 'base64'))) return createSigner({ keyId, privateKeyPem, file })
   throw errors.configInvalid(`${file} is not the private key of "${keyId}" in signing.publicKeys`, {
     object: keyId,
     next: 'correct signing.keyId or signing.privateKeyFile; for a new key see docs/signing.md',

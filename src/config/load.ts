@@ -26,11 +26,11 @@ export async function loadConfig(path: string): Promise<Config> {
       cause: error,
     })
   }
-  const { config, placed } = parseAndValidate(text, path)
+  const { config, locate } = parseAndValidate(text, path)
   const folder = dirname(resolve(path))
   // Only check paths that appear in the file, because a default is not a mistake of the user.
-  const stray = await findMisplacedPaths(config, folder, (one) => text.includes(one))
-  if (stray.length > 0) throw invalidConfigError(path, placed(stray))
+  const misplaced = await findMisplacedPaths(config, folder, (setting) => text.includes(setting))
+  if (misplaced.length > 0) throw invalidConfigError(path, locate(misplaced))
   return resolveConfigPaths(config, folder)
 }
 
@@ -40,23 +40,18 @@ export const DEFAULT_CONFIG_FILE = 'holdfast.yaml'
 /** Validates configuration text without resolving paths. `file` is only used in messages, which never include a possible secret. */
 export const parseConfig = (text: string, file: string): Config => parseAndValidate(text, file).config
 
-function parseAndValidate(text: string, file: string): { config: Config; placed(problems: ConfigProblem[]): LocatedProblem[] } {
+function parseAndValidate(text: string, file: string): { config: Config; locate(problems: ConfigProblem[]): LocatedProblem[] } {
   const lines = new LineCounter()
   // The pretty errors of the YAML parser quote the source text, which may contain a secret.
   const document = parseDocument(text, { lineCounter: lines, prettyErrors: false })
   if (document.errors.length + document.warnings.length > 0) throw invalidConfigError(file, listSyntaxProblems(document, lines, text))
   const value: unknown = document.toJS() ?? {}
   const { success, data, error } = configSchema.safeParse(value)
-  const problems = [...(error?.issues ?? []).flatMap((issue) => explainIssue(issue, value)), ...findSemanticProblems(value)]
-  const placed = (all: ConfigProblem[]) => all.map((problem) => ({ ...problem, line: findLine(document, problem.path, lines) }))
-  if (success && problems.length === 0) return { config: data, placed }
-  throw invalidConfigError(file, placed(problems))
-}
-
-function findSemanticProblems(value: unknown): ConfigProblem[] {
-  const problems: ConfigProblem[] = []
+  const problems: ConfigProblem[] = (error?.issues ?? []).flatMap((issue) => explainIssue(issue, value))
   validateSemantics(value, (path, message) => problems.push({ path, message }))
-  return problems
+  const locate = (all: ConfigProblem[]) => all.map((problem) => ({ ...problem, line: findLine(document, problem.path, lines) }))
+  if (success && problems.length === 0) return { config: data, locate }
+  throw invalidConfigError(file, locate(problems))
 }
 
 function listSyntaxProblems(document: Document, lines: LineCounter, text: string): LocatedProblem[] {

@@ -26,16 +26,16 @@ export const getSourceConfig = ({ sources }: Pick<Config, 'sources'>, name: stri
 /** An entry of a source's `replicas`: a replica repository, and which recovery points it receives. */
 export interface ReplicaSettings {
   to: string
-  kinds?: PointKind[] | undefined
-  newest?: number | undefined
-  schedule?: { calendar: string; timezone: string } | undefined
+  kinds?: PointKind[]
+  newest?: number
+  schedule?: { calendar: string; timezone: string }
   log: boolean
   verify: 'list' | 'read'
 }
 
 /** Returns the replica repositories of a source with defaults applied, in the order in which a restore falls back to them. */
 export function listReplicaTargets({ replicas = [] }: Partial<Pick<SourceConfig, 'replicas'>>): ReplicaSettings[] {
-  return replicas.map((copy) => (typeof copy === 'string' ? { to: copy, log: true, verify: 'read' } : copy))
+  return replicas.map((replica) => (typeof replica === 'string' ? { to: replica, log: true, verify: 'read' } : replica))
 }
 
 /** Returns the names of the source's own repository and of its replica repositories, in fallback order. */
@@ -95,8 +95,8 @@ export function listArchiveRetention(
 
 /** Returns the archives of the source that are replicated to the repository `to`. */
 export function listReplicatedArchives({ archives }: Pick<ArchiveSections, 'archives'>, source: SourceConfig, to: string): string[] {
-  const wanted = listReplicaTargets(source).some((copy) => copy.to === to && copy.log)
-  return wanted ? listSourceArchives(source).filter((archive) => archives[archive]?.repository !== to) : []
+  const replicatesWal = listReplicaTargets(source).some((replica) => replica.to === to && replica.log)
+  return replicatesWal ? listSourceArchives(source).filter((archive) => archives[archive]?.repository !== to) : []
 }
 
 /**

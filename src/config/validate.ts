@@ -11,7 +11,7 @@ import { kindOfSchedule } from '../core/ids.ts'
 import { sortByDependencies } from '../core/sets.ts'
 import { isArchiveClass } from '../core/storage-classes.ts'
 import { parseDateRange, parseWeeklyWindow } from '../core/time-windows.ts'
-import { type ConfigPath, didYouMean, formatConfigPath } from './problems.ts'
+import { type ConfigPath, didYouMean } from './problems.ts'
 import { SCHEDULE_RULES } from './schema/retention.ts'
 import { usesPgbackrest } from './schema/sources.ts'
 
@@ -20,44 +20,19 @@ type Fields = Record<string, unknown>
 
 /** Calls `report` for each semantic problem in the raw configuration. */
 export function validateSemantics(config: unknown, report: Report): void {
-  const { repositories, sources, archives, sets, applications, projections, failoverGroups, notifications, encryption, signing } =
-    asFields(config)
-  for (const [key, source] of asEntries(sources)) {
-    const at = (...rest: ConfigPath): ConfigPath => ['sources', key, ...rest]
-    checkReference(at('repository'), source.repository, 'repository', repositories, report)
-    checkReference(at('group'), source.group, 'failover group', failoverGroups, report)
-    checkReference(at('wal', 'archive'), asFields(source.wal).archive, 'archive', archives, report)
-    for (const [index, one] of asList(asFields(source.wal).earlier).entries())
-      checkReference(at('wal', 'earlier', index), one, 'archive', archives, report)
-    checkCalendars(source, at, report)
-    for (const [index, one] of asList(source.replicas).entries()) {
-      const [to, schedule] = typeof one === 'string' ? [one] : [asFields(one).to, asFields(asFields(one).schedule)]
-      checkReference(at('replicas', index), to, 'repository', repositories, report)
-      checkCalendar(at('replicas', index, 'schedule', 'calendar'), schedule?.calendar, report)
-      checkTimezone(at('replicas', index, 'schedule', 'timezone'), schedule?.timezone, report)
-    }
-    checkReplicaTargets(source, asList(source.replicas), at, report)
-    for (const [index, one] of asList(source.applications).entries())
-      checkReference(at('applications', index), one, 'application', applications, report)
-    for (const [index, one] of asList(source.projections).entries())
-      checkReference(at('projections', index), one, 'projection', projections, report)
-    const windows = asFields(source.windows)
-    checkEach(at('windows', 'open'), windows.open, parseWeeklyWindow, report)
-    checkEach(at('windows', 'closed'), windows.closed, parseDateRange, report)
-    checkTimezone(at('windows', 'timezone'), windows.timezone, report)
-    const { kinds, repositories: rulesByRepository } = asFields(source.retention)
-    checkScheduleRules(asEntries(source.schedules), asFields(kinds), at, report)
-    for (const name of Object.keys(asFields(rulesByRepository)))
-      checkReference(at('retention', 'repositories', name), name, 'repository', repositories, report)
-  }
+  const sections = asFields(config)
+  const { repositories, sources, archives, sets, failoverGroups, notifications, encryption, signing } = sections
+  for (const [key, source] of asEntries(sources)) checkSource(key, source, sections, under(report, 'sources', key))
   for (const [key, repository] of asEntries(repositories)) {
+    const reportRepository = under(report, 'repositories', key)
     const { at, timezone } = asFields(repository.bandwidth)
-    for (const [index, one] of asList(at).entries())
-      checkEach(['repositories', key, 'bandwidth', 'at', index, 'window'], [asFields(one).window], parseWeeklyWindow, report)
-    checkTimezone(['repositories', key, 'bandwidth', 'timezone'], timezone, report)
-    const repositorySources = asEntries(sources).filter(([, source]) => source.repository === key)
-    const pgbackrestSources = repositorySources.filter(([, source]) => usesPgbackrest(source)).map(([name]) => name)
-    checkTransitions(repository, pgbackrestSources, (...rest) => ['repositories', key, ...rest], report)
+    for (const [index, limit] of asList(at).entries())
+      checkSyntax(['bandwidth', 'at', index, 'window'], asFields(limit).window, parseWeeklyWindow, reportRepository)
+    checkTimezone(['bandwidth', 'timezone'], timezone, reportRepository)
+    const pgbackrestSources = asEntries(sources).flatMap(([name, source]) =>
+      source.repository === key && usesPgbackrest(source) ? name : [],
+    )
+    checkTransitions(repository, pgbackrestSources, reportRepository)
   }
   for (const [key, archive] of asEntries(archives))
     checkReference(['archives', key, 'repository'], archive.repository, 'repository', repositories, report)
@@ -69,31 +44,54 @@ export function validateSemantics(config: unknown, report: Report): void {
     checkReference(['failoverGroups', key, 'source'], group.source, 'source', sources, report)
   }
   const { channels, severities } = asFields(notifications)
-  for (const [severity, one] of asEntries(severities))
-    for (const [index, channel] of asList(one.channels).entries())
-      checkReference(['notifications', 'severities', severity, 'channels', index], channel, 'channel', channels, report)
-  checkCalendar(['encryption', 'check'], asFields(encryption).check, report)
+  for (const [severity, rule] of asEntries(severities))
+    checkReferences(['notifications', 'severities', severity, 'channels'], rule.channels, 'channel', channels, report)
+  checkSyntax(['encryption', 'check'], asFields(encryption).check, parseCalendar, report)
   const { recipients, breakGlass } = asFields(encryption)
-  if (hasMixedRecipientTypes([...asList(recipients), breakGlass].filter((one) => typeof one === 'string')))
+  if (hasMixedRecipientTypes([...asList(recipients), breakGlass].filter((entry) => typeof entry === 'string')))
     report(['encryption'], 'age cannot encrypt for post-quantum keys (age1pq1…) and other keys together: use one kind, also for breakGlass')
   checkSigning(asFields(signing), report)
 }
 
-/** Reports each string in the list that `parse` rejects. */
-function checkEach(path: ConfigPath, words: unknown, parse: (text: string) => unknown, report: Report): void {
-  for (const word of asList(words)) {
-    if (typeof word !== 'string') continue
-    try {
-      parse(word)
-    } catch (error) {
-      report(path, messageOf(error))
-    }
+/** Returns a `report` function whose paths are relative to `prefix`. */
+function under(report: Report, ...prefix: ConfigPath): Report {
+  return (path, message) => report([...prefix, ...path], message)
+}
+
+function checkSource(key: string, source: Fields, sections: Fields, report: Report): void {
+  const { repositories, archives, applications, projections, failoverGroups } = sections
+  checkReference(['repository'], source.repository, 'repository', repositories, report)
+  checkReference(['group'], source.group, 'failover group', failoverGroups, report)
+  checkReference(['wal', 'archive'], asFields(source.wal).archive, 'archive', archives, report)
+  checkReferences(['wal', 'earlier'], asFields(source.wal).earlier, 'archive', archives, report)
+  for (const [name, schedule] of asEntries(source.schedules)) checkSchedule(['schedules', name], schedule, report)
+  for (const depth of ['read', 'restore']) checkSyntax(['verify', depth], asFields(source.verify)[depth], parseCalendar, report)
+  checkReplicaTargets(source, repositories, report)
+  checkReferences(['applications'], source.applications, 'application', applications, report)
+  checkReferences(['projections'], source.projections, 'projection', projections, report)
+
+  const windows = asFields(source.windows)
+  for (const window of asList(windows.open)) checkSyntax(['windows', 'open'], window, parseWeeklyWindow, report)
+  for (const dates of asList(windows.closed)) checkSyntax(['windows', 'closed'], dates, parseDateRange, report)
+  checkTimezone(['windows', 'timezone'], windows.timezone, report)
+
+  checkScheduleRules(key, source, report)
+  for (const name of Object.keys(asFields(asFields(source.retention).repositories)))
+    checkReference(['retention', 'repositories', name], name, 'repository', repositories, report)
+}
+
+/** Reports a string that `parse` rejects. */
+function checkSyntax(path: ConfigPath, text: unknown, parse: (text: string) => unknown, report: Report): void {
+  try {
+    if (typeof text === 'string') parse(text)
+  } catch (error) {
+    report(path, messageOf(error))
   }
 }
 
 function checkSet(path: ConfigPath, set: Fields, sources: unknown, report: Report): void {
-  const members = asList(set.sources).map((one) => (typeof one === 'string' ? { name: one, after: [] } : asFields(one)))
-  const named = Object.fromEntries(members.map((one) => [String(one.name), one]))
+  const members = asList(set.sources).map((entry) => (typeof entry === 'string' ? { name: entry, after: [] } : asFields(entry)))
+  const named = Object.fromEntries(members.map((entry) => [String(entry.name), one]))
   for (const [index, { name, after }] of members.entries()) {
     checkReference([...path, 'sources', index], name, 'source', sources, report)
     for (const other of asList(after)) checkReference([...path, 'sources', index, 'after'], other, 'member', named, report)
@@ -102,35 +100,17 @@ function checkSet(path: ConfigPath, set: Fields, sources: unknown, report: Repor
     for (const side of ['left', 'right'])
       checkReference([...path, 'checks', index, side, 'source'], asFields(asFields(check)[side]).source, 'member', named, report)
   const ordered = members.map(({ name, after }) => ({ name: String(name), after: asList(after).map(String) }))
-  if (ordered.every(({ after }) => after.every((other) => Object.hasOwn(named, other)))) checkOrder(path, ordered, report)
-  checkCalendar([...path, 'schedule', 'calendar'], asFields(set.schedule).calendar, report)
-  checkTimezone([...path, 'schedule', 'timezone'], asFields(set.schedule).timezone, report)
-}
-
-function checkOrder(path: ConfigPath, members: { name: string; after: string[] }[], report: Report): void {
   try {
-    sortByDependencies(members)
+    if (ordered.every(({ after }) => after.every((other) => Object.hasOwn(named, other)))) sortByDependencies(ordered)
   } catch (error) {
     report([...path, 'sources'], messageOf(error))
   }
+  checkSchedule([...path, 'schedule'], set.schedule, report)
 }
 
-function checkCalendars(source: Fields, at: (...rest: ConfigPath) => ConfigPath, report: Report): void {
-  for (const [name, schedule] of asEntries(source.schedules)) {
-    checkCalendar(at('schedules', name, 'calendar'), schedule.calendar, report)
-    checkTimezone(at('schedules', name, 'timezone'), schedule.timezone, report)
-  }
-  const verify = asFields(source.verify)
-  for (const depth of ['read', 'restore']) checkCalendar(at('verify', depth), verify[depth], report)
-}
-
-function checkCalendar(path: ConfigPath, calendar: unknown, report: Report): void {
-  if (typeof calendar !== 'string') return
-  try {
-    parseCalendar(calendar)
-  } catch (error) {
-    report(path, messageOf(error))
-  }
+function checkSchedule(path: ConfigPath, schedule: unknown, report: Report): void {
+  checkSyntax([...path, 'calendar'], asFields(schedule).calendar, parseCalendar, report)
+  checkTimezone([...path, 'timezone'], asFields(schedule).timezone, report)
 }
 
 function checkTimezone(path: ConfigPath, timezone: unknown, report: Report): void {
@@ -138,10 +118,8 @@ function checkTimezone(path: ConfigPath, timezone: unknown, report: Report): voi
   try {
     new Intl.DateTimeFormat('en', { timeZone: timezone })
   } catch {
-    report(
-      path,
-      `"${timezone}" is not a time zone;${didYouMean(timezone, Intl.supportedValuesOf('timeZone')) || ' write for example UTC or Europe/Berlin'}`,
-    )
+    const hint = didYouMean(timezone, Intl.supportedValuesOf('timeZone')) || ' write for example UTC or Europe/Berlin'
+    report(path, `"${timezone}" is not a time zone;${hint}`)
   }
 }
 
@@ -153,10 +131,12 @@ function checkSigning({ keyId, publicKeys }: Fields, report: Report): void {
 function checkReference(path: ConfigPath, name: unknown, what: string, all: unknown, report: Report): void {
   if (typeof name !== 'string' || Object.hasOwn(asFields(all), name)) return
   const known = Object.keys(asFields(all))
-  report(
-    path,
-    `there is no ${what} "${name}";${didYouMean(name, known) || (known.length > 0 ? ` choose from ${known.join(', ')}` : ' there are none')}`,
-  )
+  const choices = known.length > 0 ? ` choose from ${known.join(', ')}` : ' there are none'
+  report(path, `there is no ${what} "${name}";${didYouMean(name, known) || choices}`)
+}
+
+function checkReferences(path: ConfigPath, names: unknown, what: string, all: unknown, report: Report): void {
+  for (const [index, name] of asList(names).entries()) checkReference([...path, index], name, what, all, report)
 }
 
 function asFields(value: unknown): Fields {
@@ -171,77 +151,57 @@ function asList(value: unknown): unknown[] {
   return Array.isArray(value) ? value : []
 }
 
-/** Reports duplicate replica repositories, and sources that cannot be replicated. `at` builds a key path below the source. */
-function checkReplicaTargets(
-  source: Fields,
-  replicas: readonly unknown[],
-  at: (...rest: ConfigPath) => ConfigPath,
-  report: (path: ConfigPath, message: string) => void,
-): void {
-  const { repository } = source
-  if (replicas.length > 0 && usesPgbackrest(source))
-    report(
-      at('replicas'),
-      'postgres-physical keeps its backups in the repository of pgBackRest: leave replicas out, and configure a second repository there (repo2-path, or repo2-type=s3)',
-    )
-  const named = replicas.map((copy) => (typeof copy === 'string' ? copy : (copy as Fields | null)?.['to']))
-  for (const [index, to] of named.entries()) {
+/** Reports unknown and duplicate replica repositories, invalid schedules, and sources that cannot be replicated. */
+function checkReplicaTargets(source: Fields, repositories: unknown, report: Report): void {
+  const replicas = asList(source.replicas).map((replica): Fields => (typeof replica === 'string' ? { to: replica } : asFields(replica)))
+  if (replicas.length > 0 && usesPgbackrest(source)) {
+    const hint = 'leave replicas out, and configure a second repository there (repo2-path, or repo2-type=s3)'
+    report(['replicas'], `postgres-physical keeps its backups in the repository of pgBackRest: ${hint}`)
+  }
+  for (const [index, { to, schedule }] of replicas.entries()) {
+    const path = ['replicas', index]
+    checkReference(path, to, 'repository', repositories, report)
+    checkSchedule([...path, 'schedule'], schedule, report)
     if (typeof to !== 'string') continue
-    if (to === repository) report(at('replicas', index), `${to} is the repository of the source itself: choose another one`)
-    else if (named.indexOf(to) < index) report(at('replicas', index), `${to} is listed twice: merge the two entries`)
+    if (to === source.repository) report(path, `${to} is the repository of the source itself: choose another one`)
+    else if (replicas.findIndex((other) => other.to === to) < index) report(path, `${to} is listed twice: merge the two entries`)
   }
 }
 
 /** Reports retention rules on a schedule that creates no backups, or whose kind also has rules in `retention.kinds`. */
-function checkScheduleRules(
-  schedules: readonly [string, Fields][],
-  kinds: Fields,
-  at: (...rest: ConfigPath) => ConfigPath,
-  report: (path: ConfigPath, message: string) => void,
-): void {
-  for (const [name, schedule] of schedules) {
+function checkScheduleRules(key: string, source: Fields, report: Report): void {
+  for (const [name, schedule] of asEntries(source.schedules)) {
     const kind = kindOfSchedule(name)
-    for (const rule of SCHEDULE_RULES.filter((key) => Object.hasOwn(schedule, key))) {
-      const place = at('schedules', name, rule)
-      if (kind === undefined)
-        report(
-          place,
-          `this schedule does not create backups${name === 'walSwitch' ? '. To say how long WAL is kept, set pitrWindow of the source' : ''}`,
-        )
-      else if (Object.hasOwn(kinds, kind))
-        report(place, `${formatConfigPath(at('retention', 'kinds', kind))} has rules for the same backups: keep only one of the two`)
+    const walHint = name === 'walSwitch' ? '. To say how long WAL is kept, set pitrWindow of the source' : ''
+    for (const rule of SCHEDULE_RULES.filter((setting) => Object.hasOwn(schedule, setting))) {
+      const path = ['schedules', name, rule]
+      if (kind === undefined) report(path, `this schedule does not create backups${walHint}`)
+      else if (Object.hasOwn(asFields(asFields(source.retention).kinds), kind))
+        report(path, `sources.${key}.retention.kinds.${kind} has rules for the same backups: keep only one of the two`)
     }
   }
 }
 
 /** Reports storage class settings that would archive backups that must stay readable, or that S3 cannot carry out. */
-function checkTransitions(
-  { storageClass, transitions, retrieval }: Fields,
-  pgbackrestSources: readonly string[],
-  at: (...rest: ConfigPath) => ConfigPath,
-  report: Report,
-): void {
+function checkTransitions({ storageClass, transitions, retrieval }: Fields, pgbackrestSources: readonly string[], report: Report): void {
   if (typeof storageClass === 'string' && isArchiveClass(storageClass))
     report(
-      at('storageClass'),
+      ['storageClass'],
       `new backups must be readable at once, and ${storageClass} is an archive: use transitions to move old ones there`,
     )
-  const rules = Array.isArray(transitions) ? (transitions as unknown[]).map((one) => (one ?? {}) as Fields) : []
+  const rules = asList(transitions).map(asFields)
   if (rules.length === 0) return
   for (const name of pgbackrestSources)
-    report(at('transitions'), `${name} uses pgBackRest, whose backups must stay readable: give it a repository without transitions`)
+    report(['transitions'], `${name} uses pgBackRest, whose backups must stay readable: give it a repository without transitions`)
   for (const [index, rule] of rules.entries()) {
-    if (!isArchiveClass(rule['storageClass'] as string)) continue
-    const later = rules.find(
-      (other) => other !== rule && hasCommonKind(other, rule) && transitionAgeSeconds(other) >= transitionAgeSeconds(rule),
-    )
+    const from = String(rule.storageClass)
+    if (!isArchiveClass(from)) continue
+    const age = transitionAgeSeconds(rule)
+    const later = rules.find((other) => other !== rule && hasCommonKind(other, rule) && transitionAgeSeconds(other) >= age)
     if (later)
-      report(
-        at('transitions', index),
-        `backups cannot be moved from ${String(rule['storageClass'])}, an archive, to ${String(later['storageClass'])}: leave one of them out`,
-      )
-    if (rule['storageClass'] === 'DEEP_ARCHIVE' && (retrieval as Fields | undefined)?.['tier'] === 'Expedited')
-      report(at('retrieval', 'tier'), 'for DEEP_ARCHIVE it must be Standard (12 h) or Bulk (48 h)')
+      report(['transitions', index], `backups cannot be moved from ${from}, an archive, to ${later.storageClass}: leave one of them out`)
+    if (from === 'DEEP_ARCHIVE' && asFields(retrieval).tier === 'Expedited')
+      report(['retrieval', 'tier'], 'for DEEP_ARCHIVE it must be Standard (12 h) or Bulk (48 h)')
   }
 }
 

@@ -58,14 +58,7 @@ export const slackBody = (message: NotificationMessage): object => ({
 /** Returns the request body for a generic webhook, as documented in docs/notifications.md. */
 export function webhookBody(message: NotificationMessage): object {
   const { event, key, title, what, openedAt, endedAt, customers } = message
-  const common = {
-    event,
-    thread: key,
-    title: toSingleLine(title),
-    what: toSingleLine(what),
-    openedAt,
-    ...(endedAt !== undefined && { endedAt }),
-  }
+  const common = { event, thread: key, title: toSingleLine(title), what: toSingleLine(what), openedAt, endedAt }
   if (customers) return common
   const { id, severity, meaning, commands, link, owner, contacts } = message
   return { ...common, incident: id, severity, meaning, commands, link, owner, contacts }
@@ -76,10 +69,10 @@ const PAGERDUTY_SEVERITY = { P1: 'critical', P2: 'error', P3: 'warning', P4: 'in
 /** Returns a PagerDuty event. The thread key is the `dedup_key`, which links later events to the same incident. */
 export function pagerdutyBody(message: NotificationMessage, routingKey: string): object {
   const { event, key, severity, link, id } = message
-  const about = { routing_key: routingKey, dedup_key: key }
-  if (event === 'ended') return { ...about, event_action: 'resolve' }
+  const routing = { routing_key: routingKey, dedup_key: key }
+  if (event === 'ended') return { ...routing, event_action: 'resolve' }
   return {
-    ...about,
+    ...routing,
     event_action: 'trigger',
     client: 'Holdfast',
     ...(link !== undefined && { links: [{ href: link, text: 'Holdfast' }] }),
@@ -103,6 +96,6 @@ export function ntfyBody(message: NotificationMessage, topic: string): object {
     message: formatBody(message),
     priority: event === 'ended' ? 3 : NTFY_PRIORITY[severity],
     tags: [key],
-    ...(link !== undefined && { click: link }),
+    click: link,
   }
 }

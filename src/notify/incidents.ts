@@ -29,13 +29,15 @@ export interface Incident {
 
 /** Returns the incidents for the latest failover or failback of each group, for operators and for customers. */
 export function groupIncidents(overview: Overview, { failoverGroups }: Config, reasons: RunSummaries): Incident[] {
-  return overview.groups.flatMap((seen) => {
-    const { ownedBy: owner, service = 'Our service' } = failoverGroups[seen.group] ?? {}
-    const last = overview.runs.find(({ type, about }) => about === seen.group && SWITCH_WORKFLOWS.includes(type))
+  return overview.groups.flatMap((status) => {
+    const { ownedBy: owner, service = 'Our service' } = failoverGroups[status.group] ?? {}
+    const last = overview.runs.find(({ type, subject }) => subject === status.group && SWITCH_WORKFLOWS.includes(type))
     const incidents = last
-      ? [...operatorSwitchIncidents(last, seen, overview, reasons), ...customerSwitchIncidents(last, seen, service)]
+      ? [...operatorSwitchIncidents(last, status, overview, reasons), ...customerSwitchIncidents(last, status, service)]
       : []
-    return incidents.map((one) => (one.customers || owner === undefined ? one : { ...one, text: { ...one.text, owner } }))
+    return incidents.map((incident) =>
+      incident.customers || owner === undefined ? incident : { ...incident, text: { ...incident.text, owner } },
+    )
   })
 }
 
@@ -54,27 +56,27 @@ const isStuck = (run: RunListing, { checked }: GroupOverview): boolean =>
   run.endedAt !== undefined && !hasSucceeded(run) && isInterrupting(run) && !(checked && checked.at > run.endedAt)
 const hasSucceeded = ({ outcome }: RunListing): boolean => outcome === 'success' || outcome === 'degraded'
 
-function operatorSwitchIncidents(run: RunListing, seen: GroupOverview, { waiting }: Overview, reasons: RunSummaries): Incident[] {
+function operatorSwitchIncidents(run: RunListing, status: GroupOverview, { waiting }: Overview, reasons: RunSummaries): Incident[] {
   const { workflowId, endedAt } = run
   const name = runName(run)
   const id = quoteShellArg(workflowId)
-  const base = { id: `switch/${seen.group}`, kind: 'switch', title: name } as const
+  const base = { id: `switch/${status.group}`, kind: 'switch', title: name } as const
   const reason = reasons.get(workflowId)
   const details = `holdfast run show ${id}`
-  if (isStuck(run, seen)) {
-    const what = `${name} stopped half-way${reason === undefined ? '.' : `: ${reason}`}`
-    const meaning = 'It may be that no site takes writes now.'
-    return [{ ...base, state: 'failed', text: { what, meaning, commands: [details, `holdfast standby check ${seen.group}`] } }]
+  if (isStuck(run, status)) {
+    const what = `${name} stopped before it finished${reason === undefined ? '.' : `: ${reason}`}`
+    const meaning = 'Possibly no site accepts writes now.'
+    return [{ ...base, state: 'failed', text: { what, meaning, commands: [details, `holdfast standby check ${status.group}`] } }]
   }
   if (endedAt !== undefined) {
     const what = `${name} ${hasSucceeded(run) ? 'is done' : 'did not succeed'}${reason === undefined ? '.' : `: ${reason}`}`
     return [{ ...base, state: 'ended', over: endedAt, ...(!hasSucceeded(run) && { quiet: true }), text: { what, commands: [details] } }]
   }
-  const waitingRun = waiting.find((one) => one.run.workflowId === workflowId)
+  const waitingRun = waiting.find((entry) => entry.run.workflowId === workflowId)
   if (waitingRun) {
     const what = `${name} waits for a person: ${waitingRun.text.join('; ') || 'see its details'}`
     return [
-      { ...base, state: 'waiting', text: { what, meaning: 'It goes on only once somebody has decided.', commands: waitingRun.commands } },
+      { ...base, state: 'waiting', text: { what, meaning: 'It continues after an operator decides.', commands: waitingRun.commands } },
     ]
   }
   // Too early to report: the run may still be refused, or wait for approval.
@@ -88,9 +90,9 @@ function operatorSwitchIncidents(run: RunListing, seen: GroupOverview, { waiting
 }
 
 /** Customers are notified only of interruptions, not of plans, approvals or standby sites. */
-function customerSwitchIncidents(run: RunListing, seen: GroupOverview, service: string): Incident[] {
-  const base = { id: `customers/${seen.group}`, kind: 'switch', customers: true, title: `${service}: short interruption` } as const
-  if (isStuck(run, seen) || (run.endedAt === undefined && isInterrupting(run))) {
+function customerSwitchIncidents(run: RunListing, status: GroupOverview, service: string): Incident[] {
+  const base = { id: `customers/${status.group}`, kind: 'switch', customers: true, title: `${service}: short interruption` } as const
+  if (isStuck(run, status) || (run.endedAt === undefined && isInterrupting(run))) {
     const what = `${service} is being moved to another site. Requests may fail until that is done. You do not have to do anything.`
     return [{ ...base, state: 'interrupted', text: { what } }]
   }
@@ -104,8 +106,8 @@ function customerSwitchIncidents(run: RunListing, seen: GroupOverview, service: 
 
 /** The consequence of a reason, where its text does not make that obvious. */
 const IMPACT_BY_REASON: Partial<Record<HealthReason['code'], string>> = {
-  logGap: 'Moments in a gap cannot be restored. Backups taken after it are not affected.',
-  repositoryUnreachable: 'Backups that go there fail, and nothing can be restored from there.',
+  walGap: 'Point-in-time recovery cannot reach a time inside a gap. Later backups are not affected.',
+  repositoryUnreachable: 'Backups to this repository and restores from it fail.',
   recordsUntrusted: 'They are damaged, or somebody without the signing key wrote them. Holdfast does not use them.',
   groupNotReady: 'If the primary site failed now, moving to the other one could fail or lose data.',
 }
@@ -126,7 +128,7 @@ export function healthIncidents({ reasons, sources }: Overview, config: Config, 
   return [...Map.groupBy(reasons, incidentId)].map(([id, group]) => {
     const [worst] = group as [HealthReason]
     const { code, subject = '', isAboutSource } = worst
-    const source = isAboutSource && sources.find((one) => one.source === subject)
+    const source = isAboutSource && sources.find(({ source }) => source === subject)
     const meaning = IMPACT_BY_REASON[code] ?? (source ? describeSourceImpact(source) : undefined)
     const owner = (source ? config.sources[subject] : config.failoverGroups[subject])?.ownedBy
     return {
@@ -136,10 +138,10 @@ export function healthIncidents({ reasons, sources }: Overview, config: Config, 
       title: formatReasonTitle(worst),
       text: {
         what: group.map(sentenceOf).join(' '),
-        ...(meaning !== undefined && { meaning }),
+        meaning,
         commands: [...new Set(group.map(({ command }) => command))],
         ...(source && { path: `sources/${encodeURIComponent(subject)}` }),
-        ...(owner !== undefined && { owner }),
+        owner,
       },
     }
   })
@@ -167,7 +169,7 @@ export function waitingIncidents({ waiting }: Pick<Overview, 'waiting'>): Incide
       kind: 'waiting',
       state: 'waiting',
       title: `${runName(run)} waits for a person`,
-      text: { what: text.join('; ') || `${runName(run)} goes on only once somebody has decided.`, commands },
+      text: { what: text.join('; ') || `${runName(run)} continues after an operator decides.`, commands },
     }))
 }
 
@@ -196,11 +198,11 @@ export function channelIncidents(unsent: readonly { to: string; why: string }[],
       ? {
           id: `channel/${channel}`,
           kind: 'channel',
-          state: 'silent',
+          state: 'unreachable',
           title: `Messages do not reach ${channel}`,
           text: {
             what: `${plural(failures.length, 'message')} could not be sent to ${channel}: ${failures[0]?.why}`,
-            meaning: 'Who relies on this channel does not hear of incidents. Holdfast tries again every minute.',
+            meaning: 'Recipients of this channel are not notified of incidents. Holdfast retries every minute.',
             commands: [`holdfast notify --test --channel ${channel}`],
           },
         }

@@ -19,7 +19,7 @@ export interface NotificationInput {
  */
 export function planNotifications({ overview, reasons }: NotificationInput, config: Config, previous?: NotifyState): PendingNotifications {
   const { at } = overview
-  const silent = new Map(Object.entries(overview.silent))
+  const hasUnreachable = Object.keys(overview.unreachable).length > 0
   const { notifications } = config
   const last = previous ?? { since: at, threads: [], ended: {}, pinged: {}, unsent: [] }
   const known = { ...overview, sources: overview.sources.filter(({ isUnknown }) => !isUnknown) }
@@ -31,11 +31,8 @@ export function planNotifications({ overview, reasons }: NotificationInput, conf
     ...channelIncidents(last.unsent, Object.keys(notifications.channels)),
   ]
   const unknown = new Set(overview.sources.flatMap(({ source, isUnknown }) => (isUnknown ? [`source/${source}`] : [])))
-  const updated = updateThreads(
-    last,
-    { at, incidents, isUnknown: (id) => unknown.has(id) || (silent.size > 0 && (id === 'records' || /^(log|replica)\//.test(id))) },
-    notifications,
-  )
+  const isUnknown = (id: string) => unknown.has(id) || (hasUnreachable && (id === 'records' || /^(log|replica)\//.test(id)))
+  const updated = updateThreads(last, { at, incidents, isUnknown }, notifications)
   return {
     watch: { since: last.since, ...updated, pinged: last.pinged, unsent: [] },
     messages: listDueMessages(updated.threads, at, notifications),
@@ -55,17 +52,12 @@ export function planPings(
 ): BackupPing[] {
   return sources.flatMap(({ source, health }): BackupPing[] => {
     if (config.sources[source]?.ping === undefined) return []
-    const running = runs.find((run) => run.type === 'backup' && run.about === source && run.endedAt === undefined)
+    const running = runs.find((run) => run.type === 'backup' && run.subject === source && run.endedAt === undefined)
     const ended = findLastBackupRun(runs, source)
     const alreadySent = pinged[source] ?? ''
     const end = ended && `${ended.workflowId} ended`
-    if (
-      ended?.endedAt !== undefined &&
-      end !== undefined &&
-      !alreadySent.includes(end) &&
-      ended.endedAt > since &&
-      ended.outcome !== 'cancelled'
-    ) {
+    const isReportable = ended?.endedAt !== undefined && ended.endedAt > since && ended.outcome !== 'cancelled'
+    if (isReportable && end !== undefined && !alreadySent.includes(end)) {
       // A completed backup counts as a failure if the source is failing, for example after a failed verification.
       const isHealthy = ended.outcome !== 'failed' && health !== 'failing'
       return [{ source, signal: isHealthy ? 'success' : 'fail', state: end }]

@@ -17,35 +17,26 @@ export type NotifyConfig = Pick<Config, 'notifications' | 'sources'>
  * @throws RECEIVER_UNREACHABLE if a retry may succeed.
  * @throws MESSAGE_REFUSED if the failure is permanent.
  */
-export async function send(
-  { notifications }: NotifyConfig,
-  message: NotificationMessage,
-  signal?: AbortSignal,
-): Promise<string | undefined> {
-  const { channels, privateAddresses } = notifications
+export async function send(config: NotifyConfig, message: NotificationMessage, signal?: AbortSignal): Promise<string | undefined> {
+  const { channels, privateAddresses } = config.notifications
   const channel = getConfigEntry('channel', channels, message.channel)
   if (channel.type === 'email') {
     // Imported lazily, so that the SMTP library loads only if an email channel is used.
     const { sendEmail } = await import('./email.ts')
     return sendEmail(channel, message)
   }
-  await post({ ...(await buildChannelRequest(channel, message)), privateAddresses, ...(signal && { signal }) })
+  await post({ ...(await buildChannelRequest(channel, message)), privateAddresses, signal })
   return undefined
 }
 
-type ChannelRequest = Pick<PostRequest, 'url' | 'body' | 'token'>
-
-async function buildChannelRequest(
-  channel: Exclude<ChannelConfig, { type: 'email' }>,
-  message: NotificationMessage,
-): Promise<ChannelRequest> {
+async function buildChannelRequest(channel: Exclude<ChannelConfig, { type: 'email' }>, message: NotificationMessage) {
   const url = await resolveSecret(channel.url)
-  const token = 'token' in channel && channel.token !== undefined ? { token: await resolveSecret(channel.token) } : {}
+  const token = 'token' in channel && channel.token !== undefined ? await resolveSecret(channel.token) : undefined
   switch (channel.type) {
     case 'slack':
       return { url, body: slackBody(message) }
     case 'webhook':
-      return { url, body: webhookBody(message), ...token }
+      return { url, body: webhookBody(message), token }
     case 'pagerduty':
       return {
         url: new URL('/v2/enqueue', parseReceiverUrl(url)).href,
@@ -55,7 +46,7 @@ async function buildChannelRequest(
       // ntfy expects JSON messages at its root URL, so move the topic from the last path segment into the body.
       const { href } = parseReceiverUrl(url)
       const at = href.lastIndexOf('/')
-      return { url: href.slice(0, at + 1), body: ntfyBody(message, href.slice(at + 1)), ...token }
+      return { url: href.slice(0, at + 1), body: ntfyBody(message, href.slice(at + 1)), token }
     }
   }
 }
@@ -73,21 +64,19 @@ export async function sendPing({ notifications, sources }: NotifyConfig, { sourc
 }
 
 /** Link-local addresses and cloud metadata services, which expose credentials. They are always blocked. */
-const BLOCKED_ADDRESSES = createBlockList(['169.254.0.0/16', '100.100.100.200/32', '168.63.129.16/32'], ['fe80::/10', 'fd00:ec2::254/128'])
+const BLOCKED_ADDRESSES = createBlockList(['169.254.0.0/16', '100.100.100.200/32', '168.63.129.16/32', 'fe80::/10', 'fd00:ec2::254/128'])
 /** Loopback and private networks. They are blocked unless `notifications.privateAddresses` is set. */
-const PRIVATE_ADDRESSES = createBlockList(
-  ['0.0.0.0/8', '10.0.0.0/8', '100.64.0.0/10', '127.0.0.0/8', '172.16.0.0/12', '192.168.0.0/16'],
-  ['::/128', '::1/128', 'fc00::/7'],
-)
+const PRIVATE_ADDRESSES = createBlockList([
+  ...['0.0.0.0/8', '10.0.0.0/8', '100.64.0.0/10', '127.0.0.0/8', '172.16.0.0/12', '192.168.0.0/16'],
+  ...['::/128', '::1/128', 'fc00::/7'],
+])
 
-function createBlockList(ipv4Ranges: readonly string[], ipv6Ranges: readonly string[]): BlockList {
+function createBlockList(ranges: readonly string[]): BlockList {
   const list = new BlockList()
-  const add = (family: 'ipv4' | 'ipv6') => (range: string) => {
+  for (const range of ranges) {
     const [address = '', bits] = range.split('/')
-    list.addSubnet(address, Number(bits), family)
+    list.addSubnet(address, Number(bits), isIP(address) === 4 ? 'ipv4' : 'ipv6')
   }
-  ipv4Ranges.forEach(add('ipv4'))
-  ipv6Ranges.forEach(add('ipv6'))
   return list
 }
 
@@ -100,8 +89,8 @@ function requireAllowedAddress(host: string, privateAddresses: boolean): void {
   const address = host.replace(/^\[|\]$/g, '')
   if (isIP(address) === 0) return
   const family = isIP(address) === 4 ? 'ipv4' : 'ipv6'
-  const refuse = (why: string, next: string) => {
-    throw errors.messageRefused(`Nothing is sent to ${address}: ${why}`, { object: address, next })
+  const refuse = (reason: string, next: string) => {
+    throw errors.messageRefused(`Nothing is sent to ${address}: ${reason}`, { object: address, next })
   }
   if (BLOCKED_ADDRESSES.check(address, family)) refuse('it is a link-local or metadata address', 'name another receiver')
   if (!privateAddresses && PRIVATE_ADDRESSES.check(address, family))

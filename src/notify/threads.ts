@@ -36,11 +36,11 @@ export function updateThreads(
 ): Threads {
   const { at, incidents, isUnknown } = now
   const open = new Map(before.threads.flatMap((thread) => (thread.endedAt === undefined ? [[thread.id, thread] as const] : [])))
-  const seen = new Set(incidents.map(({ id }) => id))
+  const activeIds = new Set(incidents.map(({ id }) => id))
   const past = before.threads.filter(
     ({ endedAt, delivered }) => endedAt !== undefined && !isEndDelivered(delivered) && ageMs(endedAt, at) < MAX_DELIVERY_DELAY_MS,
   )
-  const resolved = [...open.values()].filter(({ id }) => !seen.has(id))
+  const resolved = [...open.values()].filter(({ id }) => !activeIds.has(id))
   const threads = [
     ...past,
     ...resolved.flatMap((thread) =>
@@ -64,21 +64,7 @@ interface ThreadContext {
 
 function openThread({ id, kind, title, text, state, customers, once }: Incident, { at, config }: ThreadContext): IncidentThread {
   const key = createHash('sha256').update(`${id} ${at}`).digest('hex').slice(0, 12)
-  const severity = getSeverity(config, kind)
-  const delivered = {}
-  return {
-    id,
-    key,
-    severity,
-    ...(customers && { customers }),
-    ...(once && { once }),
-    title,
-    text,
-    state,
-    openedAt: at,
-    since: at,
-    delivered,
-  }
+  return { id, key, severity: getSeverity(config, kind), customers, once, title, text, state, openedAt: at, since: at, delivered: {} }
 }
 
 function updateThread(thread: IncidentThread, { kind, text, state }: Incident, { at, config }: ThreadContext): IncidentThread {
@@ -89,7 +75,7 @@ function updateThread(thread: IncidentThread, { kind, text, state }: Incident, {
 /** Returns the closing text for an incident that is no longer observed. */
 function createResolvedText({ title, customers, text: { path, owner } }: IncidentThread): IncidentText {
   const what = customers ? 'The interruption is over.' : `This is no longer so: ${title}.`
-  return { what, ...(path !== undefined && { path }), ...(owner !== undefined && { owner }) }
+  return { what, path, owner }
 }
 
 /** Returns the messages that are due for these threads, in thread order. */
@@ -97,12 +83,12 @@ export function listDueMessages(threads: readonly IncidentThread[], at: string, 
   return threads.flatMap((thread) => {
     const { delivered, endedAt, customers, severity } = thread
     const state = endedAt === undefined ? thread.state : ENDED
-    const wanted = customers ? selectCustomerChannels(config) : selectOperatorChannels(config, severity)
+    const routed = customers ? selectCustomerChannels(config) : selectOperatorChannels(config, severity)
     // A channel that received a message of the thread also receives its updates, even if the severity changed.
-    const channels = new Set([...wanted, ...Object.keys(delivered).filter((name) => Object.hasOwn(config.channels, name))])
+    const channels = new Set([...routed, ...Object.keys(delivered).filter((name) => Object.hasOwn(config.channels, name))])
     return [...channels]
       .filter((channel) => delivered[channel] !== state && (delivered[channel] !== undefined || isDue(thread, at, config)))
-      .map((channel) => buildMessage(channel, { thread, state, config }))
+      .map((channel) => buildMessage(channel, thread, state, config))
   })
 }
 
@@ -114,18 +100,13 @@ function isDue({ openedAt, endedAt, since, severity, customers }: IncidentThread
   return customers === true || ageMs(since, at) >= delayMs(config, severity)
 }
 
-function buildMessage(
-  channel: string,
-  { thread, state, config }: { thread: IncidentThread; state: string; config: NotificationsConfig },
-): NotificationMessage {
+function buildMessage(channel: string, thread: IncidentThread, state: string, config: NotificationsConfig): NotificationMessage {
   const { id, key, severity, customers, title, text, openedAt, endedAt, delivered } = thread
   const first = !delivered[channel]
   const { pageUrl, contacts } = config
   return {
     ...text,
-    ...{ channel, id, key, severity, title, openedAt, state, first },
-    ...(customers && { customers }),
-    ...(endedAt !== undefined && { endedAt }),
+    ...{ channel, id, key, severity, title, openedAt, endedAt, state, first, customers },
     event: endedAt !== undefined ? 'ended' : first ? 'opened' : 'changed',
     ...(pageUrl !== undefined && !customers && { link: `${pageUrl.replace(/\/$/, '')}/${text.path ?? ''}` }),
     ...(contacts.length > 0 && !customers && endedAt === undefined && { contacts }),
@@ -157,8 +138,8 @@ function selectOperatorChannels(
   const named = severities[severity].channels
   if (named) return named.filter((name) => channels[name]?.audience === 'operators')
   const all = Object.entries(channels).filter(([, { audience }]) => audience === 'operators')
-  const usual = all.filter(([, { type }]) => DEFAULT_CHANNEL_TYPES[severity].includes(type))
-  return (usual.length > 0 ? usual : all).map(([name]) => name)
+  const defaults = all.filter(([, { type }]) => DEFAULT_CHANNEL_TYPES[severity].includes(type))
+  return (defaults.length > 0 ? defaults : all).map(([name]) => name)
 }
 
 const selectCustomerChannels = ({ channels }: Pick<NotificationsConfig, 'channels'>): string[] =>

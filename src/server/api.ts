@@ -87,7 +87,7 @@ function addBackupRoutes(server: FastifyInstance, { state, services, config }: O
     const backups = runs.filter(({ type }) => type === 'backup')
     const selected = sources
       .filter((status) => source === undefined || status.source === source)
-      .map((status) => ({ ...status, lastRun: backups.find(({ about }) => about === status.source) ?? null }))
+      .map((status) => ({ ...status, lastRun: backups.find(({ subject }) => subject === status.source) ?? null }))
     return { at, health, reasons, sources: selected }
   })
 

@@ -33,7 +33,7 @@ const SOURCE_METRICS: Metric<SourceOverview>[] = [
   ['holdfast_loss_seconds', 'Maximum data loss if the source failed now', (source) => source.lossSeconds],
   ['holdfast_loss_objective_seconds', 'Allowed data loss: objectives.rpo', (source) => source.rpoSeconds],
   ['holdfast_recovery_points', 'Number of recovery points', (source) => source.points],
-  ['holdfast_log_gaps', 'Number of gaps in the archived log, which cannot be recovered', (source) => source.logGaps],
+  ['holdfast_log_gaps', 'Number of gaps in the archived log, which cannot be recovered', (source) => source.walGaps],
 ]
 
 const SOURCE_HEALTH_METRICS: Metric<SourceOverview>[] = [['holdfast_source_health', HEALTH_HELP, ({ health }) => HEALTH_VALUES[health]]]
@@ -90,7 +90,7 @@ export async function renderMetrics(overview: Overview): Promise<{ contentType: 
   const reasons = new Gauge({ name: 'holdfast_health_reason', help, labelNames: ['reason', 'subject'], registers: [registry] })
   for (const { code, subject = '' } of overview.reasons) reasons.set({ reason: code, subject }, 1)
   single('holdfast_runs_waiting', 'Runs that wait for a person', overview.waiting.length)
-  const problems = overview.problems.length + Object.keys(overview.silent).length
+  const problems = overview.problems.length + Object.keys(overview.unreachable).length
   single('holdfast_problems', 'Records that cannot be trusted, and repositories that do not answer', problems)
   single('holdfast_temporal_up', '1 if Temporal answers, else 0', overview.temporal === undefined ? 1 : 0)
   return { contentType: registry.contentType, text: await registry.metrics() }

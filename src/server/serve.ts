@@ -75,7 +75,7 @@ export async function servePage(options: WebServerOptions, onReady: (served: Run
   await served.stop()
 }
 
-const isCompleteOverview = ({ temporal, silent }: Overview): boolean => temporal === undefined && Object.keys(silent).length === 0
+const isCompleteOverview = ({ temporal, unreachable }: Overview): boolean => temporal === undefined && Object.keys(unreachable).length === 0
 
 const isLoopback = (host: string): boolean => host === 'localhost' || host === '::1' || (isIP(host) === 4 && host.startsWith('127.'))
 

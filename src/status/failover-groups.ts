@@ -45,7 +45,7 @@ export const isCompletedReadinessCheck = ({ type, outcome }: RunListing): boolea
 /** Returns the newest readiness run that completed or failed. `runs` must be sorted newest first. */
 export const findLastReadinessCheck = (runs: readonly RunListing[], group: string): RunListing | undefined =>
   runs.find(
-    (run) => run.about === group && (isCompletedReadinessCheck(run) || (run.type === 'evaluateReadiness' && run.outcome === 'failed')),
+    (run) => run.subject === group && (isCompletedReadinessCheck(run) || (run.type === 'evaluateReadiness' && run.outcome === 'failed')),
   )
 
 export const isEndedSwitch = ({ type, endedAt }: RunListing): boolean => SWITCH_WORKFLOWS.includes(type) && endedAt !== undefined
@@ -57,19 +57,18 @@ export const isEndedSwitch = ({ type, endedAt }: RunListing): boolean => SWITCH_
 export function buildGroupOverview(
   group: string,
   runs: readonly RunListing[],
-  { plan, report }: { plan?: (FailoverPlan & { ready: boolean }) | undefined; report?: Partial<LastSwitch> | undefined } = {},
+  { plan, report }: { plan?: FailoverPlan & { ready: boolean }; report?: Partial<LastSwitch> } = {},
 ): GroupOverview {
-  const own = runs.filter(({ about }) => about === group)
-  const at = own.find(isCompletedReadinessCheck)?.endedAt
-  const lastSwitch = own.find(isEndedSwitch)
-  const lastCheck = findLastReadinessCheck(own, group)
+  const groupRuns = runs.filter(({ subject }) => subject === group)
+  const at = groupRuns.find(isCompletedReadinessCheck)?.endedAt
+  const lastSwitch = groupRuns.find(isEndedSwitch)
+  const lastCheck = findLastReadinessCheck(groupRuns, group)
   const failedCheck = lastCheck?.outcome === 'failed' ? lastCheck : undefined
-  const failing = (plan?.checks ?? []).filter(({ ok }) => !ok).map(({ name, detail }) => ({ name, detail }))
   return {
     group,
-    ...(plan && at && { checked: { at, ready: plan.ready, primary: plan.from, standby: plan.to, ...getLagFields(plan), failing } }),
-    ...(lastSwitch && { lastSwitch: { ...lastSwitch, ...report } }),
-    ...(failedCheck && { failedCheck }),
+    checked: plan && at ? { at, ...summarizeCheck(plan) } : undefined,
+    lastSwitch: lastSwitch && { ...lastSwitch, ...report },
+    failedCheck,
     command: plan?.ready && !failedCheck ? `holdfast failover ${group} --planned --reason <text>` : `holdfast standby check ${group}`,
   }
 }
@@ -88,17 +87,13 @@ export function isGroupReady(group: GroupOverview): boolean | undefined {
 export function getCurrentSites({ checked, lastSwitch }: GroupOverview): { primary?: string; standby?: string; isChecked: boolean } {
   const { from, to, endedAt = '' } = lastSwitch ?? {}
   if (checked && checked.at >= endedAt) return { primary: checked.primary, standby: checked.standby, isChecked: true }
-  return { ...(to !== undefined && { primary: to }), ...(from !== undefined && { standby: from }), isChecked: false }
+  return { primary: to, standby: from, isChecked: false }
 }
 
-function getLagFields({ lag: { text, bytes, seconds }, maxLagBytes, maxLagSeconds }: FailoverPlan) {
-  return {
-    lag: text,
-    ...(maxLagBytes !== undefined && { maxLagBytes }),
-    ...(maxLagSeconds !== undefined && { maxLagSeconds }),
-    ...(bytes !== undefined && { lagBytes: bytes }),
-    ...(seconds !== undefined && { lagSeconds: seconds }),
-  }
+function summarizeCheck({ ready, from, to, lag, maxLagBytes, maxLagSeconds, checks }: FailoverPlan & { ready: boolean }) {
+  const failing = checks.filter(({ ok }) => !ok).map(({ name, detail }) => ({ name, detail }))
+  const lagFields = { lag: lag.text, lagBytes: lag.bytes, lagSeconds: lag.seconds, maxLagBytes, maxLagSeconds }
+  return { ready, primary: from, standby: to, ...lagFields, failing }
 }
 
 /** A run that waits for an operator's decision. */

@@ -42,8 +42,8 @@ export const REASONS = {
   objectiveMissed: { health: 'missed', kind: 'missed', topic: 'source' },
   backupIncomplete: { health: 'degraded', kind: 'run', topic: 'omissions' },
   clockWrong: { health: 'unknown', kind: 'records', topic: 'clock' },
-  logUnreadable: { health: 'unknown', kind: 'log', topic: 'log' },
-  logGap: { health: 'degraded', kind: 'log', topic: 'log' },
+  walUnreadable: { health: 'unknown', kind: 'log', topic: 'log' },
+  walGap: { health: 'degraded', kind: 'log', topic: 'log' },
   primaryMissing: { health: 'degraded', kind: 'failing', topic: 'replica' },
   replicaMissing: { health: 'degraded', kind: 'run', topic: 'replica' },
   replicaStale: { health: 'degraded', kind: 'stale', topic: 'replica' },
@@ -51,7 +51,7 @@ export const REASONS = {
   repositoryUnreachable: { health: 'unknown', kind: 'repository', topic: 'repository' },
   repositoryMismatch: { health: 'failing', kind: 'repository', topic: 'repository' },
   repositoryFull: { health: 'failing', kind: 'repository', topic: 'repository' },
-  repositoryFilling: { health: 'degraded', kind: 'repository', topic: 'repository' },
+  repositoryNearlyFull: { health: 'degraded', kind: 'repository', topic: 'repository' },
   recordsUntrusted: { health: 'degraded', kind: 'records', topic: 'records' },
   keyCheckFailed: { health: 'failing', kind: 'failing', topic: 'keys' },
   temporalUnreachable: { health: 'unknown', kind: 'schedule', topic: 'temporal' },
@@ -115,7 +115,7 @@ export function assessHealth(observed: Observations, now = Date.parse(observed.a
     health: some[0]?.reason.health ?? 'recoverable',
     reasons: some.map(({ reason }) => reason),
   })
-  const sources = observed.sources.map((one) => ({ ...one, ...verdictOf(found.filter(({ affects }) => affects.has(one.source))) }))
+  const sources = observed.sources.map((facts) => ({ ...facts, ...verdictOf(found.filter(({ affects }) => affects.has(facts.source))) }))
   return { ...observed, ...verdictOf(found), sources }
 }
 
@@ -130,10 +130,10 @@ export function formatHealthHeadline({ health, sources }: Pick<Overview, 'health
   const all = sources.length
   if (all === 0) return 'No source is configured yet.'
   if (health === 'recoverable') return `${all === 1 ? 'The source' : all === 2 ? 'Both sources' : `All ${all} sources`} can be recovered.`
-  const unhealthy = sources.filter((one) => one.health !== 'recoverable')
+  const unhealthy = sources.filter(({ health }) => health !== 'recoverable')
   if (unhealthy.length === 0) return 'The installation needs attention.'
   const share = `${unhealthy.length} of ${all} ${all === 1 ? 'source' : 'sources'}`
-  if (unhealthy.every((one) => one.health === 'unknown')) return `The state of ${share} is unknown.`
+  if (unhealthy.every(({ health }) => health === 'unknown')) return `The state of ${share} is unknown.`
   return `${share} ${unhealthy.length === 1 ? 'needs' : 'need'} attention.`
 }
 
@@ -164,11 +164,11 @@ function* findReasons(observed: Observations, now: number): Generator<ScopedReas
   // If its repository is unreachable or the wrong one, a source only seems to have no recovery points.
   const isMisplaced = ({ points, repositories }: SourceFacts) =>
     points === 0 && observed.mismatched?.some(({ repository }) => repository === repositories?.[0])
-  for (const facts of observed.sources.filter((one) => !one.isUnknown && !isMisplaced(one)))
+  for (const facts of observed.sources.filter((source) => !source.isUnknown && !isMisplaced(source)))
     for (const reason of [
       ...backupReasons(facts, observedAt),
       ...contentReasons(facts),
-      ...logReasons(facts),
+      ...walReasons(facts),
       ...replicaReasons(facts, observedAt),
     ])
       yield { ...reason, subject: facts.source, isAboutSource: true, affects: [facts.source] }
@@ -227,7 +227,7 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
 
 function* contentReasons({ source, newest, unavailable, futureDated = [] }: SourceFacts): Generator<SourceReason> {
   if (unavailable !== undefined) {
-    const text = `The newest backup left out ${plural(unavailable, 'item')} that could not be read`
+    const text = `The newest backup skipped ${plural(unavailable, 'item')} that could not be read`
     yield { code: 'backupIncomplete', text, command: `holdfast point show ${source} ${newest}` }
   }
   for (const id of futureDated.slice(0, 1)) {
@@ -237,9 +237,9 @@ function* contentReasons({ source, newest, unavailable, futureDated = [] }: Sour
   }
 }
 
-function* logReasons({ logGaps = 0, windowProblem: detail }: SourceFacts): Generator<SourceReason> {
-  if (detail !== undefined) yield { code: 'logUnreadable', text: 'The archived log cannot be read', detail, command: 'holdfast doctor' }
-  if (logGaps > 0) yield { code: 'logGap', text: `The archived log has ${plural(logGaps, 'gap')}`, command: 'holdfast status --window' }
+function* walReasons({ walGaps = 0, windowProblem: detail }: SourceFacts): Generator<SourceReason> {
+  if (detail !== undefined) yield { code: 'walUnreadable', text: 'The archived WAL cannot be read', detail, command: 'holdfast doctor' }
+  if (walGaps > 0) yield { code: 'walGap', text: `The archived WAL has ${plural(walGaps, 'gap')}`, command: 'holdfast status --window' }
 }
 
 function* replicaReasons({ source, points, replicas = [], notInPrimary }: SourceFacts, now: number): Generator<SourceReason> {
@@ -249,7 +249,8 @@ function* replicaReasons({ source, points, replicas = [], notInPrimary }: Source
   }
   for (const { repository, newest, failed = [], staleSince } of replicas) {
     const command = `holdfast point replicate ${source} --to ${repository}`
-    if (points > 0 && newest === undefined) yield { code: 'replicaMissing', text: `No recovery point was copied to ${repository}`, command }
+    if (points > 0 && newest === undefined)
+      yield { code: 'replicaMissing', text: `No recovery point was replicated to ${repository}`, command }
     if (staleSince !== undefined) {
       const text = `The replica ${repository} has been behind for ${formatDuration((now - Date.parse(staleSince)) / 1000)}`
       yield { code: 'replicaStale', text, command }
@@ -258,23 +259,23 @@ function* replicaReasons({ source, points, replicas = [], notInPrimary }: Source
   }
 }
 
-function* repositoryReasons({ sources, silent, mismatched = [], repositories, problems }: Observations): Generator<ScopedReason> {
-  const about = (subject: string) => ({
+function* repositoryReasons({ sources, unreachable, mismatched = [], repositories, problems }: Observations): Generator<ScopedReason> {
+  const scope = (subject: string) => ({
     subject,
-    affects: sources.filter((one) => one.repositories?.includes(subject)).map(({ source }) => source),
+    affects: sources.filter((facts) => facts.repositories?.includes(subject)).map(({ source }) => source),
   })
-  for (const [name, detail] of Object.entries(silent)) {
+  for (const [name, detail] of Object.entries(unreachable)) {
     const text = `The repository ${name} does not answer`
-    yield { ...about(name), code: 'repositoryUnreachable', text, detail, command: 'holdfast doctor --only repositories' }
+    yield { ...scope(name), code: 'repositoryUnreachable', text, detail, command: 'holdfast doctor --only repositories' }
   }
   for (const { repository: name, message: detail } of mismatched) {
     const text = `The ID of the repository ${name} is missing or different`
-    yield { ...about(name), code: 'repositoryMismatch', text, detail, command: 'holdfast doctor --only repositories' }
+    yield { ...scope(name), code: 'repositoryMismatch', text, detail, command: 'holdfast doctor --only repositories' }
   }
   for (const { repository: name, state } of repositories) {
-    const prune = { ...about(name), command: 'holdfast prune --dry-run' }
+    const prune = { ...scope(name), command: 'holdfast prune --dry-run' }
     if (state === 'full') yield { ...prune, code: 'repositoryFull', text: `The repository ${name} is full and accepts no backups` }
-    if (state === 'warn') yield { ...prune, code: 'repositoryFilling', text: `The repository ${name} is above its warning limit` }
+    if (state === 'warn') yield { ...prune, code: 'repositoryNearlyFull', text: `The repository ${name} is above its warning limit` }
   }
   if (problems.length === 0) return
   const records = problems.map(({ key, message }) => `${key}: ${message}`)
@@ -300,9 +301,9 @@ function* temporalReasons(observed: Observations, all: readonly string[]): Gener
     yield { code: 'keyCheckFailed', text: 'The last key check could not decrypt some backups', command: showRun(run), run, affects: [] }
   }
   // A person who starts a run sees its failure. A failed scheduled run would go unnoticed.
-  for (const failed of failedRuns(observed).filter((one) => !isManualRun(one))) {
-    const { workflowId: run, about } = failed
-    const affects = all.filter((source) => source === about)
+  for (const failed of failedRuns(observed).filter((run) => !isManualRun(run))) {
+    const { workflowId: run, subject } = failed
+    const affects = all.filter((source) => source === subject)
     const text = `${runName(failed)} ${failed.outcome === 'failed' ? 'failed' : 'is incomplete'}`
     yield { code: 'runFailed', subject: getRunSeriesKey(failed), text, command: showRun(run), run, affects }
   }
@@ -317,29 +318,29 @@ function* scheduleReasons({ schedules }: Observations): Generator<ScopedReason> 
     yield { code: 'scheduleMissing', text, detail: listSome(names, ', '), command: 'holdfast apply', affects }
   }
   for (const { schedule, sources, isPaused, blockedBy, missedAt } of schedules.filter(({ isMissing }) => !isMissing)) {
-    const about = { subject: schedule, affects: sources }
+    const scope = { subject: schedule, affects: sources }
     if (isPaused) {
       const command = `temporal schedule toggle --unpause --schedule-id ${quoteShellArg(SCHEDULE_PREFIX + schedule)}`
-      yield { ...about, code: 'schedulePaused', text: `The schedule ${schedule} is paused`, command }
+      yield { ...scope, code: 'schedulePaused', text: `The schedule ${schedule} is paused`, command }
     } else if (blockedBy !== undefined) {
       const text = `The schedule ${schedule} skips runs because an earlier run has not finished`
-      yield { ...about, code: 'scheduleBlocked', text, command: showRun(blockedBy) }
+      yield { ...scope, code: 'scheduleBlocked', text, command: showRun(blockedBy) }
     } else if (missedAt !== undefined) {
       const text = `The schedule ${schedule} did not run when it was due`
-      yield { ...about, code: 'scheduleMissed', text, command: 'holdfast doctor --only temporal' }
+      yield { ...scope, code: 'scheduleMissed', text, command: 'holdfast doctor --only temporal' }
     }
   }
 }
 
 function* groupReasons({ groups }: Observations): Generator<ScopedReason> {
-  for (const seen of groups) {
-    const { group, checked, failedCheck } = seen
-    const about = { subject: group, command: `holdfast standby check ${group}`, affects: [] }
-    const ready = isGroupReady(seen)
-    if (ready === undefined) yield { ...about, code: 'groupNotChecked', text: `It is unknown whether ${group} is ready for a failover` }
+  for (const status of groups) {
+    const { group, checked, failedCheck } = status
+    const scope = { subject: group, command: `holdfast standby check ${group}`, affects: [] }
+    const ready = isGroupReady(status)
+    if (ready === undefined) yield { ...scope, code: 'groupNotChecked', text: `It is unknown whether ${group} is ready for a failover` }
     if (ready !== false) continue
-    const detail = failedCheck ? 'the checks failed' : (checked?.failing ?? []).map((one) => `${one.name}: ${one.detail}`).join('; ')
+    const detail = failedCheck ? 'the checks failed' : (checked?.failing ?? []).map((check) => `${check.name}: ${check.detail}`).join('; ')
     const text = `${group} is not ready for a failover`
-    yield { ...about, code: 'groupNotReady', text, detail, ...(failedCheck && { run: failedCheck.workflowId }) }
+    yield { ...scope, code: 'groupNotReady', text, detail, run: failedCheck?.workflowId }
   }
 }

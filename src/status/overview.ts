@@ -8,7 +8,7 @@ import type { KeyCheckStatus } from './key-check.ts'
 import type { ReplicaStatus } from './points.ts'
 import type { QueueStatus } from './task-queues.ts'
 import type { ScheduleStatus } from './schedules.ts'
-import { computeObjectiveStatus, computeSourceStatus, countWalGaps, type ObservedWindows, type SourceStatus } from './source-status.ts'
+import { computeObjectiveStatus, computeSourceStatus, countWalGaps, type ObjectiveInput, type SourceStatus } from './source-status.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 
 /** The backup activity of one day. If several states apply, the last one in this list wins. */
@@ -46,7 +46,7 @@ export interface SourceFacts extends SourceStatus {
   /** The duration of the newest backup. */
   backupSeconds?: number
   /** The number of gaps in the archived WAL. Absent if the source archives none, or the archive could not be read. */
-  logGaps?: number
+  walGaps?: number
   /** The sizes of the newest recovery points in bytes, oldest first. */
   sizes: number[]
   /** The last 91 days, today last. */
@@ -61,7 +61,7 @@ export interface Observations {
   sources: SourceFacts[]
   repositories: RepositoryUsage[]
   /** The error message of each unreachable repository, by name. */
-  silent: Record<string, string>
+  unreachable: Record<string, string>
   /** Repositories whose ID is missing or differs from the configuration. */
   mismatched?: { repository: string; message: string }[]
   groups: GroupOverview[]
@@ -89,42 +89,33 @@ export const HISTORY_DAYS = 91
 const SIZE_HISTORY_LENGTH = 20
 const DAY_MS = 86_400_000
 
-export interface SourceFactsInput {
-  driver: string
-  freshness?: string | undefined
-  objectives?: { rpo?: string | undefined; rto?: string | undefined } | undefined
+export interface SourceFactsInput extends Omit<ObjectiveInput, 'verified'>, Pick<SourceFacts, 'driver' | 'freshness' | 'next'> {
   /** The recovery points of this source, newest first. */
   points: readonly PointSummary[]
   runs: readonly RunListing[]
-  restoreSeconds?: number | undefined
-  next?: string | undefined
-  log?: ObservedWindows | undefined
-  now: number
 }
 
 export function buildSourceFacts(source: string, input: SourceFactsInput): SourceFacts {
-  const { driver, freshness, points, runs, next, log, now } = input
+  const { driver, freshness, points, runs, next, wal, now } = input
+  const [newest] = points
   const verified = points.find(({ verified }) => verified)
-  const status = { ...computeSourceStatus(source, points, freshness, now), ...computeObjectiveStatus({ ...input, verified }) }
-  const own = runs.filter(({ about }) => about === source)
+  const sourceRuns = runs.filter(({ subject }) => subject === source)
   const futureDated = points.filter((point) => isFutureDated(point, now)).map(({ id }) => id)
-  const failedBackup = findUnresolvedBackupFailure(own, points.slice(futureDated.length))
+  const recentPoints = points.slice(0, SIZE_HISTORY_LENGTH).reverse()
   return {
-    ...status,
+    ...computeSourceStatus(source, points, freshness, now),
+    ...computeObjectiveStatus({ ...input, verified }),
     driver,
-    ...(freshness !== undefined && { freshness }),
-    ...(failedBackup !== undefined && { failedBackup }),
-    ...(points[0]?.unavailable && { unavailable: points[0].unavailable }),
-    ...(futureDated.length > 0 && { futureDated }),
-    ...(verified && { verified: { id: verified.id, at: verified.createdAt } }),
-    ...(points[0] && { newestAt: points[0].createdAt, sizeBytes: points[0].sizeBytes, backupSeconds: getBackupSeconds(points[0]) }),
-    ...(log && { logGaps: countWalGaps(log), window: { windows: log.windows, gaps: log.gaps } }),
-    sizes: points
-      .slice(0, SIZE_HISTORY_LENGTH)
-      .map(({ sizeBytes }) => sizeBytes)
-      .reverse(),
-    days: buildDayHistory(points, own, now),
-    ...(next !== undefined && { next }),
+    freshness,
+    failedBackup: findUnresolvedBackupFailure(sourceRuns, points.slice(futureDated.length)),
+    unavailable: newest?.unavailable || undefined,
+    futureDated: futureDated.length > 0 ? futureDated : undefined,
+    verified: verified && { id: verified.id, at: verified.createdAt },
+    ...(newest && { newestAt: newest.createdAt, sizeBytes: newest.sizeBytes, backupSeconds: getBackupSeconds(newest) }),
+    ...(wal && { walGaps: countWalGaps(wal), window: { windows: wal.windows, gaps: wal.gaps } }),
+    sizes: recentPoints.map(({ sizeBytes }) => sizeBytes),
+    days: buildDayHistory(points, sourceRuns, now),
+    next,
   }
 }
 
@@ -169,7 +160,7 @@ function buildDayHistory(points: readonly PointSummary[], runs: readonly RunList
 const DAY_STATE_PRECEDENCE: readonly DayState[] = ['none', 'backup', 'verified', 'failed']
 /** Returns the newest finished backup run of a source. `runs` must be sorted newest first. */
 export const findLastBackupRun = (runs: readonly RunListing[], source: string): RunListing | undefined =>
-  runs.find(({ type, about, endedAt }) => type === 'backup' && about === source && endedAt !== undefined)
+  runs.find(({ type, subject, endedAt }) => type === 'backup' && subject === source && endedAt !== undefined)
 
 const startOfDay = (at: number): number => new Date(at).setHours(0, 0, 0, 0)
 
@@ -187,16 +178,16 @@ export function failedRuns({ runs, sources, keys, at }: Pick<Observations, 'runs
   const visitedKeys = new Set<string>()
   const found: RunListing[] = []
   for (const run of runs) {
-    const { type, about, workflowId, endedAt, outcome } = run
+    const { type, subject, workflowId, endedAt, outcome } = run
     if (endedAt === undefined || outcome === 'cancelled' || outcome === 'skipped' || SEPARATELY_REPORTED_TYPES.includes(type)) continue
     if (reporting.has(workflowId.slice(0, workflowId.lastIndexOf('/')))) continue
     if (visitedKeys.has(getRunSeriesKey(run)) || visitedKeys.has(manualRunKey(run))) continue
     visitedKeys.add(getRunSeriesKey(run))
     // Failed verifications and key checks have reasons of their own.
-    const hasOwnReason = workflowId === keys?.workflowId || (type === 'verifyRestore' && about !== undefined && unverifiable.has(about))
-    // A copy run turns the failure of each recovery point or log into a warning, even if it copied nothing.
-    const isIncompleteCopy = type === 'replicate' && outcome === 'degraded' && !isManualRun(run)
-    if ((outcome !== 'failed' && !isIncompleteCopy) || hasOwnReason) continue
+    const hasOwnReason = workflowId === keys?.workflowId || (type === 'verifyRestore' && subject !== undefined && unverifiable.has(subject))
+    // A replication run reports each failed recovery point or WAL archive as a warning, even if it replicated nothing.
+    const isIncompleteReplication = type === 'replicate' && outcome === 'degraded' && !isManualRun(run)
+    if ((outcome !== 'failed' && !isIncompleteReplication) || hasOwnReason) continue
     if (!isManualRun(run) || Date.parse(at) - Date.parse(endedAt) < MANUAL_FAILURE_TTL_MS) found.push(run)
   }
   return found
@@ -206,7 +197,7 @@ export function failedRuns({ runs, sources, keys, at }: Pick<Observations, 'runs
 const SCHEDULED_TIME_SUFFIX = /(?<=[^/])-\d{4}-\d\d-\d\dT[\d:.]+Z(?=$|(\/[^/]+)?\/(verification|retention|replicas\/[^/]+)$)/
 /** Returns false if a schedule started the run, or the backup of which it is a step. */
 export const isManualRun = ({ workflowId }: RunListing): boolean => !SCHEDULED_TIME_SUFFIX.test(workflowId)
-const manualRunKey = ({ type, about = 'all' }: RunListing): string => `${type}/${about}`
+const manualRunKey = ({ type, subject = 'all' }: RunListing): string => `${type}/${subject}`
 /** Returns a key that is the same for all runs of a schedule, and for all manual runs of one type and subject. */
 export const getRunSeriesKey = (run: RunListing): string =>
   isManualRun(run) ? manualRunKey(run) : run.workflowId.replace(SCHEDULED_TIME_SUFFIX, '')

@@ -34,7 +34,7 @@ export interface ReplicaStatus {
   ageHours?: number
   /** IDs of replicas whose failed verification no later verification has cleared. */
   failed?: string[]
-  /** Present if a copy is overdue: the time (ISO 8601) since which the replica has been behind. */
+  /** Present if replication is overdue: the time (ISO 8601) since which the replica has been behind. */
   staleSince?: string
 }
 
@@ -60,11 +60,11 @@ export async function listRecoveryPoints(
   { catalog }: CatalogProvider,
   config: Config,
   source?: string,
-  seen?: ListingCaches,
+  caches?: ListingCaches,
 ): Promise<PointListing> {
-  const own = source === undefined ? undefined : config.sources[source]
-  const repositories = own ? listSourceRepositories(own) : Object.keys(config.repositories)
-  const surveys = await Promise.all(
+  const settings = source === undefined ? undefined : config.sources[source]
+  const repositories = settings ? listSourceRepositories(settings) : Object.keys(config.repositories)
+  const listings = await Promise.all(
     repositories.map(async (repository) => {
       try {
         return { repository, ...(await (await catalog(repository)).survey(source, getCache(repository))) }
@@ -74,15 +74,15 @@ export async function listRecoveryPoints(
       }
     }),
   )
-  if (surveys.every((survey) => 'error' in survey)) for (const { error } of surveys as { error: unknown }[]) throw error
-  const found = new Map(surveys.map(({ repository, points }) => [repository, points]))
-  const answered = source === undefined ? surveys.filter((survey) => !('error' in survey)) : []
+  if (listings.every((listing) => 'error' in listing)) for (const { error } of listings as { error: unknown }[]) throw error
+  const found = new Map(listings.map(({ repository, points }) => [repository, points]))
+  const answered = source === undefined ? listings.filter((listing) => !('error' in listing)) : []
   return {
     points: mergeReplicas(found, config),
-    problems: surveys.flatMap(({ problems }) => problems),
+    problems: listings.flatMap(({ problems }) => problems),
     replicas: Object.fromEntries(
-      Object.entries(config.sources).flatMap(([name, one]) => {
-        const replicas = listReplicaTargets(one).map((target) => computeReplicaStatus(target, name, one, found))
+      Object.entries(config.sources).flatMap(([name, settings]) => {
+        const replicas = listReplicaTargets(settings).map((target) => computeReplicaStatus(target, name, settings, found))
         return replicas.length > 0 && (source === undefined || source === name) ? [[name, replicas]] : []
       }),
     ),
@@ -92,8 +92,8 @@ export async function listRecoveryPoints(
   }
 
   function getCache(repository: string): ListingCache | undefined {
-    if (seen && !seen.has(repository)) seen.set(repository, createListingCache())
-    return seen?.get(repository)
+    if (caches && !caches.has(repository)) caches.set(repository, createListingCache())
+    return caches?.get(repository)
   }
 }
 
@@ -111,24 +111,24 @@ function mergeReplicas(found: ReadonlyMap<string, readonly PointSummary[]>, { so
       else {
         const before = points.get(name)
         const isOwn = repository === source.repository
-        const places = [...(before?.repositories ?? []), repository]
-        points.set(name, { ...(before && !isOwn ? before : point), repositories: isOwn ? [...new Set([repository, ...places])] : places })
+        const holders = [...(before?.repositories ?? []), repository]
+        points.set(name, { ...(before && !isOwn ? before : point), repositories: isOwn ? [...new Set([repository, ...holders])] : holders })
       }
     }
   const all = [...points.values()]
-  return all.some(({ repositories }) => repositories) ? all.sort((a, b) => compareBySourceAndAge(a, b)) : all
+  return all.some(({ repositories }) => repositories) ? all.sort(compareBySourceAndAge) : all
 }
 
 const compareBySourceAndAge = (a: PointSummary, b: PointSummary): number =>
   a.source === b.source ? -newestFirst(a, b) : a.source < b.source ? -1 : 1
 
-/** Time allowed for a copy after it was due, if the source has no `freshness`. */
-const DEFAULT_COPY_DELAY = '1d'
+/** Time allowed for replication after it was due, if the source has no `freshness`. */
+const DEFAULT_REPLICATION_DELAY = '1d'
 
 function computeReplicaStatus(
   { to, kinds, schedule }: ReplicaSettings,
   source: string,
-  { repository, freshness = DEFAULT_COPY_DELAY }: SourceConfig,
+  { repository, freshness = DEFAULT_REPLICATION_DELAY }: SourceConfig,
   found: ReadonlyMap<string, readonly PointSummary[]>,
 ): ReplicaStatus {
   const pointsIn = (name: string) => (found.get(name) ?? []).filter((point) => point.source === source).sort(newestFirst)
@@ -141,7 +141,7 @@ function computeReplicaStatus(
     repository: to,
     points: points.length,
     ...(newest && { newest: newest.id, ageHours: (Date.now() - Date.parse(newest.createdAt)) / 3_600_000 }),
-    ...(failed.length > 0 && { failed }),
+    failed: failed.length > 0 ? failed : undefined,
     ...(since !== undefined && Date.now() - Date.parse(since) > allowedSeconds * 1000 && { staleSince: since }),
   }
 }
@@ -161,20 +161,20 @@ export interface OpenedPoint extends PublishedManifest {
 export async function openPoint(
   { catalog }: CatalogProvider,
   config: Config,
-  { source, id, repository }: { source: string; id: string; repository?: string | undefined },
+  { source, id, repository }: { source: string; id: string; repository?: string },
 ): Promise<OpenedPoint> {
-  const own = config.sources[source]
-  const all = own ? listSourceRepositories(own) : Object.keys(config.repositories).slice(0, 1)
+  const settings = config.sources[source]
+  const all = settings ? listSourceRepositories(settings) : Object.keys(config.repositories).slice(0, 1)
   const { found, failures } = await tryRepositories(
-    own ? selectRepositories(own, source, repository) : repository === undefined ? all : [repository],
-    async (place) => {
-      const opened = await catalog(place)
+    settings ? selectRepositories(settings, source, repository) : repository === undefined ? all : [repository],
+    async (candidate) => {
+      const opened = await catalog(candidate)
       const published = await opened.readManifest(source, id)
       return {
         ...published,
         catalog: opened,
-        repository: own && place,
-        others: await filterRepositoriesWithPoint(all.filter((name) => name !== place)),
+        repository: settings && candidate,
+        others: await filterRepositoriesWithPoint(all.filter((name) => name !== candidate)),
       }
     },
     () => true,
@@ -212,16 +212,11 @@ export async function readRestoreSeconds(
 export async function diffRecoveryPoints(
   services: CatalogProvider,
   config: Config,
-  { source, repository }: { source: string; repository?: string | undefined },
+  location: { source: string; repository?: string },
   [first, second]: readonly [string, string],
 ): Promise<PointDifference & { warnings: string[] }> {
   const read = (id: string) =>
-    readWithReplicaFallback(
-      services,
-      config,
-      { source, repository },
-      async ({ catalog }) => (await catalog.readManifest(source, id)).manifest,
-    )
+    readWithReplicaFallback(services, config, location, ({ catalog }) => catalog.readManifest(location.source, id))
   const [from, to] = [await read(first), await read(second)]
-  return { ...diffManifests(from.found, to.found), warnings: [...new Set([...from.warnings, ...to.warnings])] }
+  return { ...diffManifests(from.found.manifest, to.found.manifest), warnings: [...new Set([...from.warnings, ...to.warnings])] }
 }

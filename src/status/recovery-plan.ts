@@ -17,8 +17,8 @@ export interface RecoveryPlan {
 export interface RecoveryPlanInput {
   source: string
   points: readonly PointSummary[]
-  windows?: RecoveryWindows | undefined
-  restoreSeconds?: number | undefined
+  windows?: RecoveryWindows
+  restoreSeconds?: number
 }
 
 /**

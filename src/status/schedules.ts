@@ -4,6 +4,7 @@ import type { Config } from '../config/schema.ts'
 import { findLastDueTime } from '../core/calendar.ts'
 import { parseDateRange, parseWeeklyWindow, getWindowState } from '../core/time-windows.ts'
 import { type DesiredSchedule, planSchedules, SCHEDULE_PREFIX } from '../temporal/plan-schedules.ts'
+import { describeSchedule } from '../temporal/reconcile-schedules.ts'
 
 export interface ScheduleStatus {
   /** The name of a source, set or failover group and of the task, such as `orders/full`. */
@@ -32,24 +33,24 @@ export async function inspectSchedules(
   summaries: readonly ScheduleSummary[],
   now: number,
 ): Promise<ScheduleStatus[]> {
-  const found = new Map(summaries.map((one) => [one.scheduleId, one]))
+  const found = new Map(summaries.map((summary) => [summary.scheduleId, summary]))
   const [dueAt, backupDueAt] = [createLastDueLookup(now - GRACE_MS), createLastDueLookup(now - BACKUP_GRACE_MS)]
   return Promise.all(
     planSchedules(config).map(async (desired): Promise<ScheduleStatus> => {
-      const seen = { schedule: desired.id.slice(SCHEDULE_PREFIX.length), sources: scheduledSources(config, desired) }
+      const status = { schedule: desired.id.slice(SCHEDULE_PREFIX.length), sources: scheduledSources(config, desired) }
       const due = dueAt(desired)
       const lastDueAt = BACKUP_WORKFLOWS.includes(desired.workflowType) ? backupDueAt(desired) : due
       const listed = found.get(desired.id)
-      if (listed && !listed.state.paused && ranSince(listed, lastDueAt)) return seen
+      if (listed && !listed.state.paused && ranSince(listed, lastDueAt)) return status
       // The listing is cheap but lags behind, so a problem is confirmed with the schedule itself.
       const described = await describeSchedule(client, desired.id)
-      if (!described) return { ...seen, isMissing: true, ...missedAt(due) }
+      if (!described) return { ...status, isMissing: true, ...missedAt(due) }
       const { state, info } = described
       const running = info.runningActions[0]?.workflow.workflowId
       const isSkipping = running !== undefined && wasMissed(described, lastDueAt)
-      if (isSkipping && !state.paused && waitsForWindow(config, desired, lastDueAt)) return seen
+      if (isSkipping && !state.paused && waitsForWindow(config, desired, lastDueAt)) return status
       return {
-        ...seen,
+        ...status,
         ...(state.paused && { isPaused: true }),
         ...(isSkipping && { blockedBy: running }),
         ...(wasMissed(described, due) && missedAt(due)),
@@ -63,16 +64,6 @@ const missedAt = (due: number | undefined) => (due === undefined ? {} : { missed
 function scheduledSources(config: Config, { input: { source, set } }: DesiredSchedule): string[] {
   if (set !== undefined) return (config.sets[set]?.sources ?? []).map((member) => (typeof member === 'string' ? member : member.name))
   return source === undefined ? [] : [source]
-}
-
-async function describeSchedule({ schedule }: Pick<Client, 'schedule'>, id: string): Promise<ScheduleDescription | undefined> {
-  try {
-    return await schedule.getHandle(id).describe()
-  } catch (error) {
-    // By name, because `status --repo-only` must start without loading the Temporal client.
-    if (error instanceof Error && error.name === 'ScheduleNotFoundError') return undefined
-    throw error
-  }
 }
 
 function ranSince({ info }: Pick<ScheduleSummary, 'info'>, due: number | undefined): boolean {

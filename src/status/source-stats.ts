@@ -21,9 +21,9 @@ export interface SourceStats {
 }
 
 export interface AlertThresholds {
-  freshness?: string | undefined
-  sizeLimit?: string | undefined
-  autoVerify?: boolean | undefined
+  freshness?: string
+  sizeLimit?: string
+  autoVerify?: boolean
 }
 
 /** Computes the statistics for the recovery points of one source. `now` is in epoch milliseconds. */

@@ -28,25 +28,23 @@ export interface SourceStatus extends ObjectiveStatus {
 export function computeSourceStatus(source: string, all: readonly PointSummary[], freshness?: string, now = Date.now()): SourceStatus {
   const points = all.filter((point) => point.source === source).sort(newestFirst)
   const newest = points[0]
-  const good = points.find((point) => point.verified)
   const failed = findUnclearedFailures(points).map(({ id }) => id)
-  const shrink = findUnacceptedShrink(points)
   const age = newest && (now - Date.parse(newest.createdAt)) / 1000
   return {
     source,
     points: points.length,
-    ...(newest && { newest: newest.id }),
-    ...(age !== undefined && { ageHours: age / 3600 }),
-    ...(good && { newestVerified: good.id }),
-    ...(failed.length > 0 && { failed }),
-    ...(shrink && { shrink }),
-    ...(freshness !== undefined && { fresh: age !== undefined && age <= parseDurationSeconds(freshness) }),
+    newest: newest?.id,
+    ageHours: age === undefined ? undefined : age / 3600,
+    newestVerified: points.find(({ verified }) => verified)?.id,
+    failed: failed.length > 0 ? failed : undefined,
+    shrink: findUnacceptedShrink(points),
+    fresh: freshness === undefined ? undefined : age !== undefined && age <= parseDurationSeconds(freshness),
   }
 }
 
-/** The recovery windows of a source's archived WAL. `lookedAt` is the time of the inspection in epoch milliseconds. */
+/** The recovery windows of a source's archived WAL. `inspectedAt` is the time of the inspection in epoch milliseconds. */
 export interface ObservedWindows extends RecoveryWindows {
-  lookedAt: number
+  inspectedAt: number
 }
 
 /** The potential data loss and restore time of a source, with its objectives. */
@@ -60,37 +58,32 @@ export interface ObjectiveStatus {
   rtoSeconds?: number
 }
 
-interface ObjectiveInput {
-  objectives?: { rpo?: string | undefined; rto?: string | undefined } | undefined
+export interface ObjectiveInput {
+  objectives?: { rpo?: string; rto?: string }
   verified: PointSummary | undefined
-  restoreSeconds?: number | undefined
-  log?: ObservedWindows | undefined
+  restoreSeconds?: number
+  wal?: ObservedWindows
   now: number
 }
 
-export function computeObjectiveStatus({
-  objectives: { rpo, rto } = {},
-  verified,
-  restoreSeconds,
-  log,
-  now,
-}: ObjectiveInput): ObjectiveStatus {
+export function computeObjectiveStatus({ objectives, verified, restoreSeconds, wal, now }: ObjectiveInput): ObjectiveStatus {
+  const { rpo, rto } = objectives ?? {}
   return {
-    ...(verified && { lossSeconds: estimateLossSeconds(verified, log, now) }),
-    ...(restoreSeconds !== undefined && { restoreSeconds }),
-    ...(rpo !== undefined && { rpoSeconds: parseDurationSeconds(rpo) }),
-    ...(rto !== undefined && { rtoSeconds: parseDurationSeconds(rto) }),
+    lossSeconds: verified && estimateLossSeconds(verified, wal, now),
+    restoreSeconds,
+    rpoSeconds: rpo === undefined ? undefined : parseDurationSeconds(rpo),
+    rtoSeconds: rto === undefined ? undefined : parseDurationSeconds(rto),
   }
 }
 
 /** The WAL lag is measured at the time of the last inspection, because listing the archive on every call is too expensive. */
-function estimateLossSeconds(verified: PointSummary, log: ObservedWindows | undefined, now: number): number {
+function estimateLossSeconds(verified: PointSummary, wal: ObservedWindows | undefined, now: number): number {
   const sincePoint = (now - Date.parse(verified.createdAt)) / 1000
-  const ends = (log?.windows ?? []).filter(({ alone }) => !alone).toSorted((a, b) => Date.parse(b.to.time) - Date.parse(a.to.time))
+  const ends = (wal?.windows ?? []).filter(({ alone }) => !alone).toSorted((a, b) => Date.parse(b.to.time) - Date.parse(a.to.time))
   const [last] = ends
-  if (!log || !last) return sincePoint
-  const isUnbroken = countWalGaps(log) === 0 || Date.parse(verified.completedAt) >= Date.parse(last.from.time)
-  return isUnbroken ? Math.min(sincePoint, Math.max(0, (log.lookedAt - Date.parse(last.to.time)) / 1000)) : sincePoint
+  if (!wal || !last) return sincePoint
+  const isUnbroken = countWalGaps(wal) === 0 || Date.parse(verified.completedAt) >= Date.parse(last.from.time)
+  return isUnbroken ? Math.min(sincePoint, Math.max(0, (wal.inspectedAt - Date.parse(last.to.time)) / 1000)) : sincePoint
 }
 
 /** Counts the gaps in the WAL that retention did not cause. */

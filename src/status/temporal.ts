@@ -5,21 +5,14 @@ import { WORKFLOWS } from '../contract/inputs.ts'
 import { viewQuery } from '../contract/messages.ts'
 import type { WorkflowResult } from '../contract/results.ts'
 import { SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
-import { HoldfastError } from '../core/errors.ts'
-import {
-  type GroupOverview,
-  buildGroupOverview,
-  isEndedSwitch,
-  isCompletedReadinessCheck,
-  type LastSwitch,
-  type WaitingRun,
-  describeWaitingRun,
-} from './failover-groups.ts'
-import { type KeyCheckStatus, findLastKeyCheck } from './key-check.ts'
+import { HoldfastError, messageOf } from '../core/errors.ts'
+import { buildGroupOverview, describeWaitingRun, isCompletedReadinessCheck, isEndedSwitch, type LastSwitch } from './failover-groups.ts'
+import { findLastKeyCheck } from './key-check.ts'
+import type { Observations } from './overview.ts'
 import { createKeyedCache } from './cache.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
-import { inspectQueues, type QueueStatus } from './task-queues.ts'
-import { inspectSchedules, type ScheduleStatus } from './schedules.ts'
+import { inspectQueues } from './task-queues.ts'
+import { inspectSchedules } from './schedules.ts'
 
 /** Excludes `notify`, which runs every minute and only reports on other runs. */
 const VISIBLE_TYPES = Object.keys(WORKFLOWS).filter((type) => type !== 'notify')
@@ -46,70 +39,53 @@ const MAX_FAILURES = 50
 
 type Readiness = WorkflowResult<'evaluateReadiness'>
 
-export interface TemporalState {
-  seen: RunListing[]
-  /** The failed and degraded runs of the last week. */
-  failures: RunListing[]
-  groups: GroupOverview[]
-  waiting: WaitingRun[]
+interface TemporalState
+  extends Pick<Observations, 'runs' | 'failures' | 'groups' | 'waiting' | 'schedules' | 'queues' | 'keys' | 'temporal'> {
   /** The time of the next backup, by source. */
   next: Map<string, string>
-  schedules: ScheduleStatus[]
-  queues: QueueStatus[]
-  keys?: KeyCheckStatus
-  unreachable?: string
 }
 
 /** The result if Temporal was not asked or did not answer. */
 export function emptyTemporalState({ failoverGroups }: Config): TemporalState {
   const groups = Object.keys(failoverGroups).map((group) => buildGroupOverview(group, []))
-  return { seen: [], failures: [], next: new Map(), schedules: [], queues: [], groups, waiting: [] }
+  return { runs: [], failures: [], next: new Map(), schedules: [], queues: [], groups, waiting: [] }
 }
 
 /**
- * Returns a function that reads the current state from Temporal. An unreachable server is reported in `unreachable` instead of thrown, so
+ * Returns a function that reads the current state from Temporal. An unreachable server is reported in `temporal` instead of thrown, so
  * that the state of the repositories can still be shown.
  */
 export function createTemporalInspector(connect: () => Promise<Client>, config: Config): (now: number) => Promise<TemporalState> {
   const plans = createKeyedCache<Readiness>()
   const reports = createKeyedCache<Partial<LastSwitch>>()
-  const names = Object.keys(config.failoverGroups)
+
+  const inspectGroup = async ({ workflow }: Client, group: string, runs: readonly RunListing[]) => {
+    const groupRuns = runs.filter(({ subject }) => subject === group)
+    const check = groupRuns.find(isCompletedReadinessCheck)
+    const change = groupRuns.find(isEndedSwitch)
+    const resultOf = (id: string) => workflow.getHandle(id).result()
+    const plan = check && (await plans(group, check.workflowId, () => resultOf(check.workflowId) as Promise<Readiness>))
+    // Cache by start time, because all failovers of a group share one workflow ID.
+    const report = change && (await reports(group, change.startedAt, () => resultOf(change.workflowId).then(sitesAndApprovals, () => ({}))))
+    return buildGroupOverview(group, runs, { plan, report })
+  }
 
   const inspect = async (client: Client, now: number): Promise<TemporalState> => {
-    const { workflow, schedule } = client
     const found = await Promise.all(RUN_QUERIES.map((query) => listRuns(client, query, MAX_RUNS)))
-    const seen = found.flat().sort((a, b) => (a.startedAt < b.startedAt ? 1 : -1))
+    const runs = found.flat().sort((a, b) => (a.startedAt < b.startedAt ? 1 : -1))
     const ended = await listRuns(client, `${FAILED_RUNS_QUERY} AND StartTime > '${new Date(now - WEEK_MS).toISOString()}'`, MAX_FAILURES)
     const failures = ended.filter(({ outcome }) => outcome !== 'cancelled' && outcome !== 'skipped')
-    const summaries: ScheduleSummary[] = []
-    for await (const one of schedule.list()) summaries.push(one)
+    const summaries = await Array.fromAsync(client.schedule.list())
     const [schedules, queues, keys] = await Promise.all([
       inspectSchedules(client, config, summaries, now),
       inspectQueues(client, config, now),
       findLastKeyCheck(client),
     ])
-    const groups = names.map(async (group) => {
-      const own = seen.filter(({ about }) => about === group)
-      const check = own.find(isCompletedReadinessCheck)
-      const change = own.find(isEndedSwitch)
-      const resultOf = (id: string) => workflow.getHandle(id).result()
-      const plan = check && (await plans(group, check.workflowId, () => resultOf(check.workflowId) as Promise<Readiness>))
-      // Cache by start time, because all failovers of a group share one workflow ID.
-      const report =
-        change && (await reports(group, change.startedAt, () => resultOf(change.workflowId).then(sitesAndApprovals, () => ({}))))
-      return buildGroupOverview(group, seen, { plan, report })
-    })
-    const waiting = seen.filter(({ outcome }) => outcome === 'waiting').map((run) => inspectWaitingRun(client, run))
-    return {
-      seen,
-      failures,
-      next: nextBackups(summaries),
-      schedules,
-      queues,
-      ...(keys && { keys }),
-      groups: await Promise.all(groups),
-      waiting: await Promise.all(waiting),
-    }
+    const [groups, waiting] = await Promise.all([
+      Promise.all(Object.keys(config.failoverGroups).map((group) => inspectGroup(client, group, runs))),
+      Promise.all(runs.filter(({ outcome }) => outcome === 'waiting').map((run) => inspectWaitingRun(client, run))),
+    ])
+    return { runs, failures, next: nextBackups(summaries), schedules, queues, keys, groups, waiting }
   }
 
   return async (now) => {
@@ -118,7 +94,7 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
       return await client.withDeadline(Date.now() + DEADLINE_MS, () => inspect(client, now))
     } catch (error) {
       if (error instanceof HoldfastError && error.code !== 'TEMPORAL_UNREACHABLE') throw error
-      return { ...emptyTemporalState(config), unreachable: error instanceof Error ? error.message : String(error) }
+      return { ...emptyTemporalState(config), temporal: messageOf(error) }
     }
   }
 }
@@ -129,7 +105,7 @@ function sitesAndApprovals(result: WorkflowResult<'failover' | 'failback'>): Par
 }
 
 /** Queries what a run waits for. If no worker answers, the result has no details. */
-async function inspectWaitingRun({ connection, workflow }: Client, run: RunListing): Promise<WaitingRun> {
+async function inspectWaitingRun({ connection, workflow }: Client, run: RunListing) {
   const ask = () => workflow.getHandle(run.workflowId).query(viewQuery)
   return describeWaitingRun(run, await connection.withDeadline(Date.now() + QUERY_TIMEOUT_MS, ask).catch(() => undefined))
 }
@@ -142,15 +118,15 @@ export async function listRuns({ workflow }: Client, query: string, limit: numbe
 }
 
 function toRunListing({ workflowId, type, status, startTime, closeTime, typedSearchAttributes }: WorkflowExecutionInfo): RunListing {
-  const about = typedSearchAttributes.get(SEARCH_ATTRIBUTES.source) ?? typedSearchAttributes.get(SEARCH_ATTRIBUTES.group)
+  const subject = typedSearchAttributes.get(SEARCH_ATTRIBUTES.source) ?? typedSearchAttributes.get(SEARCH_ATTRIBUTES.group)
   const phase = typedSearchAttributes.get(SEARCH_ATTRIBUTES.phase)
   return {
     workflowId,
     type,
-    ...(phase !== undefined && { phase }),
-    ...(about !== undefined && { about }),
+    phase,
+    subject,
     startedAt: startTime.toISOString(),
-    ...(closeTime && { endedAt: closeTime.toISOString() }),
+    endedAt: closeTime?.toISOString(),
     outcome: deriveOutcome(status.name, typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome), phase),
   }
 }

@@ -10,17 +10,7 @@ import { kindOfSchedule } from '../core/ids.ts'
 export interface DesiredSchedule {
   /** `holdfast/<source or group>/<name>`, or `holdfast/keys` or `holdfast/incidents` for the global schedules. */
   id: string
-  workflowType:
-    | 'backup'
-    | 'backupWhenDue'
-    | 'walSwitch'
-    | 'replicate'
-    | 'retention'
-    | 'verifyRestore'
-    | 'backupSet'
-    | 'evaluateReadiness'
-    | 'checkKeys'
-    | 'notify'
+  workflowType: keyof typeof POLICY
   input: Record<string, string>
   /** Temporal appends the scheduled time to this ID for each run. */
   workflowId: string
@@ -42,7 +32,7 @@ export const SCHEDULE_PREFIX = 'holdfast/'
  * Missed backups, verifications and retention runs are caught up. A missed readiness check or WAL switch is useless later, so its window is
  * short.
  */
-const POLICY: Record<DesiredSchedule['workflowType'], { catchupWindow: Duration; jitter: Duration }> = {
+const POLICY = {
   backup: { catchupWindow: '1 day', jitter: '1 minute' },
   backupWhenDue: { catchupWindow: '1 minute', jitter: '10 seconds' },
   backupSet: { catchupWindow: '1 day', jitter: '1 minute' },
@@ -53,7 +43,7 @@ const POLICY: Record<DesiredSchedule['workflowType'], { catchupWindow: Duration;
   checkKeys: { catchupWindow: '7 days', jitter: '10 minutes' },
   evaluateReadiness: { catchupWindow: '5 minutes', jitter: '1 minute' },
   notify: { catchupWindow: '1 minute', jitter: '1 second' },
-}
+} as const
 
 const READINESS_CALENDAR = 'every 30m'
 /** How often `backupWhenDue` checks whether a source has enough new entries. */
@@ -61,59 +51,46 @@ const DUE_CHECK_CALENDAR = 'every 1m'
 /** How often incidents are evaluated and notifications are sent. */
 const NOTIFY_CALENDAR = 'every 1m'
 
-type ScheduleDraft = Pick<DesiredSchedule, 'workflowType' | 'input'> & { of: string; name?: string; calendar: string; timezone?: string }
+interface ScheduleDraft extends Pick<DesiredSchedule, 'workflowType' | 'input'> {
+  /** The source, set or failover group, or the name of a global schedule. */
+  subject: string
+  name?: string
+  calendar: string
+  timezone?: string
+}
 
 /** Returns all schedules that the configuration requires, sorted by ID. */
 export function planSchedules(config: Config): DesiredSchedule[] {
-  const drafts = [
-    ...Object.entries(config.sources).flatMap(([name, source]) => [
-      ...planSourceSchedules(name, source),
-      ...planDueCheck(name, source),
-      ...planVerifications(name, source),
-      ...planReplication(name, source),
-    ]),
-    ...Object.entries(config.sets).flatMap(([set, { schedule }]): ScheduleDraft[] =>
-      schedule ? [{ of: set, name: 'set', workflowType: 'backupSet', input: { set, kind: 'scheduled' }, ...schedule }] : [],
-    ),
-    ...Object.keys(config.failoverGroups).map(
-      (group): ScheduleDraft => ({
-        of: group,
-        name: 'readiness',
-        workflowType: 'evaluateReadiness',
-        input: { group },
-        calendar: READINESS_CALENDAR,
-      }),
-    ),
-    ...planKeyCheck(config),
-    ...planNotifySchedule(config),
-  ]
-  return drafts.map((one) => completeDraft(one, CONTROL_QUEUE)).sort((a, b) => (a.id < b.id ? -1 : 1))
+  return [...draftSchedules(config)].map(completeDraft).sort((a, b) => (a.id < b.id ? -1 : 1))
 }
 
-function planSourceSchedules(source: string, { schedules }: SourceConfig): ScheduleDraft[] {
-  return Object.entries(schedules).map(([name, { calendar, timezone }]) => ({
-    of: source,
-    name,
-    calendar,
-    timezone,
-    ...selectWorkflow(name, source),
-  }))
+function* draftSchedules({ sources, sets, failoverGroups, encryption, notifications }: Config): Generator<ScheduleDraft> {
+  for (const [name, source] of Object.entries(sources)) yield* draftSourceSchedules(name, source)
+  for (const [set, { schedule }] of Object.entries(sets))
+    if (schedule) yield { subject: set, name: 'set', workflowType: 'backupSet', input: { set, kind: 'scheduled' }, ...schedule }
+  for (const group of Object.keys(failoverGroups))
+    yield { subject: group, name: 'readiness', workflowType: 'evaluateReadiness', input: { group }, calendar: READINESS_CALENDAR }
+  if (encryption.check !== false && Object.keys(sources).length > 0)
+    yield { subject: 'keys', workflowType: 'checkKeys', input: {}, calendar: encryption.check }
+
+  const hasPings = notifications.heartbeat !== undefined || Object.values(sources).some(({ ping }) => ping !== undefined)
+  if (hasPings || Object.keys(notifications.channels).length > 0)
+    yield { subject: 'incidents', workflowType: 'notify', input: {}, calendar: NOTIFY_CALENDAR }
 }
 
-function planDueCheck(source: string, config: SourceConfig): ScheduleDraft[] {
-  if (!('every' in config) || !config.every) return []
-  return [{ of: source, name: 'entries', workflowType: 'backupWhenDue', input: { source, kind: 'snapshot' }, calendar: DUE_CHECK_CALENDAR }]
-}
-
-function planKeyCheck({ encryption: { check }, sources }: Config): ScheduleDraft[] {
-  if (check === false || Object.keys(sources).length === 0) return []
-  return [{ of: 'keys', workflowType: 'checkKeys', input: {}, calendar: check }]
-}
-
-function planNotifySchedule({ notifications: { channels, heartbeat }, sources }: Config): ScheduleDraft[] {
-  const hasReceivers =
-    Object.keys(channels).length > 0 || heartbeat !== undefined || Object.values(sources).some(({ ping }) => ping !== undefined)
-  return hasReceivers ? [{ of: 'incidents', workflowType: 'notify', input: {}, calendar: NOTIFY_CALENDAR }] : []
+function* draftSourceSchedules(source: string, config: SourceConfig): Generator<ScheduleDraft> {
+  const subject = source
+  for (const [name, { calendar, timezone }] of Object.entries(config.schedules))
+    yield { subject, name, calendar, timezone, ...selectWorkflow(name, source) }
+  if ('every' in config && config.every)
+    yield { subject, name: 'entries', workflowType: 'backupWhenDue', input: { source, kind: 'snapshot' }, calendar: DUE_CHECK_CALENDAR }
+  for (const depth of ['read', 'restore'] as const) {
+    const calendar = config.verify[depth]
+    if (calendar !== undefined)
+      yield { subject, name: `verify-${depth}`, workflowType: 'verifyRestore', input: { source, depth }, calendar }
+  }
+  for (const { to, schedule } of listReplicaTargets(config))
+    if (schedule) yield { subject, name: `copy-${to}`, workflowType: 'replicate', input: { source, to }, ...schedule }
 }
 
 function selectWorkflow(name: string, source: string): Pick<ScheduleDraft, 'workflowType' | 'input'> {
@@ -128,30 +105,15 @@ function selectWorkflow(name: string, source: string): Pick<ScheduleDraft, 'work
   }
 }
 
-function planVerifications(source: string, { verify }: SourceConfig): ScheduleDraft[] {
-  return (['read', 'restore'] as const).flatMap((depth): ScheduleDraft[] => {
-    const calendar = verify[depth]
-    return calendar === undefined
-      ? []
-      : [{ of: source, name: `verify-${depth}`, workflowType: 'verifyRestore', input: { source, depth }, calendar }]
-  })
-}
-
-function planReplication(source: string, config: SourceConfig): ScheduleDraft[] {
-  return listReplicaTargets(config).flatMap(({ to, schedule }): ScheduleDraft[] =>
-    schedule ? [{ of: source, name: `copy-${to}`, workflowType: 'replicate', input: { source, to }, ...schedule }] : [],
-  )
-}
-
-function completeDraft({ of, name, calendar, timezone = 'UTC', workflowType, input }: ScheduleDraft, taskQueue: string): DesiredSchedule {
-  const fullName = name === undefined ? of : `${of}/${name}`
+function completeDraft({ subject, name, calendar, timezone = 'UTC', workflowType, input }: ScheduleDraft): DesiredSchedule {
+  const fullName = name === undefined ? subject : `${subject}/${name}`
   return {
     id: `${SCHEDULE_PREFIX}${fullName}`,
     workflowType,
     input,
     workflowId: `${workflowType}/${fullName}`,
-    taskQueue,
-    summary: `${name === undefined ? of : `${name} of ${of}`}, ${calendar} ${timezone}`,
+    taskQueue: CONTROL_QUEUE,
+    summary: `${name === undefined ? subject : `${name} of ${subject}`}, ${calendar} ${timezone}`,
     calendar: parseCalendar(calendar),
     timezone,
     ...POLICY[workflowType],

@@ -1,14 +1,7 @@
 /** Creates, updates and deletes Temporal schedules to match the configuration. */
 import { CONTROL_QUEUE } from '../contract/constants.ts'
 import { createHash } from 'node:crypto'
-import {
-  type Client,
-  type ScheduleDescription,
-  ScheduleNotFoundError,
-  type ScheduleOptions,
-  type ScheduleOptionsStartWorkflowAction,
-  ScheduleOverlapPolicy,
-} from '@temporalio/client'
+import type { Client, ScheduleDescription, ScheduleOptions, ScheduleOptionsStartWorkflowAction } from '@temporalio/client'
 import type { Workflow } from '@temporalio/common'
 import canonicalize from 'canonicalize'
 import type { Config } from '../config/schema.ts'
@@ -47,9 +40,9 @@ export async function reconcileSchedules(client: Client, config: Config, { dryRu
     if (change === 'create') await client.schedule.create({ scheduleId: schedule.id, ...buildDefinition(schedule) })
     else await updateSchedule(client, schedule)
   }
-  for (const id of await findObsoleteSchedules(client, config, desired)) {
+  for (const id of await findObsoleteSchedules(client, desired)) {
     changes.delete.push(id)
-    if (!dryRun) await deleteSchedule(client, id)
+    if (!dryRun) await client.schedule.getHandle(id).delete().catch(ignoreMissingSchedule)
   }
   return changes
 }
@@ -62,7 +55,7 @@ async function updateSchedule(client: Client, schedule: DesiredSchedule): Promis
     .update(({ state }) => ({ ...options, state: state.paused ? { paused: true, note: state.note } : { note } }))
 }
 
-async function findObsoleteSchedules(client: Client, _config: Config, desired: DesiredSchedule[]): Promise<string[]> {
+async function findObsoleteSchedules(client: Client, desired: DesiredSchedule[]): Promise<string[]> {
   const keep = new Set(desired.map(({ id }) => id))
   const found: string[] = []
   for await (const { scheduleId } of client.schedule.list()) {
@@ -74,21 +67,14 @@ async function findObsoleteSchedules(client: Client, _config: Config, desired: D
   return found.sort()
 }
 
-async function deleteSchedule(client: Client, id: string): Promise<void> {
-  try {
-    await client.schedule.getHandle(id).delete()
-  } catch (error) {
-    if (!(error instanceof ScheduleNotFoundError)) throw error
-  }
-}
+/** Returns undefined if the schedule does not exist. */
+export const describeSchedule = ({ schedule }: Pick<Client, 'schedule'>, id: string): Promise<ScheduleDescription | undefined> =>
+  schedule.getHandle(id).describe().catch(ignoreMissingSchedule)
 
-async function describeSchedule(client: Client, id: string): Promise<ScheduleDescription | undefined> {
-  try {
-    return await client.schedule.getHandle(id).describe()
-  } catch (error) {
-    if (error instanceof ScheduleNotFoundError) return undefined
-    throw error
-  }
+/** Compares the error's name, because `status --repo-only` must start without loading the Temporal client. */
+function ignoreMissingSchedule(error: unknown): undefined {
+  if (error instanceof Error && error.name === 'ScheduleNotFoundError') return undefined
+  throw error
 }
 
 type ScheduleDefinition = Omit<ScheduleOptions<ScheduleOptionsStartWorkflowAction<Workflow>>, 'scheduleId'>
@@ -98,23 +84,14 @@ function buildDefinition(schedule: DesiredSchedule): ScheduleDefinition {
   return { ...options, action: { ...options.action, memo: { [HASH_MEMO_KEY]: hashSchedule(schedule) } } }
 }
 
-function buildDefinitionWithoutHash({
-  workflowType,
-  workflowId,
-  taskQueue,
-  input,
-  summary,
-  calendar,
-  timezone,
-  jitter,
-  catchupWindow,
-}: DesiredSchedule): ScheduleDefinition {
+function buildDefinitionWithoutHash(schedule: DesiredSchedule): ScheduleDefinition {
+  const { workflowType, workflowId, taskQueue, input, summary, calendar, timezone, jitter, catchupWindow } = schedule
   const { instead, skip } = clockChangeSpec({ calendar, timezone })
   return {
     spec: { calendars: [calendar, ...instead], ...(skip.length > 0 && { skip }), timezone, jitter },
     action: { type: 'startWorkflow', workflowType, workflowId, taskQueue, args: [input], staticSummary: summary },
     // Pausing after a failure would silently stop all later backups.
-    policies: { overlap: ScheduleOverlapPolicy.SKIP, catchupWindow, pauseOnFailure: false },
+    policies: { overlap: 'SKIP', catchupWindow, pauseOnFailure: false },
     state: { note: `${summary}; managed by holdfast apply` },
   }
 }

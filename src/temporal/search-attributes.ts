@@ -6,7 +6,6 @@ import { errors, messageOf } from '../core/errors.ts'
 import { until } from '../process/wait.ts'
 
 type Attribute = { name: string; type: SearchAttributeType }
-type RegisteredAttributes = Readonly<Record<string, number>>
 
 /** The numbers of the attribute types in Temporal's protocol. */
 const PROTOCOL_TYPES: Record<SearchAttributeType, number> = {
@@ -28,29 +27,20 @@ const REQUIRED_ATTRIBUTES: readonly Attribute[] = Object.values(SEARCH_ATTRIBUTE
  */
 export async function registerSearchAttributes(client: Client, { dryRun = false } = {}): Promise<string[]> {
   const { namespace } = client.options
-  const missing = findMissingAttributes(await listRegisteredAttributes(client), namespace)
+  const missing = await findMissingAttributes(client)
   const names = missing.map(({ name }) => name)
   if (missing.length === 0 || dryRun) return names
   const searchAttributes = Object.fromEntries(missing.map(({ name, type }) => [name, PROTOCOL_TYPES[type]]))
   try {
     await client.connection.operatorService.addSearchAttributes({ namespace, searchAttributes })
   } catch (cause) {
-    throw errors.notReady(
-      `Cannot add the search attributes ${names.join(', ')} to the Temporal namespace "${namespace}": ${messageOf(cause)}`,
-      {
-        object: namespace,
-        next: missing
-          .map(
-            ({ name, type }) =>
-              `temporal operator search-attribute create --namespace ${namespace} --name ${name} --type ${toCliTypeName(type)}`,
-          )
-          .join('\n'),
-        cause,
-      },
-    )
+    const createCommand = `temporal operator search-attribute create --namespace ${namespace}`
+    const next = missing.map(({ name, type }) => `${createCommand} --name ${name} --type ${toCliTypeName(type)}`).join('\n')
+    const message = `Cannot add the search attributes ${names.join(', ')} to the Temporal namespace "${namespace}": ${messageOf(cause)}`
+    throw errors.notReady(message, { object: namespace, next, cause })
   }
   // The server may report success before the attributes are listed, so poll until they appear.
-  await until(async () => findMissingAttributes(await listRegisteredAttributes(client), namespace).length === 0, {
+  await until(async () => (await findMissingAttributes(client)).length === 0, {
     timeoutMs: 30_000,
     everyMs: 100,
     what: `the search attributes of the namespace "${namespace}"`,
@@ -58,12 +48,8 @@ export async function registerSearchAttributes(client: Client, { dryRun = false 
   return names
 }
 
-async function listRegisteredAttributes(client: Client): Promise<RegisteredAttributes> {
-  const { customAttributes } = await client.connection.operatorService.listSearchAttributes({ namespace: client.options.namespace })
-  return customAttributes
-}
-
-function findMissingAttributes(registered: RegisteredAttributes, namespace: string): Attribute[] {
+async function findMissingAttributes({ connection, options: { namespace } }: Client): Promise<Attribute[]> {
+  const { customAttributes: registered } = await connection.operatorService.listSearchAttributes({ namespace })
   for (const { name, type } of REQUIRED_ATTRIBUTES) {
     if (registered[name] === undefined || registered[name] === PROTOCOL_TYPES[type]) continue
     throw errors.notReady(

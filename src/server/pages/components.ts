@@ -101,9 +101,9 @@ const OUTCOME_LABELS: Record<RunListing['outcome'], string> = {
 
 export function runTable(runs: readonly RunListing[], now: number, { label = 'Runs', none = 'No recent runs.' } = {}): string {
   if (runs.length === 0) return html`<p class="quiet">${none}</p>`
-  const rows = runs.map(({ workflowId, type, about, startedAt, endedAt, outcome }) => {
+  const rows = runs.map(({ workflowId, type, subject, startedAt, endedAt, outcome }) => {
     const took = formatDuration((Date.parse(endedAt ?? new Date(now).toISOString()) - Date.parse(startedAt)) / 1000)
-    const link = html`<a href="${runPagePath(workflowId)}">${runName({ type, about })}</a>`
+    const link = html`<a href="${runPagePath(workflowId)}">${runName({ type, subject })}</a>`
     return [html`<b class="outcome ${outcome}">${OUTCOME_LABELS[outcome]}</b>`, link, renderTime(startedAt), took]
   })
   return renderTable(label, ['Outcome', 'Run', 'Started', 'Took'], rows)

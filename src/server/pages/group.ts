@@ -63,7 +63,7 @@ export function groupPage(overview: Overview, group: GroupOverview, act: FormCon
   const failback = startForm(act, 'failback', 'Fail back', { group: name }, inputField('reason', 'Reason', { required: true }))
   const switchForms = html`<h2>Make the other site the primary</h2><section class="card"><p>The run shows its plan first. Somebody else approves it, if the configuration requires that.</p>!${failover}</section>
 <h2>Move back after a failover</h2><section class="card">!${failback}</section>`
-  const runs = overview.runs.filter(({ about }) => about === name).slice(0, 20)
+  const runs = overview.runs.filter(({ subject }) => subject === name).slice(0, 20)
   const main = html`<h1>${name}</h1><p>!${groupBadge(group)}</p><section class="card">!${groupFigures(group)}
 !${failingChecks(group)}
 !${startForm(act, 'evaluateReadiness', 'Run the checks now', { group: name })}</section>

@@ -31,8 +31,8 @@ export function overviewPage(overview: Overview, act: FormContext): string {
   return renderPage({ title, at, person: act.person, events: getEventsUrl(overview) }, main)
 }
 
-function renderWaitingRun({ run: { workflowId, type, about }, text }: WaitingRun): string {
-  return html`<section class="waiting"><h2>${runName({ type, about })} waits for a person</h2>
+function renderWaitingRun({ run: { workflowId, type, subject }, text }: WaitingRun): string {
+  return html`<section class="waiting"><h2>${runName({ type, subject })} waits for a person</h2>
 <ul>!${text.map((line) => html`<li>${line}</li>`)}</ul><p><a href="${runPagePath(workflowId)}">Look at it and decide</a></p></section>`
 }
 

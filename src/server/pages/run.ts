@@ -39,7 +39,7 @@ export function runPage(run: RunDescription, act: FormContext, temporalUi?: stri
 }
 
 function formatRunHeadline({ type, status, input, result, view, failure }: RunDescription): string {
-  const name = runName({ type, about: (input?.['source'] ?? input?.['group'] ?? input?.['set'])?.toString() })
+  const name = runName({ type, subject: (input?.['source'] ?? input?.['group'] ?? input?.['set'])?.toString() })
   if (failure?.fingerprint !== undefined) return `${name}: nothing has changed yet`
   if (status === 'RUNNING' && (view?.awaiting !== undefined || isAskingForApproval(view))) return `${name} waits for a person`
   if ((result as { outcome?: string } | undefined)?.outcome === 'degraded') return `${name} is done, with something missing`

@@ -30,7 +30,7 @@ export function sourcePage(overview: Overview, source: SourceOverview, act: Form
 <section class="card">!${sourceFigures(source, now)}!${sizeChart(source)}</section>!${omissionSection(omissions)}
 <h2>Last three months</h2>!${dayCalendar(days, now)}
 <p class="legend quiet">!${(['verified', 'backup', 'failed', 'none'] as const).map((state) => html`<i class="${state}"></i> ${DAY_LABELS[state]} `)}</p>
-<h2>Runs</h2>!${runTable(overview.runs.filter(({ about }) => about === name).slice(0, MAX_RUNS_SHOWN), now)}`
+<h2>Runs</h2>!${runTable(overview.runs.filter(({ subject }) => subject === name).slice(0, MAX_RUNS_SHOWN), now)}`
   return renderPage({ title: name, at: overview.at, person: act.person, events: getEventsUrl(overview) }, main)
 }
 

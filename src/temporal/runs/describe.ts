@@ -15,7 +15,7 @@ export interface RunListing {
   /** The current phase, or the last phase that the run reached. */
   phase?: string
   /** Source or failover group. */
-  about?: string
+  subject?: string
   startedAt: string
   endedAt?: string
   outcome: 'running' | 'waiting' | 'success' | 'degraded' | 'failed' | 'cancelled' | 'skipped'

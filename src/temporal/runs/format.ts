@@ -144,12 +144,12 @@ const DISPLAY_NAMES: Record<string, string> = {
   walSwitch: 'WAL switch',
 }
 
-/** Returns the display name of a run, such as `Verification of orders`. `about` is its source, set or failover group. */
-export function runName({ type, about }: { type: string; about?: string | undefined }): string {
+/** Returns the display name of a run, such as `Verification of orders`. `subject` is its source, set or failover group. */
+export function runName({ type, subject }: { type: string; subject?: string | undefined }): string {
   const words = type.replace(/[A-Z]/g, (letter) => ` ${letter.toLowerCase()}`)
   const name = DISPLAY_NAMES[type] ?? `${words.charAt(0).toUpperCase()}${words.slice(1)}`
-  if (about === undefined) return name
-  return name.endsWith(' set') ? `${name} ${about}` : `${name} of ${about}`
+  if (subject === undefined) return name
+  return name.endsWith(' set') ? `${name} ${subject}` : `${name} of ${subject}`
 }
 
 function formatRtoObjective({ rtoObjective: objective }: FailoverReport): string {

@@ -99,15 +99,15 @@ describe('untrusted records', () => {
 it('reports WAL gaps and an unreadable WAL archive', () => {
   const told = (facts: object) =>
     healthIncidents(overviewOf({ sources: [{ ...well, ...facts }] }), config, new Map()).map(({ text }) => text.what)
-  expect(told({ logGaps: 2 })).toEqual(['orders: the archived log has 2 gaps.'])
-  expect(told({ windowProblem: 'no stanza' })).toEqual(['orders: the archived log cannot be read: no stanza.'])
-  expect(told({ logGaps: 0 })).toEqual([])
+  expect(told({ walGaps: 2 })).toEqual(['orders: the archived WAL has 2 gaps.'])
+  expect(told({ windowProblem: 'no stanza' })).toEqual(['orders: the archived WAL cannot be read: no stanza.'])
+  expect(told({ walGaps: 0 })).toEqual([])
 })
 
 describe('a failover', () => {
   const group: GroupOverview = { group: 'shop', command: 'holdfast standby check shop' }
   const failover = (more = {}) =>
-    runOf('failover', { workflowId: 'failover/shop', about: 'shop', endedAt: undefined, outcome: 'running', ...more } as object)
+    runOf('failover', { workflowId: 'failover/shop', subject: 'shop', endedAt: undefined, outcome: 'running', ...more } as object)
   const told = (more: object, groups = [group], reasons = new Map<string, string>()) =>
     groupIncidents(overviewOf({ groups, runs: [failover(more)] }), config, reasons).map(({ customers, state, over, text }) => [
       customers ? 'customers' : 'operators',
@@ -166,7 +166,7 @@ describe('a failover', () => {
 })
 
 describe('a failover group that is not ready', () => {
-  const check = (more = {}) => runOf('evaluateReadiness', { about: 'shop', outcome: 'degraded', ...more })
+  const check = (more = {}) => runOf('evaluateReadiness', { subject: 'shop', outcome: 'degraded', ...more })
   const checked = {
     at: AT,
     ready: false,
@@ -189,7 +189,7 @@ describe('a failover group that is not ready', () => {
   })
 
   it('is reported as unknown if its checks predate the last failover', () => {
-    const lastSwitch = runOf('failover', { about: 'shop', workflowId: 'failover/shop', outcome: 'cancelled', endedAt: minutesLater(1) })
+    const lastSwitch = runOf('failover', { subject: 'shop', workflowId: 'failover/shop', outcome: 'cancelled', endedAt: minutesLater(1) })
     expect(told({ ...group, lastSwitch })).toEqual(['It is unknown whether shop is ready for a failover.'])
   })
 })

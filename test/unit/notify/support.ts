@@ -52,7 +52,7 @@ export const stale: SourceFacts = { ...well, fresh: false, ageHours: 26 }
 export const runOf = (type: string, more: Partial<RunListing> = {}): RunListing => ({
   workflowId: `${type}/orders/2026-01-15T11:50:00.000Z`,
   type,
-  about: 'orders',
+  subject: 'orders',
   startedAt: minutesLater(-10),
   endedAt: minutesLater(-5),
   outcome: 'failed',

@@ -10,7 +10,7 @@ const waiting = { run: runOf('restore', { outcome: 'waiting' }), text: ['delete 
 
 interface NotifierSimulation {
   /** Polls the state `minutes` after noon and returns the messages sent. Delivery to the channels in `down` fails. */
-  look(minutes: number, state: Partial<Observations>, how?: { down?: string[]; silent?: [string, string][] }): string[]
+  look(minutes: number, state: Partial<Observations>, how?: { down?: string[]; unreachable?: [string, string][] }): string[]
   watch(): NotifyState | undefined
 }
 
@@ -19,8 +19,8 @@ function simulateNotifier(told: Config = config): NotifierSimulation {
   let watch: NotifyState | undefined
   return {
     watch: () => watch,
-    look(minutes, state, { down = [], silent = [] } = {}) {
-      const overview = overviewOf({ at: minutesLater(minutes), silent: Object.fromEntries(silent), ...state })
+    look(minutes, state, { down = [], unreachable = [] } = {}) {
+      const overview = overviewOf({ at: minutesLater(minutes), unreachable: Object.fromEntries(unreachable), ...state })
       const due: PendingNotifications = planNotifications({ overview, reasons: new Map() }, told, watch)
       const unsent = []
       for (const { channel, key, state: now, title } of due.messages) {
@@ -139,14 +139,14 @@ describe('an unreachable repository', () => {
   it('is reported, and neither opens nor closes incidents of its sources', () => {
     const { look, watch } = simulateNotifier()
     look(0, { sources: [stale] })
-    const silent: [string, string][] = [['hot', 'the disk is gone']]
+    const unreachable: [string, string][] = [['hot', 'the disk is gone']]
     const empty = { ...well, points: 0, isUnknown: true } as const
-    look(1, { sources: [empty] }, { silent })
+    look(1, { sources: [empty] }, { unreachable })
     expect(watch()?.threads.map(({ id, endedAt }) => [id, endedAt])).toEqual([
       ['source/orders', undefined],
       ['repository/hot', undefined],
     ])
-    expect(look(16, { sources: [empty] }, { silent })).toContain('chat opened The repository hot does not answer')
+    expect(look(16, { sources: [empty] }, { unreachable })).toContain('chat opened The repository hot does not answer')
     expect(look(17, { sources: [stale] })).toEqual([
       'mail ended The repository hot does not answer',
       'chat ended The repository hot does not answer',
@@ -158,7 +158,7 @@ describe('an unreachable repository', () => {
 it('an incident about untrusted records stays open while the repository is unreachable', () => {
   const { look, watch } = simulateNotifier()
   look(0, { problems: [{ key: 'orders/x', message: 'bad signature' }] })
-  look(1, {}, { silent: [['hot', 'the disk is gone']] })
+  look(1, {}, { unreachable: [['hot', 'the disk is gone']] })
   expect(watch()?.threads.find(({ id }) => id === 'records')?.endedAt).toBeUndefined()
   look(2, {})
   expect(watch()?.threads.some(({ id, endedAt }) => id === 'records' && endedAt === undefined)).toBe(false)

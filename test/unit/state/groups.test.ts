@@ -5,7 +5,7 @@ import { buildGroupOverview, isGroupReady, getCurrentSites, describeWaitingRun }
 import type { RunListing } from '../../../src/temporal/runs/describe.ts'
 
 const run = (type: string, outcome: RunListing['outcome'] = 'success'): RunListing => ({
-  ...{ workflowId: `${type}/shop`, type, about: 'shop', startedAt: '2026-03-10T09:00:00Z', endedAt: '2026-03-10T09:01:00Z', outcome },
+  ...{ workflowId: `${type}/shop`, type, subject: 'shop', startedAt: '2026-03-10T09:00:00Z', endedAt: '2026-03-10T09:01:00Z', outcome },
 })
 const plan = (ready: boolean) =>
   ({

@@ -18,7 +18,7 @@ const scheduled = (
 ): RunListing => {
   const at = minutesLater(minutes)
   const workflowId = `holdfast/orders/${schedule}-${at}${step.suffix}`
-  return { workflowId, type: step.type, about: 'orders', startedAt: at, endedAt: at, outcome }
+  return { workflowId, type: step.type, subject: 'orders', startedAt: at, endedAt: at, outcome }
 }
 
 /** The reason codes for a source with one verified recovery point, taken `minutes` from now. `runs` are newest first. */

@@ -5,7 +5,7 @@ import { createWalInspector } from '../../../src/status/collect.ts'
 
 it('inspects each WAL archive every ten minutes, and reports an unreadable archive', async () => {
   const config = { sources: { orders: {}, files: {}, far: {} } } as unknown as Config
-  const asked: string[] = []
+  const inspected: string[] = []
   const found = { windows: [], gaps: [{ timeline: 1, missing: 3, afterWal: 'a', beforeWal: 'b' }] }
   const windows: Record<string, (() => Promise<RecoveryWindows>) | undefined> = {
     orders: async () => found,
@@ -13,10 +13,10 @@ it('inspects each WAL archive every ten minutes, and reports an unreadable archi
       throw new Error('the archive does not answer')
     },
   }
-  const look = createWalInspector(
+  const inspect = createWalInspector(
     {
       async repositoryDriver(source) {
-        asked.push(source)
+        inspected.push(source)
         const window = windows[source]
         return window ? { pointInTime: { window } } : {}
       },
@@ -24,11 +24,14 @@ it('inspects each WAL archive every ten minutes, and reports an unreadable archi
     config,
   )
   for (const now of [0, 599_000])
-    expect(await look(now)).toEqual({
-      seen: new Map([['orders', { ...found, lookedAt: 0 }]]),
-      problems: [{ key: 'far', message: 'the archive does not answer' }],
-    })
-  expect(asked.sort()).toEqual(['far', 'files', 'orders'])
-  await look(600_000)
-  expect(asked).toHaveLength(6)
+    expect(await inspect(now)).toEqual(
+      new Map<string, object>([
+        ['orders', { wal: { ...found, inspectedAt: 0 } }],
+        ['files', {}],
+        ['far', { problem: 'the archive does not answer' }],
+      ]),
+    )
+  expect(inspected.sort()).toEqual(['far', 'files', 'orders'])
+  await inspect(600_000)
+  expect(inspected).toHaveLength(6)
 })

@@ -18,15 +18,15 @@ const point = (minutes: number, good = true) =>
   ({ source: 'orders', id: `point-${minutes}`, createdAt: ago(minutes), completedAt: ago(minutes - 1), verified: good }) as PointSummary
 
 /** Builds a WAL window that was observed five minutes ago. `from` and `to` are in minutes before now. */
-const log = (from: number, to: number, more: Partial<ObservedWindows> = {}): ObservedWindows => ({
-  lookedAt: NOW - 5 * 60_000,
+const wal = (from: number, to: number, more: Partial<ObservedWindows> = {}): ObservedWindows => ({
+  inspectedAt: NOW - 5 * 60_000,
   windows: [{ timeline: 1, from: { lsn: '0/1', time: ago(from), label: 'a' }, to: { lsn: '0/9', time: ago(to), wal: 'b' } }],
   gaps: [],
   ...more,
 })
 const gap = { timeline: 1, missing: 1, afterWal: 'a', beforeWal: 'b' }
-const lossOf = (seen?: ObservedWindows, verified: PointSummary | undefined = point(600)) =>
-  computeObjectiveStatus({ verified, log: seen, now: NOW }).lossSeconds
+const lossOf = (windows?: ObservedWindows, verified: PointSummary | undefined = point(600)) =>
+  computeObjectiveStatus({ verified, wal: windows, now: NOW }).lossSeconds
 
 describe('potential data loss', () => {
   it('is the time since the newest verified recovery point', () => {
@@ -35,15 +35,15 @@ describe('potential data loss', () => {
   })
 
   it('is the age of the last archived WAL at the time of inspection', () => {
-    expect(lossOf(log(600, 7))).toBe(2 * 60)
+    expect(lossOf(wal(600, 7))).toBe(2 * 60)
   })
 
   it('ignores WAL that cannot be replayed from a verified recovery point', () => {
-    expect(lossOf(log(300, 7, { gaps: [gap] }))).toBe(600 * 60)
-    expect(lossOf(log(300, 7, { gaps: [gap] }), point(200))).toBe(2 * 60)
-    expect(lossOf(log(300, 7, { gaps: [{ ...gap, expired: true }] }))).toBe(2 * 60)
-    expect(lossOf(log(600, 7, { windows: log(600, 7).windows.map((one) => ({ ...one, alone: true })) }))).toBe(600 * 60)
-    expect(lossOf(log(0, 0, { windows: [] }))).toBe(600 * 60)
+    expect(lossOf(wal(300, 7, { gaps: [gap] }))).toBe(600 * 60)
+    expect(lossOf(wal(300, 7, { gaps: [gap] }), point(200))).toBe(2 * 60)
+    expect(lossOf(wal(300, 7, { gaps: [{ ...gap, expired: true }] }))).toBe(2 * 60)
+    expect(lossOf(wal(600, 7, { windows: wal(600, 7).windows.map((one) => ({ ...one, alone: true })) }))).toBe(600 * 60)
+    expect(lossOf(wal(0, 0, { windows: [] }))).toBe(600 * 60)
   })
 })
 
@@ -67,10 +67,10 @@ describe('a recovery objective', () => {
   it.each([
     ['a backup that was not verified yet', { points: [point(5, false), point(20)] }, 'holdfast verify orders point-5'],
     ['no newer backup', { points: [point(20)] }, 'holdfast backup orders --verify full'],
-    ['a log that is no longer shipped', { points: [point(90)], log: log(90, 60) }, 'holdfast doctor --only sources'],
+    ['a log that is no longer shipped', { points: [point(90)], wal: wal(90, 60) }, 'holdfast doctor --only sources'],
     ['a slow restore', { points: [point(1)], restoreSeconds: 7200 }, 'holdfast point show orders point-1'],
-  ])('that is missed because of %s raises an incident with the next command', (_, seen, command) => {
-    const source = buildSourceFacts('orders', { driver: 'x', objectives: { rpo: '15m', rto: '1h' }, runs: [], now: NOW, ...seen })
+  ])('that is missed because of %s raises an incident with the next command', (_, windows, command) => {
+    const source = buildSourceFacts('orders', { driver: 'x', objectives: { rpo: '15m', rto: '1h' }, runs: [], now: NOW, ...windows })
     const state = stateOf({ sources: [source] })
     expect([state.sources[0]?.health, state.reasons[0]?.command]).toEqual(['missed', command])
     const incidents = healthIncidents(state, configOf('{}'), new Map())

@@ -32,7 +32,7 @@ const known = (more: Partial<SourceFactsInput>): SourceFactsInput => ({
   ...more,
 })
 const backup = (hours: number, outcome: RunListing['outcome']): RunListing => ({
-  ...{ workflowId: `backup/orders/${hours}`, type: 'backup', about: 'orders', startedAt: ago(hours), endedAt: ago(hours), outcome },
+  ...{ workflowId: `backup/orders/${hours}`, type: 'backup', subject: 'orders', startedAt: ago(hours), endedAt: ago(hours), outcome },
 })
 
 describe('a source', () => {

@@ -22,12 +22,12 @@ it('an unreachable repository does not hide the sources in other repositories', 
     throw new HoldfastError('TEMPORAL_UNREACHABLE', 'nobody is there')
   }
   const services = { catalog, repositoryDriver: async () => ({}) }
-  const { sources, silent, problems, repositories } = await createOverviewCollector({ config, services, client })()
+  const { sources, unreachable, problems, repositories } = await createOverviewCollector({ config, services, client })()
   expect(sources.map(({ source, health, isUnknown = false, points }) => [source, health, isUnknown, points])).toEqual([
     ['orders', 'unknown', true, 0],
     ['users', 'unverified', false, 1],
   ])
-  expect(silent).toEqual({ hot: 'hot is gone' })
+  expect(unreachable).toEqual({ hot: 'hot is gone' })
   expect(problems).toEqual([])
   expect(repositories.map(({ repository }) => repository)).not.toContain('hot')
 })

@@ -25,7 +25,7 @@ describe('the overview page', () => {
   })
 
   it('escapes HTML in text from databases, runs and stores', async () => {
-    const run = { workflowId: EVIL, type: EVIL, about: EVIL, startedAt: overview.at, outcome: 'waiting' } as const
+    const run = { workflowId: EVIL, type: EVIL, subject: EVIL, startedAt: overview.at, outcome: 'waiting' } as const
     const checked = {
       at: overview.at,
       ready: false,
