@@ -24,7 +24,7 @@ export const configSchema = z.strictObject({
         .default('127.0.0.1:7233')
         .describe('host:port of the Temporal server. Set TLS and API keys with the TEMPORAL_* environment variables'),
       namespace: z.string().default('default'),
-      ui: z.url().optional().describe('address of the Temporal UI, which the page links to'),
+      ui: z.url().optional().describe('URL of the Temporal UI, for links in the web UI'),
     })
     .default({ address: '127.0.0.1:7233', namespace: 'default' }),
   repositories: z.record(name, repositorySchema),
@@ -32,18 +32,18 @@ export const configSchema = z.strictObject({
     recipients: z
       .array(z.string().regex(/^age1/, 'an age recipient begins with age1'))
       .min(1)
-      .describe('public age keys; whoever has one of their identities can read every backup'),
-    breakGlass: z.string().regex(/^age1/).optional().describe('one more public key, whose identity is in a safe'),
+      .describe('public age keys; each matching identity can decrypt every backup'),
+    breakGlass: z.string().regex(/^age1/).optional().describe('additional public key for emergencies, whose identity is stored offline'),
     identityFile: z.string().optional().describe('file with the age identity of this worker, which it needs to verify and restore'),
     check: z
       .union([z.string(), z.literal(false)])
       .default('weekly')
-      .describe('how often a worker checks that the oldest backups can still be decrypted; false: never'),
+      .describe('how often to check that the oldest backups can still be decrypted; false disables the check'),
   }),
   signing: z.strictObject({
-    keyId: z.string().describe('name of the key in publicKeys that this worker signs with'),
-    privateKeyFile: z.string().optional().describe('file with its private key (ed25519, PKCS#8 PEM)'),
-    publicKeys: z.record(z.string(), z.string()).describe('trusted public keys: the name and the key in base64'),
+    keyId: z.string().describe('ID of the key in publicKeys that this worker signs with'),
+    privateKeyFile: z.string().optional().describe('file with the private signing key (ed25519, PKCS#8 PEM)'),
+    publicKeys: z.record(z.string(), z.string()).describe('trusted public keys in base64, by key ID'),
   }),
   sources: z.record(
     name.refine((key) => !['sets', 'index', 'audit', 'heads'].includes(key), 'this name is reserved'),

@@ -4,7 +4,7 @@ import { command, duration, secret, taskHost } from './values.ts'
 
 const timing = {
   host: taskHost.optional(),
-  timeout: duration.default('5m').describe('how long it may take to stop or start'),
+  timeout: duration.default('5m').describe('timeout for stopping or starting the application'),
 }
 
 const kubernetes = z.strictObject({
@@ -12,17 +12,19 @@ const kubernetes = z.strictObject({
   workload: z
     .string()
     .regex(/^(deployment|statefulset)\/[a-z0-9.-]+$/, 'a workload must be written like deployment/shop')
-    .describe('like deployment/shop; it is scaled to 0, and back'),
+    .describe('workload to scale to 0 and back, like deployment/shop'),
   namespace: z.string().default('default'),
-  context: z.string().optional().describe('context of kubeconfig'),
+  context: z.string().optional().describe('kubeconfig context'),
   ...timing,
 })
 const systemd = z.strictObject({ type: z.literal('systemd'), unit: z.string().describe('name of the unit, like shop-api'), ...timing })
 const commands = z.strictObject({
   type: z.literal('command'),
-  stop: command.describe('stops it, and waits until it has stopped; may run twice'),
-  start: command.describe('starts it, and waits until it runs; may run twice'),
-  running: command.optional().describe('exit code 0 while it runs. Without this command, Holdfast assumes that it runs'),
+  stop: command.describe('command that stops the application and waits for it; must be idempotent'),
+  start: command.describe('command that starts the application and waits for it; must be idempotent'),
+  running: command
+    .optional()
+    .describe('command that exits with 0 while the application runs. If omitted, Holdfast assumes that it is running'),
   ...timing,
 })
 /** An entry of `applications`: how to stop and start one dependent application. */
@@ -35,20 +37,20 @@ export type CommandApplicationConfig = z.infer<typeof commands>
 /** An entry of `projections`: the admin API that rebuilds one projection. */
 export const projectionSchema = z.strictObject({
   host: taskHost.optional(),
-  rebuild: z.url().describe('address that starts the rebuild by POST, like http://shop:8000/admin/replay'),
-  body: z.record(z.string(), z.json()).default({}).describe('JSON to send; holdfast projection rebuild --set overrides values'),
+  rebuild: z.url().describe('URL that starts the rebuild on a POST request, like http://shop:8000/admin/replay'),
+  body: z.record(z.string(), z.json()).default({}).describe('JSON request body; holdfast projection rebuild --set overrides its values'),
   token: secret.optional().describe('bearer token to send'),
   status: z
     .strictObject({
-      url: z.url().describe('address that reports the state, like http://shop:8000/admin/replay/status'),
-      field: z.string().default('status').describe('field of the answer with the state; a.b for a nested field'),
-      running: z.array(z.string()).default(['running', 'in_progress', 'pending']).describe('values that mean: still running'),
+      url: z.url().describe('URL that reports the status, like http://shop:8000/admin/replay/status'),
+      field: z.string().default('status').describe('response field that contains the status; a.b for a nested field'),
+      running: z.array(z.string()).default(['running', 'in_progress', 'pending']).describe('status values of a running rebuild'),
       done: z.array(z.string()).default(['completed', 'done']),
       failed: z.array(z.string()).default(['failed', 'error']),
-      progress: z.string().optional().describe('field of the answer with the progress'),
+      progress: z.string().optional().describe('response field that contains the progress'),
     })
     .optional()
-    .describe('how to ask for the state. Without it, the rebuild is finished when the request is answered'),
+    .describe('how to poll the status. If omitted, the rebuild is complete when the request returns'),
   timeout: duration.default('6h'),
 })
 export type ProjectionConfig = z.infer<typeof projectionSchema>

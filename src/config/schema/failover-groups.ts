@@ -13,7 +13,7 @@ const site = z.strictObject({
   pgbackrestConfig: z.string().optional().describe('pgBackRest configuration of this site, if it differs from that of the source'),
   supervisor: z
     .strictObject({ start: command, stop: command, mask: command, unmask: command })
-    .describe('commands that control the server, like systemctl. After mask, nothing may be able to start it'),
+    .describe('commands that control the server, like systemctl. mask must prevent any start of the server'),
 })
 /** One site of a failover group: a PostgreSQL server and the commands that control it. */
 export type SiteConfig = z.infer<typeof site>
@@ -21,13 +21,13 @@ export type SiteConfig = z.infer<typeof site>
 const fence = z.discriminatedUnion('type', [
   z.strictObject({
     type: z.literal('stop-instance'),
-    timeout: duration.default('10s').describe('how long the server may take to stop, before it is killed'),
+    timeout: duration.default('10s').describe('time allowed for a clean shutdown before the server is killed'),
   }),
   z.strictObject({
     type: z.literal('command'),
     site: name.describe('site whose host these commands isolate'),
-    isolate: command.describe('command that powers off or isolates the host if it does not answer'),
-    readBack: command.describe('command with exit code 0 only while the host is isolated'),
+    isolate: command.describe('command that powers off or isolates the host if it is unreachable'),
+    readBack: command.describe('command that exits with 0 only while the host is isolated'),
     release: command.optional().describe('command that ends the isolation'),
   }),
 ])
@@ -35,7 +35,7 @@ export type FenceConfig = z.infer<typeof fence>
 /** Fencing by user-defined commands, for a host that does not answer. */
 export type CommandFenceConfig = Extract<FenceConfig, { type: 'command' }>
 
-const ttl = z.number().int().default(30).describe('seconds that clients may remember the old address')
+const ttl = z.number().int().default(30).describe('TTL of the record, in seconds')
 const rfc2136 = z.strictObject({
   type: z.literal('rfc2136'),
   server: z.string().describe('primary name server, as address:port'),
@@ -54,7 +54,7 @@ const rfc2136 = z.strictObject({
 })
 const route53 = z.strictObject({
   type: z.literal('route53'),
-  zone: z.string().describe('id of the hosted zone'),
+  zone: z.string().describe('ID of the hosted zone'),
   record: z.string().describe('DNS name that clients connect to'),
   ttl,
   recordType: z.enum(['A', 'CNAME', 'ALIAS']).default('A'),
@@ -62,10 +62,10 @@ const route53 = z.strictObject({
   aliasZone: z
     .union([z.string(), z.record(name, z.string())])
     .optional()
-    .describe('hosted zone id of the target of an ALIAS; one for each site if they differ'),
+    .describe('hosted zone ID of the ALIAS target, or one ID per site'),
   setIdentifier: z.string().optional().describe('identifier of a weighted record set'),
   weight: z.number().int().optional().describe('weight of that record set'),
-  endpoint: z.url().optional().describe('address of another server than AWS'),
+  endpoint: z.url().optional().describe('URL of a Route 53-compatible endpoint, if not AWS'),
   region: z.string().default('us-east-1'),
   accessKeyId: awsKey,
   secretAccessKey: secret.optional(),
@@ -78,17 +78,17 @@ export type Route53Config = z.infer<typeof route53>
 
 const check = z.union([
   z.strictObject({
-    http: z.url().describe('address to call after the switch'),
-    status: z.number().int().default(200).describe('expected status'),
+    http: z.url().describe('URL to request after the switch'),
+    status: z.number().int().default(200).describe('expected HTTP status'),
   }),
-  z.strictObject({ sql: z.string().describe('query that returns true if all is well') }),
+  z.strictObject({ sql: z.string().describe('query that returns true if the check passes') }),
 ])
 /** An HTTP or SQL check that runs after a failover. */
 export type CheckConfig = z.infer<typeof check>
 
 /** An entry of `failoverGroups`. */
 export const failoverGroup = z.strictObject({
-  ownedBy: z.string().optional().describe('owner to name in messages'),
+  ownedBy: z.string().optional().describe('owner shown in notifications'),
   service: z.string().optional().describe('name of the service in messages to customers, like "The shop"'),
   database: z.strictObject({
     user: z.string().describe('superuser that fences and promotes'),
@@ -97,27 +97,27 @@ export const failoverGroup = z.strictObject({
     replicationUser: z.string().describe('role that the standby uses to stream'),
     replicationPassword: secret.optional(),
     slot: z.string().describe('physical replication slot of the standby'),
-    canary: z.boolean().default(true).describe('regularly write a row with the time, to know how much a failover lost'),
-    sslmode: z.string().default('prefer').describe('as for libpq, like require or verify-full'),
+    canary: z.boolean().default(true).describe('periodically write a timestamp row, to measure the data loss of a failover'),
+    sslmode: z.string().default('prefer').describe('sslmode of libpq, like require or verify-full'),
   }),
   source: name.optional().describe('the postgres-physical source that backs up this group'),
   primary: name.describe('site that is normally the primary'),
   sites: z.record(name, site).refine((sites) => Object.keys(sites).length === 2, 'a failover group must have two sites'),
-  fence: z.array(fence).min(1).describe('how to stop the old primary: stop-instance if its host answers, command if it does not'),
+  fence: z.array(fence).min(1).describe('how to fence the old primary: stop-instance if its host is reachable, command otherwise'),
   traffic: z.array(trafficSchema).default([]),
   checks: z.array(check).default([]),
   objectives: z
-    .strictObject({ rto: duration.describe('time in which a failover should finish; the report says whether it did') })
+    .strictObject({ rto: duration.describe('recovery time objective of a failover; the report shows whether it was met') })
     .optional(),
   maxLag: z
     .string()
     .regex(/^\d+(kB|MB|GB|s|m|h|d)$/, 'it is an amount of WAL, like 256MB, or a time, like 5m')
     .default('16MB')
-    .describe('if the standby is further behind than this, like 256MB or 5m, or nobody knows how far, somebody must accept the loss'),
+    .describe('maximum standby lag, like 256MB or 5m. If the lag is larger or unknown, an operator must accept the data loss'),
   approvals: z
     .strictObject({
-      count: z.number().int().min(0).max(5).default(1).describe('how many other people must approve; 0: nobody'),
-      within: duration.default('30m').describe('time for the approvals; after that the run waits for an operator'),
+      count: z.number().int().min(0).max(5).default(1).describe('number of approvals required from other people; 0 disables approval'),
+      within: duration.default('30m').describe('time allowed for the approvals; afterwards the run waits for an operator'),
     })
     .default({ count: 1, within: '30m' }),
 })

@@ -9,18 +9,18 @@ export const windowsSchema = z
   .strictObject({
     open: z.array(span).default([]).describe('scheduled backups start only in these windows; by default at any time'),
     closed: z.array(z.string()).default([]).describe('dates without scheduled backups, like "2026-12-24" or "2026-12-24 to 2026-12-26"'),
-    finish: z.boolean().default(false).describe('stop a backup that has not finished when its window closes'),
+    finish: z.boolean().default(false).describe('cancel a backup that is still running when its window closes'),
     timezone,
   })
-  .describe('when scheduled backups may run. Backups by hand, and before a restore or a migration, always run at once')
+  .describe('when scheduled backups may run. Manual backups and backups before a restore or migration always start immediately')
 export type WindowsConfig = z.infer<typeof windowsSchema>
 
 export const bandwidthSchema = z.strictObject({
-  limit: size.optional().describe('limit of all uploads of one worker, in bytes per second, like 50MB'),
+  limit: size.optional().describe('total upload bandwidth per worker, in bytes per second, like 50MB'),
   at: z
     .array(z.strictObject({ window: span, limit: size }))
     .default([])
-    .describe('other limits at certain times; the first that matches applies'),
+    .describe('limits for specific time windows; the first match applies'),
   timezone,
 })
 /** Upload limits of a repository, in bytes per second and per worker. */
@@ -32,4 +32,4 @@ export const concurrentBackups = z
   .min(1)
   .max(64)
   .optional()
-  .describe('how many backups one worker may upload at once; others wait')
+  .describe('maximum number of concurrent backup uploads per worker')

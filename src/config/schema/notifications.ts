@@ -6,7 +6,7 @@ import { duration, name, secret } from './values.ts'
 const audience = z
   .enum(['operators', 'customers'])
   .default('operators')
-  .describe('customers are told only that a failover interrupts the service, and that it is over')
+  .describe('customers are notified only when a failover interrupts the service and when the interruption ends')
 const url = z.string().min(1)
 const token = secret.optional().describe('sent as a bearer token; a secret reference')
 
@@ -16,33 +16,35 @@ const email = z.strictObject({
     .string()
     .regex(/^[^\s:/]+(:\d+)?$/, 'a mail server is named like smtp.example.com:587')
     .describe('the SMTP server, like smtp.example.com:587'),
-  from: z.string().describe('like "Holdfast <holdfast@example.com>"'),
+  from: z.string().describe('sender address, like "Holdfast <holdfast@example.com>"'),
   to: z.array(z.string()).min(1),
-  user: z.string().optional().describe('to sign in with; without it, nobody signs in'),
+  user: z.string().optional().describe('SMTP user name; omit it to send without authentication'),
   password: secret.optional(),
-  tls: z.boolean().default(true).describe('false for a server without TLS, like one on the same machine'),
+  tls: z.boolean().default(true).describe('set to false for a server without TLS, such as a local relay'),
   audience,
 })
 const slack = z.strictObject({
   type: z.literal('slack'),
-  url: url.describe('the incoming webhook; who knows it can post there, so use a secret reference'),
+  url: url.describe('URL of the incoming webhook. It grants permission to post, so use a secret reference'),
   audience,
 })
 const webhook = z.strictObject({
   type: z.literal('webhook'),
-  url: url.describe('receives each message as JSON by POST; may be a secret reference'),
+  url: url.describe('URL that receives each message as a JSON POST request; may be a secret reference'),
   token,
   audience,
 })
 const pagerduty = z.strictObject({
   type: z.literal('pagerduty'),
   routingKey: secret.describe('the integration key of a service, Events API v2; a secret reference'),
-  url: url.default('https://events.pagerduty.com').describe('https://events.eu.pagerduty.com for accounts in Europe'),
+  url: url
+    .default('https://events.pagerduty.com')
+    .describe('URL of the Events API; use https://events.eu.pagerduty.com for accounts in Europe'),
   audience,
 })
 const ntfy = z.strictObject({
   type: z.literal('ntfy'),
-  url: url.describe('with the topic, like https://ntfy.sh/my-topic; may be a secret reference'),
+  url: url.describe('URL including the topic, like https://ntfy.sh/my-topic; may be a secret reference'),
   token,
   audience,
 })
@@ -56,7 +58,7 @@ const severity = (after: string, usual: string) =>
   z
     .strictObject({
       after: duration.default(after).describe('how long an incident must last before a message is sent'),
-      channels: z.array(name).optional().describe(`by default those of the types ${usual}; every channel where there is none of these`),
+      channels: z.array(name).optional().describe(`by default the channels of type ${usual}, or all channels if none has such a type`),
     })
     .prefault({})
 
@@ -74,10 +76,12 @@ export const notificationsSchema = z.strictObject({
   incidents: z
     .partialRecord(z.enum(Object.keys(INCIDENT_KINDS) as IncidentKind[]), z.enum(SEVERITIES))
     .default({})
-    .describe('another severity for a kind of incident, like stale: P1'),
-  pageUrl: z.url().optional().describe('where `holdfast serve` is reached; messages link to it'),
-  contacts: z.array(z.string()).default([]).describe('emergency contacts, each as it is shown in messages'),
-  heartbeat: url.optional().describe('called every minute, so that a service elsewhere notices a dead worker; may be a secret reference'),
-  privateAddresses: z.boolean().default(false).describe('true where receivers are on this machine or in a private network'),
+    .describe('overrides the severity of a kind of incident, like stale: P1'),
+  pageUrl: z.url().optional().describe('public URL of `holdfast serve`, for links in notifications'),
+  contacts: z.array(z.string()).default([]).describe('emergency contacts to list in notifications'),
+  heartbeat: url
+    .optional()
+    .describe('URL to ping every minute, so that an external monitor detects a dead worker; may be a secret reference'),
+  privateAddresses: z.boolean().default(false).describe('allow receivers on loopback and private network addresses'),
 })
 export type NotificationsConfig = z.infer<typeof notificationsSchema>

@@ -3,17 +3,22 @@ import { z } from 'zod'
 import { POINT_KINDS, type PointKind } from '../../core/ids.ts'
 import { duration, name } from './values.ts'
 
-const periodCount = (span: string) => z.number().int().nonnegative().default(0).describe(`keep the newest of each of so many ${span}`)
-const keepWithin = duration.optional().describe('keep everything that is younger, like 30d')
+const periodCount = (span: string) =>
+  z.number().int().nonnegative().default(0).describe(`number of ${span} for which the newest recovery point is kept`)
+const keepWithin = duration.optional().describe('keep all recovery points newer than this, like 30d')
 const spans = {
   daily: periodCount('days'),
-  weekly: periodCount('weeks, which begin on Monday'),
+  weekly: periodCount('weeks (from Monday)'),
   monthly: periodCount('months'),
   yearly: periodCount('years'),
 }
 
 const rulesOfKind = z
-  .strictObject({ keepLast: z.number().int().nonnegative().default(0).describe('keep so many of the newest'), keepWithin, ...spans })
+  .strictObject({
+    keepLast: z.number().int().nonnegative().default(0).describe('number of newest recovery points to keep'),
+    keepWithin,
+    ...spans,
+  })
   .refine(
     ({ keepWithin: within, ...counts }) => within !== undefined || Object.values(counts).some((count) => count > 0),
     'keeps no point: give at least one of keepLast, keepWithin, daily, weekly, monthly, yearly',
@@ -23,7 +28,7 @@ const rulesOfKind = z
 const kinds = z
   .partialRecord(z.enum(POINT_KINDS).exclude(['pre_restore']), rulesOfKind)
   .default({})
-  .describe('own rules for a kind of backup; the general rules do not apply to it')
+  .describe('rules per kind of backup, which replace the general rules for that kind')
 
 /** Default of `keepLast`. It is applied after parsing, so that reports can distinguish it from a configured value. */
 export const DEFAULT_KEEP_LAST = 7
@@ -39,13 +44,16 @@ const keepLast = z
   .positive()
   .optional()
   .meta({ default: DEFAULT_KEEP_LAST })
-  .describe('keep so many of the newest, in addition to the other rules')
+  .describe('number of newest recovery points to keep, in addition to the other rules')
 const rules = { keepLast, keepWithin, ...spans, kinds }
 
 /** The `retention` setting of a source. It has no default: add one with `.prefault({})`. */
 export const retention = z.strictObject({
   ...rules,
-  repositories: z.record(name, z.strictObject(rules)).default({}).describe('own rules for a repository; they replace all others there'),
+  repositories: z
+    .record(name, z.strictObject(rules))
+    .default({})
+    .describe('rules per repository, which replace all other rules in that repository'),
 })
 
 /** Returns the `retention` setting of a source of this driver that configures none. */
@@ -55,14 +63,15 @@ export function getDefaultRetention(driver: string) {
 }
 export type RetentionConfig = z.infer<typeof retention>
 
-const optionalPeriodCount = (span: string) => z.number().int().positive().optional().describe(`keep the newest of each of so many ${span}`)
+const optionalPeriodCount = (span: string) =>
+  z.number().int().positive().optional().describe(`number of ${span} for which the newest recovery point is kept`)
 
 /** Retention rules on a schedule. If any is set, they replace the general rules for the kind that the schedule creates. */
 export const scheduleRules = {
   retention: duration
     .optional()
-    .describe('how long to keep its backups. With this or one of the next five keys, the general rules do not apply to them'),
-  keepLast: z.number().int().positive().optional().describe('keep so many of the newest'),
+    .describe('how long to keep the backups of this schedule. This key and the next five replace the general rules for them'),
+  keepLast: z.number().int().positive().optional().describe('number of newest recovery points to keep'),
   daily: optionalPeriodCount('days'),
   weekly: optionalPeriodCount('weeks'),
   monthly: optionalPeriodCount('months'),

@@ -10,32 +10,36 @@ const replicaSchedule = z.strictObject({
   timezone: z
     .string()
     .default('UTC')
-    .describe('time zone of the calendar, like Europe/Berlin. A time that a clock change leaves out or repeats is moved by an hour'),
+    .describe('time zone of the calendar, like Europe/Berlin. A time that daylight saving skips or repeats is shifted by an hour'),
 })
 
 const replicaTarget = z.union([
   name,
   z.strictObject({
-    to: name.describe('repository for the copies'),
-    kinds: z.array(z.enum(POINT_KINDS)).min(1).optional().describe('copy only backups of these kinds; by default all except pre_restore'),
-    newest: z.number().int().positive().optional().describe('copy only so many of the newest'),
-    schedule: replicaSchedule.optional().describe('when to copy; by default right after each backup'),
-    log: z.boolean().default(true).describe('also copy the log that the source archives with wal push, for recovery to a point in time'),
-    verify: z.enum(['list', 'read']).default('read').describe('how to verify each copy'),
+    to: name.describe('name of the replica repository'),
+    kinds: z
+      .array(z.enum(POINT_KINDS))
+      .min(1)
+      .optional()
+      .describe('replicate only these kinds of backups; by default all except pre_restore'),
+    newest: z.number().int().positive().optional().describe('replicate only this number of the newest recovery points'),
+    schedule: replicaSchedule.optional().describe('when to replicate; by default after each backup'),
+    log: z.boolean().default(true).describe('also replicate the WAL archived with holdfast wal push, for point-in-time recovery'),
+    verify: z.enum(['list', 'read']).default('read').describe('verification depth for each replica'),
   }),
 ])
 
 const replicaTargets = z
   .array(replicaTarget)
   .default([])
-  .describe('repositories that get copies of the backups. For their retention see retention.repositories')
+  .describe('replica repositories of the source. For their retention see retention.repositories')
 
 const schedule = z.strictObject({
   calendar: z.string().describe('days and time, like "Sun 02:00", "Mon-Sat 02:00", "daily 03:30", "hourly"'),
   timezone: z
     .string()
     .default('UTC')
-    .describe('time zone of the calendar, like Europe/Berlin. A time that a clock change leaves out or repeats is moved by an hour'),
+    .describe('time zone of the calendar, like Europe/Berlin. A time that daylight saving skips or repeats is shifted by an hour'),
   ...scheduleRules,
 })
 
@@ -49,7 +53,7 @@ export const buildVerifySchema = <C extends z.ZodType>(check: C) =>
     .strictObject({
       read: z.string().optional().describe('when to verify by reading all data, like weekly'),
       restore: z.string().optional().describe('when to verify by restoring, like weekly'),
-      checks: z.array(check).default([]).describe('your own checks of the restored data'),
+      checks: z.array(check).default([]).describe('custom checks of the restored data'),
     })
     .prefault({})
 
@@ -58,7 +62,7 @@ export const checkNameSchema = z.string().optional().describe('name of the check
 
 const migration = z.strictObject({
   run: command.describe('command that migrates the schema; {schemaVersion} is the version from --to'),
-  check: command.optional().describe('command that checks the result: exit code 0 if all is well'),
+  check: command.optional().describe('command that checks the migration and exits with 0 on success'),
 })
 
 /** Default of `stallTimeout`, unless a driver sets its own. */
@@ -69,37 +73,35 @@ export const buildStallTimeoutSchema = (fallback: string) =>
   duration
     .regex(/^0*[1-9]/, 'write a duration above zero, like 15m')
     .default(fallback)
-    .describe('a step of a backup, verification, copy or restore fails if it makes no progress for this long')
+    .describe('a step of a backup, verification, replication or restore fails if it makes no progress for this long')
 
 /** The fields that every driver spreads into its source schema. */
 export const commonSourceFields = {
   host: taskHost.optional(),
-  repository: name.describe('repository for its backups'),
-  ownedBy: z.string().optional().describe('owner to name in messages, like "Shop team, shop@example.com"'),
+  repository: name.describe('repository that stores the backups'),
+  ownedBy: z.string().optional().describe('owner shown in notifications, like "Shop team, shop@example.com"'),
   ping: z
     .string()
     .optional()
-    .describe('address to call after each backup, like that of Healthchecks; also with /start and /fail. May be a secret reference'),
+    .describe('URL to ping after each backup, in the style of Healthchecks, including /start and /fail. May be a secret reference'),
   replicas: replicaTargets,
   retention: retention.prefault({}),
   shrinkThreshold: z
     .string()
     .regex(/^([1-9][0-9]?%|off)$/, 'must be a percentage from 1% to 99%, or off')
     .default('50%')
-    .describe(
-      'a larger loss of rows, keys, files or bytes is an incident and holds an earlier backup; like 90%, or off for a cache or queue',
-    ),
-  freshness: duration.optional().describe('holdfast status warns if the newest backup is older, like 25h'),
+    .describe('a larger drop in rows, keys, files or bytes raises an incident and holds an earlier backup; like 90%, or off for a cache'),
+  freshness: duration.optional().describe('maximum age of the newest backup before holdfast status warns, like 25h'),
   objectives: z
     .strictObject({
       rpo: duration
         .optional()
-        .describe('how much you may lose, like 15m; counted from the newest verified backup, or from the end of the archived log after it'),
-      rto: duration.optional().describe('how long a restore may take, like 1h; compared with the last verified one'),
+        .describe('recovery point objective, like 15m; measured from the newest verified backup, or from the end of the WAL after it'),
+      rto: duration.optional().describe('recovery time objective, like 1h; compared with the duration of the last test restore'),
     })
     .optional(),
-  autoVerify: z.boolean().default(false).describe('verify every backup right away, by a full comparison with the source'),
-  sizeLimit: size.optional().describe('holdfast point stats warns if all backups together are larger, like 100GB'),
+  autoVerify: z.boolean().default(false).describe('verify each backup immediately, by a full comparison with the source'),
+  sizeLimit: size.optional().describe('total size of all backups above which holdfast point stats warns, like 100GB'),
   stallTimeout: buildStallTimeoutSchema(DEFAULT_STALL_TIMEOUT),
   windows: windowsSchema.optional(),
   applications: z.array(name).default([]).describe('applications to stop, in this order, during a restore in place'),
@@ -107,6 +109,6 @@ export const commonSourceFields = {
   migrations: z
     .record(name, migration)
     .default({})
-    .describe('migrations for `holdfast migrate`, each with a name; they run on the host of the source'),
-  scratchDir: z.string().optional().describe('folder for temporary restored instances; by default the temporary folder of the system'),
+    .describe('named migrations for `holdfast migrate`, which run on the host of the source'),
+  scratchDir: z.string().optional().describe("folder for temporary restored instances; by default the system's temporary folder"),
 }

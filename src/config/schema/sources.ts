@@ -24,7 +24,7 @@ const member = z.union([
   name,
   z.strictObject({
     name,
-    required: z.boolean().default(true).describe('false: the set is complete even if this source fails'),
+    required: z.boolean().default(true).describe('if false, the set is complete even if this source fails'),
     after: z.array(name).default([]).describe('sources to restore first'),
   }),
 ])
@@ -41,8 +41,8 @@ export const setSchema = z.strictObject({
   order: z
     .enum(['dependency', 'listed'])
     .default('dependency')
-    .describe('order of a restore: dependency follows `after`; listed restores one after the other'),
-  parallel: z.number().int().min(1).max(16).default(2).describe('how many sources to back up at once'),
+    .describe('restore order: dependency follows `after`; listed restores the sources sequentially'),
+  parallel: z.number().int().min(1).max(16).default(2).describe('maximum number of concurrent backups'),
   checks: z
     .array(
       z.strictObject({

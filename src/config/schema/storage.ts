@@ -9,7 +9,7 @@ import { awsKey, duration, name, secret, size } from './values.ts'
 export const transitionsSchema = z
   .array(
     z.strictObject({
-      after: duration.describe('age of the backups to move, like 30d'),
+      after: duration.describe('minimum age of the backups to move, like 30d'),
       storageClass: z.enum(STORAGE_CLASSES),
       kinds: z.array(z.enum(POINT_KINDS)).min(1).optional().describe('move only these kinds of backups'),
     }),
@@ -21,24 +21,26 @@ export const transitionsSchema = z
 export const retrievalSchema = z
   .strictObject({
     tier: z.enum(['Expedited', 'Standard', 'Bulk']).default('Standard').describe('speed and price of the retrieval'),
-    days: z.number().int().min(1).max(365).default(7).describe('how many days retrieved data can be read'),
-    look: duration.default('15m').describe('how often to check whether the data is ready'),
+    days: z.number().int().min(1).max(365).default(7).describe('number of days for which retrieved data stays readable'),
+    look: duration.default('15m').describe('polling interval while waiting for the retrieval'),
   })
   .optional()
   .describe('how to retrieve backups from GLACIER and DEEP_ARCHIVE')
 
 /** An entry of `archives`: storage for the log segments that an engine ships with `holdfast wal push`. */
 export const archiveSchema = z.strictObject({
-  repository: name.describe('repository for its segments'),
-  keep: duration.optional().describe('how long to keep segments. Those that a recovery point needs are kept longer. Default: for ever'),
-  compressionLevel: z.number().int().min(1).max(19).default(3).describe('compression level of zstd'),
+  repository: name.describe('repository that stores the WAL segments'),
+  keep: duration
+    .optional()
+    .describe('how long to keep WAL segments; by default forever. Segments that a recovery point needs are kept longer'),
+  compressionLevel: z.number().int().min(1).max(19).default(3).describe('zstd compression level'),
 })
 export type ArchiveConfig = z.infer<typeof archiveSchema>
 
 const limit = z
   .strictObject({
-    warn: size.optional().describe('warn if the backups need more space, like 80GB'),
-    cap: size.optional().describe('refuse backups that would need more space. Nothing is deleted to free space'),
+    warn: size.optional().describe('size of all backups above which Holdfast warns, like 80GB'),
+    cap: size.optional().describe('size above which new backups are refused. Nothing is deleted to free space'),
   })
   .refine(
     ({ warn, cap }) => warn === undefined || cap === undefined || parseSizeBytes(warn) < parseSizeBytes(cap),
@@ -55,9 +57,9 @@ const s3Repository = z.strictObject({
   id,
   bucket: z.string().describe('name of the bucket, which must exist'),
   region: z.string().default('us-east-1'),
-  endpoint: z.url().optional().describe('address of the store, if it is not AWS'),
+  endpoint: z.url().optional().describe('URL of the S3 endpoint, if not AWS'),
   prefix: z.string().default('').describe('prefix of all keys'),
-  caFile: z.string().optional().describe('certificate of the authority that signed the one of the endpoint, in PEM format'),
+  caFile: z.string().optional().describe('CA certificate for verifying the endpoint, in PEM format'),
   accessKeyId: awsKey,
   secretAccessKey: secret.optional(),
   storageClass: z.string().optional().describe('storage class for backups, like STANDARD_IA'),
@@ -68,7 +70,7 @@ const s3Repository = z.strictObject({
     .enum(['auto', 'native', 'emulated'])
     .default('auto')
     .describe('how overwriting is prevented: native sends If-None-Match, emulated checks before and after each write, auto does both'),
-  uploads: z.number().int().min(1).max(16).default(4).describe('how many parts to upload at once'),
+  uploads: z.number().int().min(1).max(16).default(4).describe('number of parts to upload concurrently'),
   limit,
   bandwidth: bandwidthSchema.optional(),
   concurrentBackups,
@@ -84,12 +86,12 @@ const folderRepository = z.strictObject({
 const sshRepository = z.strictObject({
   type: z.literal('ssh'),
   id,
-  host: z.string().describe('Linux host with GNU coreutils and findutils; ssh must already know its key'),
+  host: z.string().describe('Linux host with GNU coreutils and findutils; its host key must be in known_hosts'),
   port: z.number().int().optional(),
   user: z.string().optional().describe('user on that host; by default as in ssh_config'),
   path: z.string().regex(/^\//, 'an absolute path').describe('folder on that host, which must exist'),
   identityFile: z.string().optional().describe('private key without a passphrase; by default as in ssh_config'),
-  knownHostsFile: z.string().optional().describe('file with the key of the host; by default as in ssh_config'),
+  knownHostsFile: z.string().optional().describe('known_hosts file with the host key; by default as in ssh_config'),
   limit,
   bandwidth: bandwidthSchema.optional(),
   concurrentBackups,

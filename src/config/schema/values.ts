@@ -14,8 +14,8 @@ export const size = z.string().regex(/^\d+(B|kB|MB|GB|TB)$/, 'write a size as a 
 /** A program and its arguments. No shell is involved. */
 export const command = z.array(z.string()).min(1).describe('a program and its arguments')
 /** The directory of the PostgreSQL programs. */
-export const binDir = z.string().optional().describe("folder of PostgreSQL's programs; by default Holdfast finds the right version itself")
+export const binDir = z.string().optional().describe('folder of the PostgreSQL programs; by default Holdfast detects the matching version')
 /** The operating system user that runs PostgreSQL programs if the worker is root. */
 export const osUser = z.string().optional().describe('user that runs PostgreSQL programs if the worker runs as root')
 /** The name of a host whose worker has the role `host:<name>`. */
-export const taskHost = name.describe('host of a worker with the role host:<name>, which runs steps that must run there')
+export const taskHost = name.describe('host for steps that need local access; requires a worker with the role host:<name>')

@@ -21,26 +21,24 @@ export const commandSource = z.strictObject({
   verify: buildVerifySchema(
     z.strictObject({
       name: checkNameSchema,
-      run: program.describe('command that checks the restored store, with the same environment as verify: exit code 0 if all is well'),
+      run: program.describe('command that checks the restored store and exits with 0 on success; it has the same environment as verify'),
     }),
   ),
   commands: z
     .strictObject({
-      backup: program.describe('writes the data to standard output; stored only with exit code 0'),
+      backup: program.describe('writes the data to standard output; the backup is stored only if it exits with 0'),
       restore: program.describe(
         'reads the data from standard input, and restores it to HOLDFAST_DIR, or in place if HOLDFAST_TARGET is live',
       ),
       verify: program.describe(
-        'checks the restored data: exit code 0 if all is well. Each line "ok name" or "not ok name: why" is one check',
+        'checks the restored data and exits with 0 on success. Each line "ok name" or "not ok name: reason" is one check',
       ),
       check: program
         .optional()
-        .describe(
-          'checks whether a backup can run: exit code 0 for yes, 75 for try again later. Lines "version name value" and "bytes number" are recorded',
-        ),
+        .describe('preflight check: exit code 0 to proceed, 75 to retry later. Lines "version name value" and "bytes number" are recorded'),
       counts: program.optional().describe('prints lines "name value", which are compared between the source and the restored data'),
       fingerprint: program.optional().describe('prints one line that identifies the live store. Needed to restore in place'),
-      cleanup: program.optional().describe('removes what restore created outside HOLDFAST_DIR; may run twice'),
+      cleanup: program.optional().describe('removes resources that restore created outside HOLDFAST_DIR; must be idempotent'),
     })
     .describe(
       'your commands. They get the environment variables HOLDFAST_SOURCE, HOLDFAST_POINT, HOLDFAST_TARGET, HOLDFAST_DIR and HOLDFAST_DEPTH',
@@ -51,8 +49,8 @@ export const commandSource = z.strictObject({
       secret,
     )
     .default({})
-    .describe('more environment variables for all commands'),
-  timeout: duration.default('6h').describe('how long each command may take'),
+    .describe('additional environment variables for all commands'),
+  timeout: duration.default('6h').describe('timeout of each command'),
   // A healthy command may wait for a remote system without output, CPU time or I/O.
   stallTimeout: buildStallTimeoutSchema('6h'),
   osUser: z.string().optional().describe('user that runs the commands if the worker runs as root'),

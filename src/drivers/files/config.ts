@@ -44,7 +44,7 @@ export const filesSource = z.strictObject({
       }),
       z.strictObject({
         name: checkNameSchema,
-        run: z.array(z.string()).min(1).describe('command to run in the restored folder: exit code 0 if all is well'),
+        run: z.array(z.string()).min(1).describe('command that runs in the restored folder and exits with 0 on success'),
       }),
     ]),
   ),
@@ -52,17 +52,14 @@ export const filesSource = z.strictObject({
   include: globs
     .min(1)
     .optional()
-    .describe('back up only these: names at any depth, or paths from the root, like /holdfast.yaml or infra/*.yml'),
-  exclude: globs.default([]).describe('leave these out'),
-  maxAge: duration.optional().describe('only files that were modified since, like 30d'),
-  minAge: duration.optional().describe('only files that were not modified since, like finished logs'),
+    .describe('files to back up: names at any depth, or paths from the root, like /holdfast.yaml or infra/*.yml'),
+  exclude: globs.default([]).describe('files to exclude, in the same syntax as include'),
+  maxAge: duration.optional().describe('back up only files modified within this period, like 30d'),
+  minAge: duration.optional().describe('back up only files unmodified for this period, such as rotated logs'),
   secrets: z
     .strictObject({
-      exclude: globs.default(SECRET_NAMES).describe('file names to leave out because they have secrets'),
-      detect: z
-        .boolean()
-        .default(true)
-        .describe('search all files for private keys and tokens, and leave out those that have any, with a warning'),
+      exclude: globs.default(SECRET_NAMES).describe('file names to exclude because they contain secrets'),
+      detect: z.boolean().default(true).describe('scan all files for private keys and tokens, and exclude matching files with a warning'),
       allow: globs.default([]).describe('files and folders to back up even if they look like secrets; ["*"] backs up all'),
     })
     .prefault({}),
@@ -70,7 +67,7 @@ export const filesSource = z.strictObject({
     .strictObject({
       commit: z.boolean().default(false).describe('commit changes to git before each backup, except secrets'),
       push: z.string().min(1).optional().describe('remote to push each commit to'),
-      message: z.string().min(1).default('Backup {id}').describe('message of the commit; {id} is the id of the recovery point'),
+      message: z.string().min(1).default('Backup {id}').describe('commit message; {id} is the ID of the recovery point'),
     })
     .prefault({})
     .refine(({ commit, push }) => commit || push === undefined, { error: 'push needs commit: true', path: ['push'] }),

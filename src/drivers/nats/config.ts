@@ -7,8 +7,8 @@ const userCheckSchema = z.strictObject({
   name: checkNameSchema,
   stream: z.string().describe('name of a stream; key-value buckets are KV_<name>, object buckets OBJ_<name>'),
   subject: z.string().default('>').describe('count only messages with this subject; * and > as in a subscription'),
-  atLeast: z.number().int().min(0).default(1).describe('how many messages must exist'),
-  contains: z.string().optional().describe('text that the newest of them must contain'),
+  atLeast: z.number().int().min(0).default(1).describe('minimum number of messages'),
+  contains: z.string().optional().describe('text that the newest matching message must contain'),
 })
 
 /** Schema of a source with `driver: nats`. */
@@ -31,19 +31,21 @@ export const natsSource = z.strictObject({
       keyFile: z.string().optional(),
     })
     .optional(),
-  jsDomain: z.string().optional().describe('JetStream domain, if it is not that of the connection'),
+  jsDomain: z.string().optional().describe('JetStream domain, if it differs from the domain of the connection'),
   streams: z
     .strictObject({
       include: z.array(z.string().min(1)).min(1).default(['*']).describe('names of streams; * matches anything'),
       exclude: z.array(z.string().min(1)).default([]),
     })
     .prefault({}),
-  digestUpTo: size.default('256MB').describe('compare streams up to this size message by message when a backup is verified; 0B: none'),
+  digestUpTo: size
+    .default('256MB')
+    .describe('verification compares streams up to this size message by message; 0B disables the comparison'),
   sourcing: z
     .enum(['continue', 'refuse'])
     .default('continue')
-    .describe('streams that copy from a replaced stream: resume at the right message, or refuse the restore in place'),
-  programs: z.strictObject({ server: z.string().default('nats-server').describe('program for temporary servers') }).prefault({}),
+    .describe('for streams that source from a replaced stream: resume at the correct message, or refuse the restore in place'),
+  programs: z.strictObject({ server: z.string().default('nats-server').describe('executable for temporary servers') }).prefault({}),
   schedules: buildSchedulesSchema('scheduled'),
   verify: buildVerifySchema(userCheckSchema),
 })

@@ -12,11 +12,11 @@ const EVENT_PARTS = ['eventlog', 'watermarks', 'lenses'] as const
 const userCheck = z
   .strictObject({
     name: checkNameSchema,
-    sql: z.string().optional().describe('query on the restored database that returns true if all is well'),
+    sql: z.string().optional().describe('query on the restored database that returns true if the check passes'),
     run: command
       .optional()
       .describe(
-        'with events, in place of sql: command that exits with 0 if all is well; PG* and DATABASE_URL point to the restored database',
+        'alternative to sql for event stores: a command that exits with 0 on success; PG* and DATABASE_URL name the restored database',
       ),
   })
   .refine(({ sql, run }) => (sql === undefined) !== (run === undefined), {
@@ -35,7 +35,7 @@ export const logicalSource = z
     schemas: z.array(z.string()).optional().describe('back up only these schemas, as pg_dump patterns'),
     tables: z.array(z.string()).optional().describe('back up only these tables, as pg_dump patterns'),
     excludeTables: z.array(z.string()).optional().describe('exclude these tables, as pg_dump patterns'),
-    ignoreDatabases: z.array(z.string()).optional().describe('other databases of this server that need no backup; doctor names the rest'),
+    ignoreDatabases: z.array(z.string()).optional().describe('databases on this server that need no backup; doctor warns about any others'),
     parts: z
       .array(z.enum([...DUMP_PARTS, ...EVENT_PARTS]))
       .optional()
@@ -43,11 +43,13 @@ export const logicalSource = z
     rolePasswords: z
       .boolean()
       .default(true)
-      .describe('back up the passwords of roles; only a superuser may read them. Without them, set passwords again after a total loss'),
+      .describe('back up role passwords, which requires a superuser. Otherwise you must reset them after a total loss'),
     format: z.enum(['custom', 'directory']).default('custom').describe('directory: dump in parallel, for large databases'),
     jobs: z.number().int().min(1).max(32).default(2).describe('number of jobs for a directory dump and for a restore'),
-    compressionLevel: z.number().int().min(1).max(19).default(3).describe('compression level of zstd'),
-    events: eventsSchema.optional().describe('makes the source an event store, which can be restored up to an event or lens by lens'),
+    compressionLevel: z.number().int().min(1).max(19).default(3).describe('zstd compression level'),
+    events: eventsSchema
+      .optional()
+      .describe('treats the source as an event store, which can be restored up to an event or one lens at a time'),
   })
   .superRefine((source, context) => {
     const refuse = (key: string, message: string) => context.addIssue({ code: 'custom', path: [key], message })

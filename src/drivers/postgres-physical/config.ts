@@ -18,7 +18,7 @@ const clusterFields = {
       start: command.describe('starts the server; does nothing if it is running'),
     })
     .optional()
-    .describe('how a restore in place stops and starts the server. Without it, you do that by hand'),
+    .describe('commands that stop and start the server during a restore in place. If omitted, you must do so manually'),
   barrier: z
     .boolean()
     .default(false)
@@ -33,7 +33,7 @@ export const pgbackrestSource = z.strictObject({
   host: taskHost,
   stanza: name.describe('name of the pgBackRest stanza'),
   pgbackrestConfig: z.string().describe('pgBackRest configuration on that host'),
-  pitrWindow: duration.default('7d').describe('how far back any moment can be recovered, like 7d; older WAL is deleted'),
+  pitrWindow: duration.default('7d').describe('point-in-time recovery window, like 7d; older WAL is deleted'),
 })
 export type PgbackrestConfig = z.infer<typeof pgbackrestSource>
 
@@ -44,18 +44,16 @@ export const basebackupSource = z.strictObject({
   schedules: buildSchedulesSchema('full', 'incremental', 'walSwitch'),
   wal: z
     .strictObject({
-      archive: name.describe('name of the archive in archives, which the server fills with archive_command and holdfast wal push'),
+      archive: name.describe("entry of archives that the server's archive_command writes to with holdfast wal push"),
       earlier: z.array(name).default([]).describe('archives from before an upgrade of PostgreSQL'),
     })
     .describe('the WAL archive'),
-  pitrWindow: duration
-    .default('7d')
-    .describe('how far back any moment can be recovered, like 7d. Older WAL is deleted if the archive has keep'),
+  pitrWindow: duration.default('7d').describe('point-in-time recovery window, like 7d. Older WAL is deleted if the archive sets keep'),
   startFast: z
     .boolean()
     .default(false)
     .describe('begin each backup with an immediate checkpoint: it starts sooner, but causes a burst of writes'),
-  compressionLevel: z.number().int().min(1).max(19).default(3).describe('compression level of zstd'),
+  compressionLevel: z.number().int().min(1).max(19).default(3).describe('zstd compression level'),
 })
 export type BasebackupConfig = z.infer<typeof basebackupSource>
 

@@ -6,21 +6,21 @@ import { duration, secret } from '../../config/schema/values.ts'
 const serverUrl = z
   .string()
   .regex(/^https?:\/\/[^@/?#]+(\/[^?#]*)?$/, 'write a server as http://host:6333 or https://host, without a key')
-  .describe('address like https://qdrant:6333')
+  .describe('URL, like https://qdrant:6333')
 
 const userCheckSchema = z.union([
   z.strictObject({
     name: checkNameSchema,
     collection: z.string(),
-    filter: z.record(z.string(), z.unknown()).optional().describe('filter of Qdrant: { must: [{ key: city, match: { value: Bern } }] }'),
-    atLeast: z.number().int().nonnegative().default(1).describe('how many points must exist'),
+    filter: z.record(z.string(), z.unknown()).optional().describe('Qdrant filter, like { must: [{ key: city, match: { value: Bern } }] }'),
+    atLeast: z.number().int().nonnegative().default(1).describe('minimum number of points'),
     atMost: z.number().int().nonnegative().optional(),
   }),
   z.strictObject({
     name: checkNameSchema,
     collection: z.string(),
-    point: z.union([z.number().int().nonnegative(), z.string()]).describe('id of a point'),
-    payload: z.record(z.string(), z.unknown()).default({}).describe('fields that it must have, with their values'),
+    point: z.union([z.number().int().nonnegative(), z.string()]).describe('ID of a point'),
+    payload: z.record(z.string(), z.unknown()).default({}).describe('expected payload fields and their values'),
   }),
 ])
 
@@ -57,8 +57,8 @@ const shape = z.strictObject({
         .int()
         .nonnegative()
         .default(1_000_000)
-        .describe('compare collections with up to so many points completely when a backup is verified'),
-      sample: z.number().int().nonnegative().default(100).describe('how many points of larger collections to compare'),
+        .describe('verification compares collections completely up to this number of points'),
+      sample: z.number().int().nonnegative().default(100).describe('number of points to sample from larger collections'),
     })
     .prefault({}),
   scratch: z
@@ -71,7 +71,7 @@ const shape = z.strictObject({
     .strictObject({
       request: duration.default('1m').describe('timeout of one request'),
       snapshot: duration.default('2h').describe('timeout for creating or restoring one snapshot'),
-      idle: duration.default('2m').describe('longest time without data during a transfer'),
+      idle: duration.default('2m').describe('idle timeout of a transfer'),
     })
     .prefault({}),
 })

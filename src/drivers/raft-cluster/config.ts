@@ -10,14 +10,14 @@ const node = z.strictObject({
   url: z
     .string()
     .regex(/^https?:\/\/[^/\s]+$/, 'write a URL without a path, like http://10.0.0.1:9090')
-    .describe('address of its admin API'),
+    .describe("URL of the node's admin API"),
   dataDir: folder.describe('folder with raft/ and store/. Temporary copies are kept next to it, on the same file system'),
-  configDir: folder.default('/etc/neumann').describe('folder of its configuration, which is backed up, too'),
+  configDir: folder.default('/etc/neumann').describe('configuration folder of the node, which is also backed up'),
   shell: command.default(['sh', '-c']).describe('command that runs a shell line on the node, like [ssh, backup@node1]'),
   service: z
     .strictObject({
-      stop: command.describe('stops the node; does nothing if it does not run'),
-      start: command.describe('starts the node; does nothing if it runs'),
+      stop: command.describe('stops the node; does nothing if it is not running'),
+      start: command.describe('starts the node; does nothing if it is running'),
     })
     .optional()
     .describe('commands on the worker that stop and start the node, like [ssh, node1, systemctl, stop, store]. Needed to restore in place'),
@@ -26,10 +26,10 @@ export type NodeConfig = z.infer<typeof node>
 
 const wal = z.union([
   z.strictObject({
-    archive: name.describe('name in archives, where the nodes archive their log with holdfast wal push'),
+    archive: name.describe('entry of archives that the nodes write their WAL to with holdfast wal push'),
     earlier: z.array(name).default([]).describe('archives from before the cluster was restored'),
   }),
-  z.strictObject({ dir: folder.describe('folder on the worker that the nodes archive their log to') }),
+  z.strictObject({ dir: folder.describe('folder on the worker where the nodes archive their WAL') }),
 ])
 
 const query = z.strictObject({
@@ -46,7 +46,7 @@ export const raftClusterSource = z.strictObject({
     .record(name, node)
     .refine((nodes) => Object.keys(nodes).length > 0, 'add at least one node')
     .describe('all nodes of the cluster. A restore writes to the first node, and the others replicate from it'),
-  wal: wal.optional().describe('log archive, for recovery to a point in time. A restored cluster needs a new one'),
+  wal: wal.optional().describe('WAL archive for point-in-time recovery. A restored cluster needs a new archive'),
   schedules: buildSchedulesSchema('snapshot', 'full'),
   verify: buildVerifySchema(query),
   metrics: z
@@ -64,22 +64,22 @@ export const raftClusterSource = z.strictObject({
     .strictObject({ admin: z.string().default('neumann-admin').describe('the admin program, on the worker and on each node') })
     .prefault({}),
   every: z
-    .strictObject({ entries: z.number().int().positive().describe('back up after so many new entries') })
+    .strictObject({ entries: z.number().int().positive().describe('number of new entries that triggers a backup') })
     .optional()
     .describe('back up after a number of changes, in addition to the schedules'),
   keepSnapshots: duration
     .optional()
-    .describe('delete older snapshots from the nodes if a verified recovery point has them; by default none'),
+    .describe('age after which snapshots in a verified recovery point are deleted from the nodes; by default never'),
   owner: z
     .string()
     .regex(/^[\w.-]+(:[\w.-]+)?$/, 'write a user or user:group, like neumann:neumann')
     .optional()
-    .describe('owner of restored files; by default as before'),
+    .describe('owner of restored files; by default the previous owner'),
   provision: command
     .optional()
     .describe('command that creates a missing machine for {node} with {addr} and {dataDir} during a restore in place'),
-  snapshotTimeout: duration.default('30m').describe('how long a snapshot may take'),
-  startTimeout: duration.default('10m').describe('how long the nodes may take after a restore until they all have the same data'),
+  snapshotTimeout: duration.default('30m').describe('timeout for creating a snapshot'),
+  startTimeout: duration.default('10m').describe('timeout for all nodes to converge after a restore'),
   scratch: z
     .strictObject({
       start: command.describe('command that runs one node with {dataDir} and {configDir} in the foreground'),

@@ -9,8 +9,8 @@ const userCheckSchema = z.union([
   z.strictObject({
     name: checkNameSchema,
     db,
-    command: z.array(z.string()).min(1).describe('command on the restored server that only reads, like ["LLEN", "jobs"]'),
-    equals: z.string().describe('expected answer; a list as JSON'),
+    command: z.array(z.string()).min(1).describe('read-only command to run on the restored server, like ["LLEN", "jobs"]'),
+    equals: z.string().describe('expected reply; write a list as JSON'),
   }),
   z.strictObject({
     name: checkNameSchema,
@@ -32,7 +32,7 @@ const shape = z.strictObject({
     .strictObject({
       caFile: z.string().optional().describe('CA certificate for verifying the server, in PEM format'),
       certFile: z.string().optional().describe('client certificate, if the server needs one, in PEM format'),
-      keyFile: z.string().optional().describe('its private key, in PEM format'),
+      keyFile: z.string().optional().describe('private key of the client certificate, in PEM format'),
     })
     .prefault({}),
   sentinel: z
@@ -47,16 +47,16 @@ const shape = z.strictObject({
     .enum(['replication', 'folder'])
     .default('replication')
     .describe('replication: read the data over the network; folder: let the server save it, and read the file on its host'),
-  dataDir: z.string().optional().describe('for fetch: folder: data folder of the server'),
-  dbfilename: z.string().default('dump.rdb').describe('for fetch: folder: name of the file that the server saves'),
+  dataDir: z.string().optional().describe('data folder of the server, if fetch is folder'),
+  dbfilename: z.string().default('dump.rdb').describe('name of the RDB file that the server saves, if fetch is folder'),
   programs: z
     .strictObject({
-      server: z.string().default('redis-server').describe('program for temporary servers'),
+      server: z.string().default('redis-server').describe('executable for temporary servers'),
       cli: z.string().default('redis-cli'),
       checkRdb: z.string().default('redis-check-rdb'),
     })
     .prefault({})
-    .describe('programs of Redis; they must not be older than the server'),
+    .describe('Redis executables, which must be at least as new as the server'),
   modules: z.array(z.string()).default([]).describe('modules that temporary servers need, like /usr/lib/falkordb.so'),
   load: z
     .boolean()

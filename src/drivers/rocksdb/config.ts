@@ -8,12 +8,12 @@ import type { Job } from '../job.ts'
 const keyCheck = z.strictObject({
   name: checkNameSchema,
   get: z.string().describe('key, as text or as 0x and hexadecimal digits'),
-  equals: z.string().describe('expected value, written in the same way'),
+  equals: z.string().describe('expected value, in the same encoding as the key'),
   columnFamily: z.string().default('default'),
 })
 const commandCheck = z.strictObject({
   name: checkNameSchema,
-  run: command.describe('command with exit code 0 if the check passes; {path} is a clone of the store, which it may change'),
+  run: command.describe('command that exits with 0 if the check passes; {path} is a writable clone of the store'),
 })
 
 /** Schema of a source with `driver: rocksdb`, which backs up a RocksDB directory through checkpoints. */
@@ -29,7 +29,7 @@ export const rocksdbSource = z.strictObject({
   verify: buildVerifySchema(z.union([keyCheck, commandCheck])),
   retention: retention.prefault(getDefaultRetention('rocksdb')),
   autoVerify: commonSourceFields.autoVerify.default(true),
-  freshness: duration.default('48h').describe('holdfast status warns if the newest backup is older'),
+  freshness: duration.default('48h').describe('maximum age of the newest backup before holdfast status warns'),
   sizeLimit: commonSourceFields.sizeLimit.default('100GB'),
   checkpoint: z
     .strictObject({
@@ -60,14 +60,14 @@ export const rocksdbSource = z.strictObject({
     .union([z.literal('ldb'), command])
     .default('ldb')
     .describe('how to test a restored store: ldb, or a command with {path} if the store has its own comparator or merge operator'),
-  columnFamilies: z.array(z.string()).default([]).describe('column families that must exist; all are backed up in any case'),
+  columnFamilies: z.array(z.string()).default([]).describe('column families that must exist; all column families are backed up regardless'),
   service: z
     .strictObject({
       stop: command.describe('stops the program that uses the store; does nothing if it is not running'),
       start: command.describe('starts that program; does nothing if it is running'),
     })
     .optional()
-    .describe('how a restore in place stops and starts the program that uses the store. Without it, you do that by hand'),
+    .describe('commands that stop and start the application during a restore in place. If omitted, you must do so manually'),
 })
 export type RocksdbSourceConfig = z.infer<typeof rocksdbSource> & {
   /** For tests: how long to retry until a checkpoint completes without a concurrent flush or compaction. */

@@ -9,8 +9,8 @@ const replayCheck = z.strictObject({
   name: checkNameSchema,
   replay: z
     .strictObject({
-      workflowsPath: z.string().startsWith('/').describe('file with the workflows, as their worker loads it'),
-      sample: z.number().int().min(1).default(20).describe('how many histories to replay, the newest of each type first'),
+      workflowsPath: z.string().startsWith('/').describe('workflow module, as its worker loads it'),
+      sample: z.number().int().min(1).default(20).describe('number of histories to replay, starting with the newest of each type'),
       types: z.array(z.string()).min(1).optional().describe('replay only these workflow types'),
     })
     .describe('replay backed-up histories with this code, to find changes that break running workflows'),
@@ -19,9 +19,9 @@ const runCountCheck = z.strictObject({
   name: checkNameSchema,
   runs: z.string().describe('workflow type to count'),
   status: z.enum(WORKFLOW_STATUS).optional().describe('count only runs with this status'),
-  atLeast: z.number().int().min(0).default(1).describe('how many runs must exist'),
+  atLeast: z.number().int().min(0).default(1).describe('minimum number of runs'),
 })
-const scheduleCheck = z.strictObject({ name: checkNameSchema, schedule: z.string().describe('id of a schedule that must exist') })
+const scheduleCheck = z.strictObject({ name: checkNameSchema, schedule: z.string().describe('ID of a schedule that must exist') })
 
 /** Schema of a source with `driver: temporal`. */
 export const temporalSource = z.strictObject({
@@ -46,8 +46,14 @@ export const temporalSource = z.strictObject({
     .strictObject({ open: z.boolean().default(true), closed: z.boolean().default(true) })
     .prefault({})
     .describe('which histories to back up'),
-  concurrency: z.number().int().min(1).max(64).default(16).describe('how many histories to read at once; each needs up to 50 MB of memory'),
-  settle: duration.default('1m').describe('how long Temporal may take to list a finished run'),
+  concurrency: z
+    .number()
+    .int()
+    .min(1)
+    .max(64)
+    .default(16)
+    .describe('number of histories to read concurrently; each needs up to 50 MB of memory'),
+  settle: duration.default('1m').describe("maximum delay until a finished run appears in Temporal's listings"),
   programs: z.strictObject({ temporal: z.string().default('temporal') }).prefault({}),
   schedules: buildSchedulesSchema('scheduled', 'incremental'),
   verify: buildVerifySchema(z.union([replayCheck, runCountCheck, scheduleCheck])),

@@ -30,22 +30,20 @@ export const vaultSource = z.strictObject({
   sealKeys: z
     .array(z.string().min(1))
     .default([])
-    .describe('note for the operator of a restore: the id of the KMS key, or who has the key shares. Never a key itself'),
+    .describe('note for the operator of a restore, such as the KMS key ID or the holders of the key shares. Never include a key'),
   scratch: z
     .strictObject({
       url: serverUrl,
-      token: secret.describe('token of that server that may use sys/storage/raft/snapshot-force'),
+      token: secret.describe('token of the scratch server with access to sys/storage/raft/snapshot-force'),
       restoredToken: secret
         .optional()
         .describe(
-          'token of the source that may read and seal, because the scratch server has the tokens of the source after a restore; by default that of the source',
+          "source token that may read and seal, since a restore replaces the scratch server's tokens; by default the source's token",
         ),
       unsealKeys: z
         .array(secret)
         .min(1)
-        .describe(
-          'unseal keys of the source, as many as its threshold, and after them the former ones for older backups; secret references',
-        ),
+        .describe('secret references to enough unseal keys of the source to meet its threshold, followed by former keys for older backups'),
       tls,
     })
     .optional()
@@ -55,7 +53,7 @@ export const vaultSource = z.strictObject({
   timeouts: z
     .strictObject({
       request: duration.default('1m').describe('timeout of one request'),
-      snapshot: duration.default('1h').describe('longest time without data during a snapshot transfer'),
+      snapshot: duration.default('1h').describe('idle timeout of a snapshot transfer'),
     })
     .prefault({}),
 })
