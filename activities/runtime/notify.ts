@@ -64,7 +64,7 @@ async function describeFinishedRuns(overview: Overview, client: Client, cache: M
   const runs = [...overview.runs, ...overview.failures]
   const causes = overview.reasons.map(({ run }) => runs.find(({ workflowId, outcome }) => workflowId === run && outcome === 'failed'))
   const ended = [...failedRuns(overview), ...causes]
-  const switches = groups.map(({ group }) => runs.find(({ type, about }) => about === group && SWITCH_WORKFLOWS.includes(type)))
+  const switches = groups.map(({ group }) => runs.find(({ type, subject }) => subject === group && SWITCH_WORKFLOWS.includes(type)))
   const reasons = new Map<string, string>()
   for (const run of new Set([...ended, ...switches])) {
     if (run?.endedAt === undefined) continue

@@ -1,4 +1,5 @@
 /** Turns zod issues into messages for operators. The JSON Schema of the configuration supplies the valid keys and descriptions. */
+import { isDeepStrictEqual } from 'node:util'
 import { z } from 'zod'
 import { type ConfigPath, type ConfigProblem, didYouMean } from './problems.ts'
 import { configSchema } from './schema.ts'
@@ -8,37 +9,25 @@ type Issue = z.core.$ZodIssue
 /** Converts a zod issue to problems, one per unknown key. `value` is the whole configuration as written. */
 export function explainIssue(issue: Issue, value: unknown): ConfigProblem[] {
   const path = issue.path as ConfigPath
+  if (issue.code !== 'unrecognized_keys') return [{ path, message: describeIssue(issue, path, value) }]
+  return issue.keys.map((key) => ({ path: [...path, key], message: describeUnknownKey(key, listKeysAt(path, value)) }))
+}
+
+function describeIssue(issue: Issue, path: ConfigPath, value: unknown): string {
   switch (issue.code) {
-    case 'unrecognized_keys':
-      return issue.keys.map((key) => ({ path: [...path, key], message: describeUnknownKey(key, listKeysAt(path, value)) }))
-    case 'invalid_key':
-      return [
-        {
-          path,
-          message:
-            listKeysAt(path.slice(0, -1), value).length > 0
-              ? describeUnknownKey(String(path.at(-1)), listKeysAt(path.slice(0, -1), value))
-              : issue.issues.map(({ message }) => message).join('; '),
-        },
-      ]
+    case 'invalid_key': {
+      const known = listKeysAt(path.slice(0, -1), value)
+      return known.length > 0 ? describeUnknownKey(String(path.at(-1)), known) : issue.issues.map(({ message }) => message).join('; ')
+    }
     case 'invalid_type':
-      return [
-        {
-          path,
-          message:
-            valueAt(value, path) === undefined
-              ? describeMissingKey(path, value, issue.expected)
-              : issue.expected === 'string'
-                ? describeNonString(path, value)
-                : `must be ${describeType(issue.expected)}`,
-        },
-      ]
+      if (valueAt(value, path) === undefined) return `is missing: ${findSchemasAt(path, value)[0]?.description ?? describeType(issue.expected)}`
+      return issue.expected === 'string' ? describeNonString(path, value) : `must be ${describeType(issue.expected)}`
     case 'invalid_value':
-      return [{ path, message: describeEnumMismatch(issue.values.map(String), valueAt(value, path)) }]
+      return describeEnumMismatch(issue.values.map(String), valueAt(value, path))
     case 'invalid_union':
-      return [{ path, message: describeUnionMismatch(issue, path, value) }]
+      return describeUnionMismatch(issue, path, value)
     default:
-      return [{ path, message: issue.message }]
+      return issue.message
   }
 }
 
@@ -55,14 +44,7 @@ function describeNonString(path: ConfigPath, value: unknown): string {
   const holder = valueAt(asText, path.slice(0, -1)) as Record<string | number, unknown>
   holder[path.at(-1) ?? ''] = String(valueAt(value, path))
   const issues = configSchema.safeParse(asText).error?.issues ?? []
-  return issues.find((issue) => isSamePath(issue.path as ConfigPath, path))?.message ?? 'must be a text; put it in quotes'
-}
-
-const isSamePath = (one: ConfigPath, other: ConfigPath) => one.length === other.length && one.every((word, index) => word === other[index])
-
-function describeMissingKey(path: ConfigPath, value: unknown, expected: string): string {
-  const description = findSchemasAt(path, value)[0]?.description
-  return `is missing: ${description ?? describeType(expected)}`
+  return issues.find((issue) => isDeepStrictEqual(issue.path, path))?.message ?? 'must be a text; put it in quotes'
 }
 
 function describeEnumMismatch(words: string[], given: unknown): string {
@@ -74,12 +56,10 @@ function describeEnumMismatch(words: string[], given: unknown): string {
 function describeUnionMismatch(issue: Extract<Issue, { code: 'invalid_union' }>, path: ConfigPath, value: unknown): string {
   if ('options' in issue && Array.isArray(issue.options))
     return describeEnumMismatch(issue.options.filter(Boolean).map(String), valueAt(value, path))
-  const shapes = findSchemasAt(path, value).map(
-    (shape) =>
-      `{ ${Object.keys(shape.properties ?? {})
-        .map((key) => (shape.required?.includes(key) ? key : `${key}?`))
-        .join(', ')} }`,
-  )
+  const shapes = findSchemasAt(path, value).map(({ properties = {}, required = [] }) => {
+    const keys = Object.keys(properties).map((key) => (required.includes(key) ? key : `${key}?`))
+    return `{ ${keys.join(', ')} }`
+  })
   return `must be ${shapes.join(' or ')}`
 }
 
@@ -94,12 +74,9 @@ function describeType(expected: string): string {
   return words[expected] ?? `a ${expected}`
 }
 
-function valueAt(value: unknown, path: ConfigPath): unknown {
-  return path.reduce<unknown>(
-    (here, word) => (isObject(here) || Array.isArray(here) ? (here as Record<string | number, unknown>)[word] : undefined),
-    value,
-  )
-}
+const childValue = (parent: unknown, key: string | number): unknown =>
+  typeof parent === 'object' && parent !== null ? Reflect.get(parent, key) : undefined
+const valueAt = (value: unknown, path: ConfigPath): unknown => path.reduce(childValue, value)
 
 /** The subset of JSON Schema that zod generates for the configuration. */
 export interface JsonSchemaNode {
@@ -129,25 +106,18 @@ export function buildConfigJsonSchema(): JsonSchemaNode {
 /** Returns the schemas that apply at the path. There are several if `value` does not select one variant of a union. */
 function findSchemasAt(path: ConfigPath, value: unknown): JsonSchemaNode[] {
   let shapes = selectVariants(buildConfigJsonSchema(), value)
-  let here = value
-  for (const word of path) {
-    here = isObject(here) || Array.isArray(here) ? (here as Record<string | number, unknown>)[word] : undefined
-    const next = here
-    shapes = shapes.flatMap((shape) => findChildSchema(shape, word)).flatMap((shape) => selectVariants(shape, next))
+  let current = value
+  for (const key of path) {
+    current = childValue(current, key)
+    shapes = shapes.flatMap((shape) => findChildSchema(shape, key)).flatMap((shape) => selectVariants(shape, current))
   }
   return shapes
 }
 
 /** Returns the keys that are valid at the path. */
 function listKeysAt(path: ConfigPath, value: unknown): string[] {
-  return [
-    ...new Set(
-      findSchemasAt(path, value).flatMap((shape) => [
-        ...Object.keys(shape.properties ?? {}),
-        ...((shape.propertyNames?.enum ?? []) as string[]),
-      ]),
-    ),
-  ]
+  const listKeys = ({ properties = {}, propertyNames }: JsonSchemaNode) => [...Object.keys(properties), ...(propertyNames?.enum ?? [])]
+  return [...new Set(findSchemasAt(path, value).flatMap(listKeys).map(String))]
 }
 
 function findChildSchema(shape: JsonSchemaNode, word: string | number): JsonSchemaNode[] {

@@ -113,10 +113,10 @@ export function listReplicasSharingArchive(
 
 /** Returns the repositories that store the archive: its own repository first, then its replica repositories. */
 export function listArchiveRepositories(config: ArchiveSections, archive: string): string[] {
-  const own = config.archives[archive]?.repository
+  const primary = config.archives[archive]?.repository
   const sources = listArchiveOwners(config, archive).map((name) => config.sources[name] as SourceConfig)
   const replicas = sources.flatMap((source) =>
     listReplicaTargets(source).flatMap(({ to }) => (listReplicatedArchives(config, source, to).includes(archive) ? [to] : [])),
   )
-  return [...new Set([...(own === undefined ? [] : [own]), ...replicas])]
+  return [...new Set([...(primary === undefined ? [] : [primary]), ...replicas])]
 }

@@ -18,12 +18,7 @@ export function resolveRetentionRules(source: RetentionSettings & { pitrWindow?:
     ...general,
     kinds: { ...markDriverDefaults(kinds, source), ...collectScheduleRules(schedules) },
   }
-  const usesDefault = rules.keepLast === undefined
-  return {
-    ...rules,
-    ...(usesDefault && { keepLast: DEFAULT_KEEP_LAST, byDefault: true }),
-    ...(pitrWindow !== undefined && { pitrWindow }),
-  }
+  return { ...rules, ...(rules.keepLast === undefined && { keepLast: DEFAULT_KEEP_LAST, byDefault: true }), pitrWindow }
 }
 
 /**
@@ -33,11 +28,9 @@ export function resolveRetentionRules(source: RetentionSettings & { pitrWindow?:
 export function listDefaultRetentionRules({ sources }: Pick<Config, 'sources'>): Record<string, string[]> {
   const found = Object.entries(sources).map(([name, source]) => {
     const { kinds = {}, ...general } = resolveRetentionRules(source, source.repository)
-    const all = Object.entries({
-      retention: general,
-      ...Object.fromEntries(Object.entries(kinds).map(([kind, own]) => [`retention.kinds.${kind}`, own])),
-    })
-    return [name, all.flatMap(([where, rules]) => (rules.byDefault ? [`${where}.keepLast: ${rules.keepLast}`] : []))] as const
+    const byKind = Object.entries(kinds).map(([kind, rules]) => [`retention.kinds.${kind}`, rules] as const)
+    const all = [['retention', general] as const, ...byKind]
+    return [name, all.flatMap(([path, rules]) => (rules.byDefault ? [`${path}.keepLast: ${rules.keepLast}`] : []))] as const
   })
   return Object.fromEntries(found.filter(([, rules]) => rules.length > 0))
 }
@@ -53,10 +46,10 @@ function markDriverDefaults(
 
 /** Returns the rules that the schedules define, by kind of recovery point. Validation rejects a kind that is also in `retention.kinds`. */
 function collectScheduleRules(schedules: RetentionSettings['schedules']): RetentionRules['kinds'] {
-  const own = Object.entries(schedules).flatMap(([name, { retention: keepWithin, keepLast, daily, weekly, monthly, yearly }]) => {
+  const entries = Object.entries(schedules).flatMap(([name, { retention: keepWithin, keepLast, daily, weekly, monthly, yearly }]) => {
     const kind = kindOfSchedule(name)
     const rules = { keepWithin, keepLast, daily, weekly, monthly, yearly }
     return kind && Object.values(rules).some((rule) => rule !== undefined) ? [[kind, rules]] : []
   })
-  return Object.fromEntries(own)
+  return Object.fromEntries(entries)
 }

@@ -59,16 +59,13 @@ async function readSecretFile(reference: string, path: string): Promise<string> 
     return (await readFile(path, 'utf8')).replace(/\r?\n$/, '')
   } catch (error) {
     const code = (error as NodeJS.ErrnoException).code
-    throw secretMissingError(
-      reference,
-      code === 'ENOENT' ? 'there is no such file' : `the file cannot be read (${code})`,
-      `make ${path} readable for the user that the worker runs as`,
-    )
+    const reason = code === 'ENOENT' ? 'there is no such file' : `the file cannot be read (${code})`
+    throw secretMissingError(reference, reason, `make ${path} readable for the user that the worker runs as`)
   }
 }
 
-function secretMissingError(reference: string, why: string, next: string): HoldfastError {
-  return errors.secretMissing(`Cannot read the secret ${reference}: ${why}`, { object: reference, next })
+function secretMissingError(reference: string, reason: string, next: string): HoldfastError {
+  return errors.secretMissing(`Cannot read the secret ${reference}: ${reason}`, { object: reference, next })
 }
 
 const example = (kind: 'env' | 'file'): string => (kind === 'env' ? '$' + '{env:NAME}' : '$' + '{file:/path}')

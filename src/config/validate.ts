@@ -91,7 +91,7 @@ function checkSyntax(path: ConfigPath, text: unknown, parse: (text: string) => u
 
 function checkSet(path: ConfigPath, set: Fields, sources: unknown, report: Report): void {
   const members = asList(set.sources).map((entry) => (typeof entry === 'string' ? { name: entry, after: [] } : asFields(entry)))
-  const named = Object.fromEntries(members.map((entry) => [String(entry.name), one]))
+  const named = Object.fromEntries(members.map((entry) => [String(entry.name), entry]))
   for (const [index, { name, after }] of members.entries()) {
     checkReference([...path, 'sources', index], name, 'source', sources, report)
     for (const other of asList(after)) checkReference([...path, 'sources', index, 'after'], other, 'member', named, report)

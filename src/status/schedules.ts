@@ -3,8 +3,7 @@ import type { Client, ScheduleDescription, ScheduleSummary } from '@temporalio/c
 import type { Config } from '../config/schema.ts'
 import { findLastDueTime } from '../core/calendar.ts'
 import { parseDateRange, parseWeeklyWindow, getWindowState } from '../core/time-windows.ts'
-import { type DesiredSchedule, planSchedules, SCHEDULE_PREFIX } from '../temporal/plan-schedules.ts'
-import { describeSchedule } from '../temporal/reconcile-schedules.ts'
+import { type DesiredSchedule, ignoreMissingSchedule, planSchedules, SCHEDULE_PREFIX } from '../temporal/plan-schedules.ts'
 
 export interface ScheduleStatus {
   /** The name of a source, set or failover group and of the task, such as `orders/full`. */
@@ -43,7 +42,7 @@ export async function inspectSchedules(
       const listed = found.get(desired.id)
       if (listed && !listed.state.paused && ranSince(listed, lastDueAt)) return status
       // The listing is cheap but lags behind, so a problem is confirmed with the schedule itself.
-      const described = await describeSchedule(client, desired.id)
+      const described = await client.schedule.getHandle(desired.id).describe().catch(ignoreMissingSchedule)
       if (!described) return { ...status, isMissing: true, ...missedAt(due) }
       const { state, info } = described
       const running = info.runningActions[0]?.workflow.workflowId

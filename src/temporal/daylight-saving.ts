@@ -16,10 +16,8 @@ const changesByTimezone = new Map<string, ReturnType<typeof findClockChanges>>()
 /**
  * Returns the calendar entries to add (`instead`) and to exclude (`skip`) on days with a clock change. Both are empty for most schedules.
  */
-export function clockChangeSpec({ calendar, timezone }: Pick<DesiredSchedule, 'calendar' | 'timezone'>): {
-  instead: CalendarSpec[]
-  skip: CalendarSpec[]
-} {
+export function clockChangeSpec(schedule: Pick<DesiredSchedule, 'calendar' | 'timezone'>): Record<'instead' | 'skip', CalendarSpec[]> {
+  const { calendar, timezone } = schedule
   const changes = changesByTimezone.get(timezone) ?? findClockChanges(timezone, ...PERIOD)
   changesByTimezone.set(timezone, changes)
   const moved = findMovedRuns(calendar, changes)
@@ -57,7 +55,7 @@ const DAY_MS = 86_400_000
 export interface ClockChangeNote {
   /** The schedule name, such as `orders/full`. */
   schedule: string
-  said: string
+  description: string
 }
 
 /** Lists the runs of the next 365 days that a clock change moves. `now` is in epoch milliseconds. */
@@ -65,7 +63,7 @@ export function listUpcomingClockChanges(config: Config, now: number): ClockChan
   return planSchedules(config).flatMap(({ id, calendar, timezone }) =>
     findMovedRuns(calendar, findClockChanges(timezone, now, now + 365 * DAY_MS)).map((run) => ({
       schedule: id.slice(SCHEDULE_PREFIX.length),
-      said: describeMovedRun(run, timezone),
+      description: describeMovedRun(run, timezone),
     })),
   )
 }
@@ -73,10 +71,8 @@ export function listUpcomingClockChanges(config: Config, now: number): ClockChan
 function describeMovedRun({ change, local, instead }: MovedRun, timezone: string): string {
   const [date, time] = splitDateAndTime(local)
   const [, later] = splitDateAndTime(instead)
-  const why = change.repeated
-    ? `comes twice in ${timezone}: it runs once, at ${later}`
-    : `does not exist in ${timezone}: it runs at ${later}`
-  return `${date} ${time} ${why}`
+  if (change.repeated) return `${date} ${time} comes twice in ${timezone}: it runs once, at ${later}`
+  return `${date} ${time} does not exist in ${timezone}: it runs at ${later}`
 }
 
 const splitDateAndTime = (local: number): string[] => new Date(local).toISOString().slice(0, 16).split('T')

@@ -6,7 +6,7 @@ import type { Workflow } from '@temporalio/common'
 import canonicalize from 'canonicalize'
 import type { Config } from '../config/schema.ts'
 import { clockChangeSpec } from './daylight-saving.ts'
-import { type DesiredSchedule, planSchedules, SCHEDULE_PREFIX } from './plan-schedules.ts'
+import { type DesiredSchedule, ignoreMissingSchedule, planSchedules, SCHEDULE_PREFIX } from './plan-schedules.ts'
 
 export { type DesiredSchedule, planSchedules } from './plan-schedules.ts'
 
@@ -68,14 +68,8 @@ async function findObsoleteSchedules(client: Client, desired: DesiredSchedule[])
 }
 
 /** Returns undefined if the schedule does not exist. */
-export const describeSchedule = ({ schedule }: Pick<Client, 'schedule'>, id: string): Promise<ScheduleDescription | undefined> =>
+const describeSchedule = ({ schedule }: Client, id: string): Promise<ScheduleDescription | undefined> =>
   schedule.getHandle(id).describe().catch(ignoreMissingSchedule)
-
-/** Compares the error's name, because `status --repo-only` must start without loading the Temporal client. */
-function ignoreMissingSchedule(error: unknown): undefined {
-  if (error instanceof Error && error.name === 'ScheduleNotFoundError') return undefined
-  throw error
-}
 
 type ScheduleDefinition = Omit<ScheduleOptions<ScheduleOptionsStartWorkflowAction<Workflow>>, 'scheduleId'>
 

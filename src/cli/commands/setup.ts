@@ -49,7 +49,7 @@ function applyConfig(context: CommandContext, { dryRun, schedules }: OptionValue
     context.output.result({ searchAttributes, ...changes, byDefault, clockChanges }, [
       ...searchAttributes.map((name) => `create    search attribute ${name}`),
       ...(['create', 'update', 'delete', 'unchanged'] as const).flatMap((kind) => changes[kind].map((id) => `${kind.padEnd(9)} ${id}`)),
-      ...clockChanges.map(({ schedule, said }) => `clocks    ${schedule}: ${said}`),
+      ...clockChanges.map(({ schedule, description }) => `clocks    ${schedule}: ${description}`),
       ...Object.entries(byDefault).map(([name, rules]) => `default   retention of ${name}: ${rules.join(', ')}`),
       schedules ? undefined : 'No schedule was changed. To create them: holdfast apply',
     ])

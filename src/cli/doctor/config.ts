@@ -17,7 +17,7 @@ export async function checkConfig(config: Config, recorder: DoctorRecorder): Pro
   const count = (section: object, name: string) => `${Object.keys(section).length} ${name}`
   const shape = [count(sources, 'sources'), count(repositories, 'repositories'), count(failoverGroups, 'failover groups')]
   recorder.pass('holdfast.yaml', 'shape', shape.join(', '))
-  for (const { schedule, said } of listUpcomingClockChanges(config, Date.now())) recorder.pass(schedule, 'clock change', said)
+  for (const { schedule, description } of listUpcomingClockChanges(config, Date.now())) recorder.pass(schedule, 'clock change', description)
   await recorder.guard('signing', 'private key', () => checkSigningKey(signing, recorder))
   await recorder.guard('encryption', 'recipients', async () => {
     const recipients = listRecipients(encryption)
