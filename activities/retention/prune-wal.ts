@@ -140,7 +140,7 @@ export async function readPointInventory(services: Services, source: string, rep
   const catalog = await services.catalog(resolveRepositoryName(services.config, source, repository))
   // An empty mount point lists no recovery points. All WAL, which may be in another repository, would then seem unneeded.
   await catalog.checkRepositoryId()
-  const { points, problems } = await catalog.survey(source)
+  const { points, problems } = await catalog.scan(source)
   const failed = findUnclearedFailures(points)
   const assessed = await mapConcurrently(points, async (point) => ({
     manifest: (await catalog.readManifest(source, point.id)).manifest,
@@ -160,7 +160,7 @@ export async function readFormerSourcePoints(services: Services, { source, archi
   const { driver } = getSourceConfig(config, source)
   const mayBeFormerSource = (name: string) => !owners.includes(name) && (config.sources[name]?.driver ?? driver) === driver
   const catalog = await services.catalog(repository)
-  const { points, problems } = await catalog.survey()
+  const { points, problems } = await catalog.scan()
   const former = points.filter((point) => point.driver === driver && mayBeFormerSource(point.source))
   const manifests = await mapConcurrently(former, (point) => catalog.findManifest(point.source, point.id))
   return {

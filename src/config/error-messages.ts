@@ -20,7 +20,8 @@ function describeIssue(issue: Issue, path: ConfigPath, value: unknown): string {
       return known.length > 0 ? describeUnknownKey(String(path.at(-1)), known) : issue.issues.map(({ message }) => message).join('; ')
     }
     case 'invalid_type':
-      if (valueAt(value, path) === undefined) return `is missing: ${findSchemasAt(path, value)[0]?.description ?? describeType(issue.expected)}`
+      if (valueAt(value, path) === undefined)
+        return `is missing: ${findSchemasAt(path, value)[0]?.description ?? describeType(issue.expected)}`
       return issue.expected === 'string' ? describeNonString(path, value) : `must be ${describeType(issue.expected)}`
     case 'invalid_value':
       return describeEnumMismatch(issue.values.map(String), valueAt(value, path))

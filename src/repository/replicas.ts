@@ -105,7 +105,7 @@ export async function searchRepositories<T extends { id: string }>(
   const repositories = selectRepositories(configured, search.source, search.repository)
   let archived: (T & PointOrigin) | undefined
   const searchOne = async (repository: string, [first]: readonly RepositoryFailure[]): Promise<(T & PointOrigin) | undefined> => {
-    const request = services.catalog(repository).then((catalog) => catalog.survey(search.source))
+    const request = services.catalog(repository).then((catalog) => catalog.scan(search.source))
     const listing = await (repositories.length > 1 ? withRepositoryTimeout(request, repository) : request)
     const selected = await search.select({ ...listing, repository, onlyId: archived?.id })
     const fallbackWarning = first?.repository === own ? search.describeFallback(own, repository, first.error) : undefined

@@ -156,7 +156,7 @@ function tolerateUnreachable({ catalog }: CatalogProvider, unreachable: Map<stri
       }
       return {
         ...(await opened.catch(() => undefined)),
-        survey: (...args) => orEmpty((from) => from.survey(...args), { points: [], problems: [] }),
+        scan: (...args) => orEmpty((from) => from.scan(...args), { points: [], problems: [] }),
         listVerifications: (...args) => orEmpty((from) => from.listVerifications(...args), []),
       } as Awaited<typeof opened>
     },

@@ -67,7 +67,7 @@ export async function listRecoveryPoints(
   const listings = await Promise.all(
     repositories.map(async (repository) => {
       try {
-        return { repository, ...(await (await catalog(repository)).survey(source, getCache(repository))) }
+        return { repository, ...(await (await catalog(repository)).scan(source, getCache(repository))) }
       } catch (error) {
         if (!(error instanceof HoldfastError) || !isReplicated(config, repository)) throw error
         return { repository, points: [], problems: [{ key: repository, code: error.code, message: error.message }], error }

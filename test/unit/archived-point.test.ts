@@ -20,12 +20,12 @@ const cold = (one: PointSummary) => ({ ...one, storageClasses: ['GLACIER'] })
 /** Takes the recovery points of each repository, or an error for an unreachable repository. */
 function find(hot: PointSummary[] | Error, dr: PointSummary[] | Error, far: PointSummary[] = []) {
   const all: Record<string, PointSummary[] | Error | undefined> = { hot, dr, far }
-  const survey = async (repository: string) => {
+  const scan = async (repository: string) => {
     const points = all[repository]
     if (points instanceof Error) throw points
     return { points, problems: [] }
   }
-  const services = { config, catalog: async (repository: string) => ({ survey: () => survey(repository) }) }
+  const services = { config, catalog: async (repository: string) => ({ scan: () => scan(repository) }) }
   const { resolvePoint } = createPointSelectionActivities(services as unknown as Services)
   return (recoveryPoint: string, more = {}) => resolvePoint({ source: 'orders', recoveryPoint, ...more })
 }

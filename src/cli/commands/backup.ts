@@ -159,7 +159,7 @@ function listPointsToVerify(context: CommandContext, { source, repository }: Bul
   return withServices(context, async (services, config) => {
     getSourceConfig(config, source)
     if (repository === undefined) return listRecoveryPoints(services, config, source)
-    return (await services.catalog(repository)).survey(source)
+    return (await services.catalog(repository)).scan(source)
   })
 }
 

@@ -130,7 +130,7 @@ const MAX_SUGGESTED_IDS = 5
 async function selectManifest(catalog: Catalog, request: OfflineRequest): Promise<{ manifest: Manifest; warnings: string[] }> {
   const { source, point, repository } = request
   if (point !== 'latest') return { manifest: await readManifestById(catalog, request), warnings: [] }
-  const { points, problems } = await catalog.survey(source)
+  const { points, problems } = await catalog.scan(source)
   const found = chooseForRestore(points, Date.now())
   if (found) return { manifest: (await catalog.readManifest(source, found.id)).manifest, warnings: found.warnings }
   const problem = problems[0]

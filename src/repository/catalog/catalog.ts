@@ -45,7 +45,7 @@ export function createCatalog(context: CatalogContext) {
     /** Lists the recovery points that have a valid manifest, sorted by source and then oldest first. */
     listPoints: async (source?: string) => (await listCatalog(context, source)).points,
     /** Like `listPoints`, and also reports invalid records. With the cache of an earlier call, it reads only changed records. */
-    survey: bind(listCatalog),
+    scan: bind(listCatalog),
     rebuildIndex: bind(rebuildIndex),
 
     appendVerification: bind(verificationRecords.append),

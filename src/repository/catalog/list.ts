@@ -25,7 +25,7 @@ export interface ListingCache {
   /** Recovery points that are not in the index, by `<source>/<id>`. */
   points: ReadonlyMap<string, PointReadResult>
 }
-/** Creates an empty cache to pass to successive `Catalog.survey` calls. */
+/** Creates an empty cache to pass to successive `Catalog.scan` calls. */
 export const createListingCache = (): ListingCache => ({ points: new Map() })
 
 interface ListedPoint {

@@ -74,7 +74,7 @@ describe('replicating a recovery point', () => {
     await takePoint()
     expect(await copy()).toEqual({ id: ID, objects: 3, bytes: LARGE.length + 14, problems: [] })
     expect(await contentOf(there)).toEqual(await contentOf(here))
-    expect(await catalogOn(there).survey('orders')).toMatchObject({ points: [{ id: ID }], problems: [] })
+    expect(await catalogOn(there).scan('orders')).toMatchObject({ points: [{ id: ID }], problems: [] })
   })
 
   it('writes the manifest last', async () => {
@@ -137,7 +137,7 @@ describe('replicating a recovery point', () => {
     await copy()
     const reads = createFaultyStore(there)
     expect(await copy(CHILD, {}, reads)).toMatchObject({ objects: 1 })
-    expect(await catalogOn(there).survey('orders')).toMatchObject({ points: [{ id: ID }, { id: CHILD }], problems: [] })
+    expect(await catalogOn(there).scan('orders')).toMatchObject({ points: [{ id: ID }, { id: CHILD }], problems: [] })
     // Objects shared with the parent's replica are not read again.
     expect(reads.calls.get).toBe(0)
   })
@@ -170,7 +170,7 @@ describe('repeating a replication', () => {
       const ended = once(worker, 'exit')
       worker.kill('SIGKILL')
       await ended
-      expect(await catalogOn(there).survey('orders')).toEqual({ points: [], problems: [] })
+      expect(await catalogOn(there).scan('orders')).toEqual({ points: [], problems: [] })
       expect(await pendingIn(there)).toHaveLength(standsAt === 'upload' ? 1 : 0)
       expect(await copy()).toMatchObject({ objects: standsAt === 'upload' ? 1 : 0 })
       expect(await contentOf(there)).toEqual(await contentOf(here))

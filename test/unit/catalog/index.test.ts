@@ -136,7 +136,7 @@ describe('the catalog index', () => {
       canonicalBytes(signer.sign({ ...JSON.parse(lies), number: 7 })),
     ]) {
       store.overwrite(key, bytes)
-      const { points, problems } = await catalog.survey()
+      const { points, problems } = await catalog.scan()
       expect(points).toEqual(truth)
       expect(problems).toMatchObject([{ key }])
     }
@@ -152,26 +152,26 @@ describe('the catalog index', () => {
 })
 
 describe('repeated listings with a cache', () => {
-  const look = (seen: ListingCache) => () => catalog.survey(undefined, seen)
+  const look = (seen: ListingCache) => () => catalog.scan(undefined, seen)
 
   it('read no unchanged objects, with or without an index', async () => {
     for (const count of [3, MANY]) {
       await fill(count)
       const seen = createListingCache()
-      const first = await catalog.survey(undefined, seen)
+      const first = await catalog.scan(undefined, seen)
       expect(first.points).toHaveLength(count)
       expect(await cost(look(seen))).toEqual({ get: 0, list: 2, head: 0, put: 0 })
-      expect(await catalog.survey(undefined, seen)).toEqual(first)
+      expect(await catalog.scan(undefined, seen)).toEqual(first)
     }
   })
 
   it('read only the new recovery point', async () => {
     await fill(MANY)
     const seen = createListingCache()
-    await catalog.survey(undefined, seen)
+    await catalog.scan(undefined, seen)
     await addPoint(store, idOf(100))
     expect(await cost(look(seen))).toMatchObject({ get: 1, put: 0 })
-    expect((await catalog.survey(undefined, seen)).points.at(-1)).toMatchObject({ id: idOf(100) })
+    expect((await catalog.scan(undefined, seen)).points.at(-1)).toMatchObject({ id: idOf(100) })
   })
 
   it('report forged and modified records every time until they are deleted', async () => {
@@ -179,7 +179,7 @@ describe('repeated listings with a cache', () => {
     const seen = createListingCache()
     const { digest, manifest } = await catalog.readManifest('orders', idOf(1))
     const verification = await catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { ok: false }))
-    await catalog.survey(undefined, seen)
+    await catalog.scan(undefined, seen)
     await new Promise((resolve) => setTimeout(resolve, 5))
     const planted = await catalogOn(store, stranger).appendVerification(
       buildTestVerificationRecord(manifest, digest, { completedAt: '2026-02-02T00:00:00.000Z' }),
@@ -191,12 +191,12 @@ describe('repeated listings with a cache', () => {
     ] as const)
       store.overwrite(key, Buffer.from(String(await readObject(store, key)).replace(from, to)))
     for (let round = 0; round < 2; round++) {
-      const { points, problems } = await catalog.survey(undefined, seen)
+      const { points, problems } = await catalog.scan(undefined, seen)
       expect(problems.map(({ key }) => key).sort()).toEqual([altered, planted, verification].sort())
       expect(points).toHaveLength(MANY - 1)
     }
     for (const key of [altered, planted, verification]) await store.delete(key)
-    expect((await catalog.survey(undefined, seen)).problems).toEqual([])
+    expect((await catalog.scan(undefined, seen)).problems).toEqual([])
   })
 })
 
@@ -209,7 +209,7 @@ describe('a forged or modified recovery point', () => {
       Buffer.from(String(await readObject(store, manifestKey('orders', idOf(5)))).replace('"sizeBytes":100', '"sizeBytes":999')),
     )
     for (let round = 0; round < 2; round++) {
-      const { points, problems } = await catalog.survey()
+      const { points, problems } = await catalog.scan()
       expect(points).toHaveLength(MANY - 1)
       expect(problems.map(({ key, code }) => [key, code])).toEqual(
         [5, 50].map((number) => [manifestKey('orders', idOf(number)), 'SIGNATURE_INVALID']),
@@ -222,7 +222,7 @@ describe('a forged or modified recovery point', () => {
     const { digest, manifest } = await catalog.readManifest('orders', idOf(5))
     const key = await catalogOn(store, stranger).appendVerification(buildTestVerificationRecord(manifest, digest))
     await catalog.rebuildIndex()
-    for (let round = 0; round < 2; round++) expect((await catalog.survey()).problems).toMatchObject([{ key, code: 'SIGNATURE_INVALID' }])
+    for (let round = 0; round < 2; round++) expect((await catalog.scan()).problems).toMatchObject([{ key, code: 'SIGNATURE_INVALID' }])
     expect(await cost(() => catalog.listPoints())).toMatchObject({ get: 1 + 2, put: 0 })
   })
 
@@ -234,6 +234,6 @@ describe('a forged or modified recovery point', () => {
       manifestKey('orders', idOf(5)),
       Buffer.from(String(await readObject(store, manifestKey('orders', idOf(5)))).replace('"sizeBytes":100', '"sizeBytes":999')),
     )
-    expect((await catalog.survey()).problems).toMatchObject([{ key: manifestKey('orders', idOf(5)) }])
+    expect((await catalog.scan()).problems).toMatchObject([{ key: manifestKey('orders', idOf(5)) }])
   })
 })

@@ -24,7 +24,7 @@ beforeEach(async () => {
 const at = (minute: number) => new Date(Date.UTC(2026, 0, 2, 3, minute)).toISOString()
 const recordVerification = (minute: number, depth: VerificationRecord['depth'], ok = true) =>
   catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { depth, ok, completedAt: at(minute) }))
-const shown = async () => (await catalog.survey('orders')).points.find(({ id }) => id === ID)
+const shown = async () => (await catalog.scan('orders')).points.find(({ id }) => id === ID)
 const hold = (minute: number, held: boolean): Hold => ({
   format: 'holdfast/v1',
   type: 'hold',
@@ -96,7 +96,7 @@ describe('verification records', () => {
   it('are evaluated again if an older Holdfast version stored a different result in the index', async () => {
     await recordVerification(1, 'full', false)
     const { number } = await readGeneration({ store, verifier })
-    const [point] = (await catalog.survey()).points
+    const [point] = (await catalog.scan()).points
     if (!point) throw new Error('no point')
     const objects: string[] = []
     for (const prefix of [manifestKey('orders', ID), verificationsPrefix('orders', ID)])
@@ -128,7 +128,7 @@ describe('verification records', () => {
     await catalogOn(store, stranger).appendVerification(buildTestVerificationRecord(manifest, digest, { completedAt: at(2) }))
     await plant('20990101T000000000Z.json', await readObject(store, `${verificationsPrefix('orders', ID)}20260102T030100000Z.json`))
 
-    const { points, problems } = await catalog.survey('orders')
+    const { points, problems } = await catalog.scan('orders')
     expect(points.find(({ id }) => id === ID)).toMatchObject({ verified: false })
     expect(problems.map(({ code }) => code).sort()).toEqual(['INTEGRITY', 'INTEGRITY', 'INTEGRITY', 'SIGNATURE_INVALID'])
     expect(problems.every(({ key, message }) => key.startsWith(verificationsPrefix('orders', ID)) && message.includes(key))).toBe(true)
@@ -159,7 +159,7 @@ describe('holds', () => {
     const moved = key.replace(OTHER, ID)
     await store.put(moved, await readObject(store, key), { ifAbsent: true })
     expect(await shown()).toMatchObject({ held: false })
-    expect((await catalog.survey()).problems).toMatchObject([{ key: moved, code: 'INTEGRITY' }])
+    expect((await catalog.scan()).problems).toMatchObject([{ key: moved, code: 'INTEGRITY' }])
   })
 
   it('are not released by a replayed old release or by an untrusted signer', async () => {
@@ -169,6 +169,6 @@ describe('holds', () => {
     await store.put(`${holdsPrefix('orders', ID)}20990101T000000000Z.json`, await readObject(store, release), { ifAbsent: true })
     await catalogOn(store, stranger).addHold(hold(3, false))
     expect(await shown()).toMatchObject({ held: true })
-    expect((await catalog.survey()).problems).toHaveLength(2)
+    expect((await catalog.scan()).problems).toHaveLength(2)
   })
 })

@@ -65,7 +65,7 @@ it('a recovery point can be published, listed, verified, held and deleted on S3'
 
   const key = manifestKey('orders', ids[1] ?? '')
   await store.put(key, Buffer.from(String(await readObject(store, key)).replace('"sizeBytes":100', '"sizeBytes":10')), { ifAbsent: false })
-  expect(await catalog.survey()).toMatchObject({ problems: [{ key, code: 'SIGNATURE_INVALID' }] })
+  expect(await catalog.scan()).toMatchObject({ problems: [{ key, code: 'SIGNATURE_INVALID' }] })
 
   expect(await catalog.deletePoint('orders', ids[2] ?? '')).toMatchObject({ locked: [] })
   expect((await catalog.listPoints()).map((point) => point.id)).toEqual([id, ...ids.slice(3)])

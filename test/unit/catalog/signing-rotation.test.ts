@@ -35,7 +35,7 @@ beforeEach(async () => {
 describe('after a rotation of the signing key', () => {
   it('a worker that signs with the new key still trusts records signed with the old key', async () => {
     const present = worker(NEW, OLD, NEW)
-    const { points, problems } = await present.survey()
+    const { points, problems } = await present.scan()
     expect([points.map(({ id, verified, signers }) => ({ id, verified, signers })), problems]).toEqual([
       [
         { id: BEFORE, verified: true, signers: ['key-2026'] },
@@ -51,18 +51,18 @@ describe('after a rotation of the signing key', () => {
     const present = worker(NEW, OLD, NEW)
     const { manifest, digest } = await present.readManifest('orders', BEFORE)
     await present.appendVerification(buildTestVerificationRecord(manifest, digest, { completedAt: '2027-01-02T03:04:05.678Z' }))
-    expect((await present.survey()).points[0]).toMatchObject({ verified: true, signers: ['key-2026', 'key-2027'] })
+    expect((await present.scan()).points[0]).toMatchObject({ verified: true, signers: ['key-2026', 'key-2027'] })
   })
 
   it('a worker without the new public key omits and reports recovery points signed with it', async () => {
-    const { points, problems } = await worker(OLD, OLD).survey()
+    const { points, problems } = await worker(OLD, OLD).scan()
     expect(points.map(({ id }) => id)).toEqual([BEFORE])
     expect(problems).toMatchObject([{ key: manifestKey('orders', AFTER), code: 'SIGNATURE_INVALID' }])
   })
 
   it('removing the old public key invalidates its recovery points, even if a trusted index lists them', async () => {
     await worker(NEW, OLD, NEW).rebuildIndex()
-    const { points, problems } = await worker(NEW, NEW).survey()
+    const { points, problems } = await worker(NEW, NEW).scan()
     expect(points.map(({ id }) => id)).toEqual([AFTER])
     expect(problems).toMatchObject([{ key: manifestKey('orders', BEFORE), code: 'SIGNATURE_INVALID' }])
     await expect(worker(NEW, NEW).readManifest('orders', BEFORE)).rejects.toMatchObject({ code: 'SIGNATURE_INVALID' })

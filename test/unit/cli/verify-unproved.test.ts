@@ -35,7 +35,7 @@ const warm = point(1)
 async function run({ problems = [] as CatalogProblem[], retrieve = false, fails = [] as string[] } = {}) {
   const streams = catchStreams()
   const asked: string[] = []
-  const catalog = async () => ({ survey: async () => ({ points: [cold, onCold, warm], problems }) })
+  const catalog = async () => ({ scan: async () => ({ points: [cold, onCold, warm], problems }) })
   const context = {
     options: { config: join(dir, 'holdfast.yaml'), json: false },
     output: createOutput(false, streams),

@@ -27,10 +27,10 @@ export async function repositoryProblems(
   const [store, catalog] = [await lane.services.store(repository), await lane.services.catalog(repository)]
   const problems: string[] = []
   for await (const { key } of store.pendingUploads(sourcePrefix(source))) problems.push(`pending upload ${key}`)
-  const survey = await catalog.survey(source)
-  problems.push(...survey.problems.map(({ key, message }) => `${key}: ${message}`))
+  const scan = await catalog.scan(source)
+  problems.push(...scan.problems.map(({ key, message }) => `${key}: ${message}`))
   const manifests = new Map<string, Manifest>()
-  for (const { id } of survey.points) manifests.set(id, (await catalog.readManifest(source, id)).manifest)
+  for (const { id } of scan.points) manifests.set(id, (await catalog.readManifest(source, id)).manifest)
   for await (const { key } of store.list(sourcePrefix(source))) {
     const id = parsePointKey(key)?.id
     if (id !== undefined && !belongs(key, source, id, manifests.get(id))) problems.push(`object ${key} belongs to no point`)
