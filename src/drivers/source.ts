@@ -6,7 +6,6 @@ import { dirname } from 'node:path'
 import { amendError, errors, HoldfastError, messageOf } from '../core/errors.ts'
 import { createSilentContext, type DriverContext } from '../core/progress.ts'
 import type { Manifest } from '../core/records.ts'
-import { stopProcessesIn } from '../process/find-processes.ts'
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { ConfirmedJob, Driver, DriverDefinition, InPlace, RestoreOption } from './driver.ts'
@@ -14,6 +13,7 @@ import type { BackupRequest, DriverRestoreOptions, Job, ReplayStopTarget, Restor
 import { requireConfirmed, withDiff } from './kit/confirm.ts'
 import { requireFreeSpace } from './kit/free-space.ts'
 import { createMarkedDir, ensureMarkedDir, removeMarkedDir, requireMarkedDir } from './kit/scratch-dir.ts'
+import { removeServerDir } from './kit/scratch-server.ts'
 
 /** A source with its driver, as activities and commands use it. The methods are those of `Driver`, with a context in place of a job. */
 export type Source = ReturnType<typeof openSource>
@@ -169,11 +169,8 @@ function bind<T extends object, First>(capability: T | undefined, call: (method:
   return capability && (Object.fromEntries(bound) as Bound<T, First>)
 }
 
-async function removeScratchDir({ startsServers }: { startsServers?: boolean }, dir: string): Promise<void> {
-  await requireMarkedDir(dir)
-  if (startsServers) await stopProcessesIn(dir)
-  await removeMarkedDir(dir)
-}
+const removeScratchDir = ({ startsServers }: { startsServers?: boolean }, dir: string): Promise<void> =>
+  startsServers ? removeServerDir(dir) : removeMarkedDir(dir)
 
 const withSpaceCheck = (artifacts: ArtifactSource): ArtifactSource => ({
   ...artifacts,

@@ -165,8 +165,8 @@ async function signalMarked(mark: string, signal: NodeJS.Signals): Promise<void>
   }
 }
 
-/** Zombies have no environment, so they are not listed. */
-async function listMarkedPids(mark: string): Promise<number[]> {
+/** Lists the processes with the marker of `markerEnv`. Zombies have no environment, so they are not listed. */
+export async function listMarkedPids(mark: string): Promise<number[]> {
   const wanted = `HOLDFAST_MARK=${mark}`
   const found: number[] = []
   const denied: number[] = []

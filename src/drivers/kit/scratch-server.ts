@@ -4,7 +4,7 @@ import { readFile } from 'node:fs/promises'
 import { type AddressInfo, createServer } from 'node:net'
 import { join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
-import { processesIn, stopProcessesIn } from '../../process/find-processes.ts'
+import { listMarkedPids, markerEnv, processesIn, stopMarked, stopProcessesIn } from '../../process/find-processes.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { createMarkedDir, removeMarkedDir, requireMarkedDir } from './scratch-dir.ts'
@@ -40,7 +40,7 @@ export const serverLogPath = (dir: string): string => join(dir, 'server.log')
  */
 export async function ensureServer({ dir, signal }: ServerJob, server: ScratchServer): Promise<void> {
   const { engine, timeoutMs = 120_000, attempts = 1 } = server
-  const isRunning = async () => (await processesIn(dir)).length > 0
+  const isRunning = async () => (await processesIn(dir)).length > 0 || (await listMarkedPids(dir)).length > 0
   const readOutcome = async () => {
     const isReady = await server.probe()
     if (isReady !== undefined) return isReady && 'ready'
@@ -59,7 +59,8 @@ export async function ensureServer({ dir, signal }: ServerJob, server: ScratchSe
 /** Starts a program in `job.dir` and in its own session, so that it outlives the worker. Its output is appended to the server's log. */
 export async function startDetached({ dir, signal }: ServerJob, program: string, args: readonly string[]): Promise<void> {
   const script = 'log=$1; shift; exec setsid --fork "$0" "$@" >>"$log" 2>&1 </dev/null'
-  await run({ program: 'sh', args: ['-c', script, program, serverLogPath(dir), ...args], cwd: dir }, { signal })
+  // The marker identifies the server even if it changes its working directory.
+  await run({ program: 'sh', args: ['-c', script, program, serverLogPath(dir), ...args], cwd: dir, env: markerEnv(dir) }, { signal })
 }
 
 /** Returns distinct TCP ports that are free now. Another process may take them before the server binds them. */
@@ -73,10 +74,11 @@ export async function findFreePorts(count: number, address = '127.0.0.1'): Promi
   }
 }
 
-/** Stops the processes in a scratch directory and removes it. It is idempotent. Use it for directories that the core does not remove. */
+/** Stops the processes in a scratch directory and removes it. It is idempotent. */
 export async function removeServerDir(dir: string): Promise<void> {
   await requireMarkedDir(dir)
   await stopProcessesIn(dir)
+  await stopMarked(dir)
   await removeMarkedDir(dir)
 }
 
