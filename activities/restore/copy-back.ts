@@ -81,7 +81,8 @@ export async function prepareCopyBack(
   const { tables, unknown } = restored.tables
     ? await previewTables({ ...databases, live: () => services.liveConnection(source) }, restored.tables)
     : { tables: [], unknown: [] }
-  const isPartial = restored.tables && (await services.driver(source)).restoreOptions.includes('tables')
+  // Decided from the configuration, because opening the live source fails while a failover group has no primary.
+  const isPartial = restored.tables && config.driver === 'postgres-logical' && !config.events
   const metadata: InstanceMetadata = { source, connection, restoredTables: isPartial ? tables.map(({ name }) => name) : undefined }
   await writeFile(join(instanceDir(services, source, instance), METADATA_FILE), JSON.stringify(metadata))
   return {

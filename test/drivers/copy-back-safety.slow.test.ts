@@ -1,7 +1,10 @@
 /** Tests that a copy-back grants no additional privileges, is atomic and idempotent, and does not block applications. */
-import { writeFile } from 'node:fs/promises'
+import { mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { beforeAll, describe, expect, it, vi } from 'vitest'
+import { prepareCopyBack } from '../../activities/restore/copy-back.ts'
+import type { Services } from '../../activities/runtime/services.ts'
+import { errors } from '../../src/core/errors.ts'
 import { cluster, copyBack, live, mistake, newReceipt, preview, useDatabases, values } from '../support/copy-back.ts'
 import { connect } from '../support/session.ts'
 
@@ -176,4 +179,14 @@ describe('free space', () => {
     await mistake(TABLES, 'drop table a')
     expect(await copyBack('a')).toMatchObject({ tables: [{ rows: 2500 }] })
   })
+})
+
+it('previews the tables of a recovered instance while its failover group has no primary', async () => {
+  await cluster.query(T, 'copy')
+  await mkdir(join(cluster.socketDir, 'pitr-1'))
+  const noPrimary = () => Promise.reject(errors.sourceUnreachable('no site takes writes'))
+  const config = { sources: { shop: { driver: 'postgres-physical' } } }
+  const services = { config, scratchRoot: () => cluster.socketDir, driver: noPrimary, liveConnection: noPrimary } as unknown as Services
+  const instance = { source: 'shop', instance: 'pitr-1', connection: cluster.connection('copy'), signal: new AbortController().signal }
+  expect(await prepareCopyBack(services, { ...instance, tables: ['t'] })).toMatchObject({ tables: [{ name: 'public.t', rows: 2 }] })
 })
