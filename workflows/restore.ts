@@ -1,12 +1,12 @@
 /** The workflow that restores a recovery point to a new instance or in place. */
 import { workflowInfo } from '@temporalio/workflow'
 import type { ResolvedSource } from '../activities/backup/backup.ts'
+import type { SourceDependents } from '../activities/restore/applications.ts'
 import type { ParsedInput, RestoreInputOptions } from '../src/contract/inputs.ts'
 import type { RestoreReport } from '../src/contract/results.ts'
 import { formatInPlaceCommand } from '../src/core/shell.ts'
 import { prepareStandbyForRestore } from './failover-steps/standby-during-restore.ts'
-import { cleanupWorker, control, dataWorker } from './lib/activities.ts'
-import { runStepAfterCommit, stopApplications } from './lib/applications.ts'
+import { cleanupWorker, control, dataWorker, rollbackWorker } from './lib/activities.ts'
 import { describeMissingRecord } from './lib/audit.ts'
 import { runChild } from './lib/child.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
@@ -149,6 +149,38 @@ async function stageRestore({ run, input: { source, target }, options, host }: R
 function collectRestoreOptions({ parts, tables, into, mode, to, toSequence }: RestoreInput): RestoreInputOptions | undefined {
   const options = { parts, tables, into, mode, to, toSequence }
   return Object.values(options).some((value) => value !== undefined) ? options : undefined
+}
+
+/**
+ * Stops the applications in order, and registers their restart as a rollback action.
+ *
+ * @returns The function to call after the commit. It starts the applications in reverse order and rebuilds the projections.
+ */
+async function stopApplications(run: Run, { applications, projections }: SourceDependents): Promise<() => Promise<void>> {
+  const restarts: (() => Promise<void>)[] = []
+  for (const { name: application, host } of applications) {
+    const worker = dataWorker(host, 'restore')
+    const stop = async () => {
+      const state = await worker.inspectApplication({ application }, application)
+      run.onRollback(`start ${application}`, () => rollbackWorker(host).startApplication({ application, state }))
+      restarts.unshift(() => runStepAfterCommit(run, `start ${application}`, () => worker.startApplication({ application, state })))
+      await worker.stopApplication({ application }, application)
+      return state.replicas === undefined ? undefined : `${state.replicas} replicas before`
+    }
+    await run.step(`stop ${application}`, stop, { describe: (detail) => detail })
+  }
+  return async () => {
+    for (const restart of restarts) await restart()
+    for (const { name: projection, host } of projections)
+      await runStepAfterCommit(run, `rebuild ${projection}`, () =>
+        dataWorker(host, 'restore').rebuildProjection({ projection }, projection),
+      )
+  }
+}
+
+/** Runs a step whose failure is only a warning, because the restore itself has succeeded. */
+async function runStepAfterCommit(run: Run, name: string, action: () => Promise<unknown>): Promise<void> {
+  await run.step(name, action).catch(tolerate(({ message }) => run.warn(`${name} failed: ${message}`)))
 }
 
 /** Backs up the live data that is about to be replaced, and returns the id of that recovery point. */
