@@ -11,15 +11,8 @@ import { createPostgresDir } from '../../scripts/toolbox/postgres.ts'
 import { openStanza } from '../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
-import {
-  backrestPids,
-  createPhysicalSource,
-  withRestoredInstance,
-  pauseArchiver,
-  type PhysicalSource,
-  quiet,
-  STANZA,
-} from '../support/physical.ts'
+import type { PhysicalSource } from '../support/physical.ts'
+import { backrestPids, createPhysicalSource, pauseArchiver, quiet, STANZA, withRestoredInstance } from '../support/physical.ts'
 import { withClient } from '../../src/postgres/client.ts'
 import { readArchiveHealth } from '../../src/drivers/postgres-physical/archiver.ts'
 
