@@ -48,8 +48,8 @@ export function createRestoreActivities(services: Services) {
         const inPlace = target === 'in-place' ? await requireInPlaceSupport(services, source) : undefined
         const request = await openPoint(services, context, input)
         if (!inPlace) {
-          const driver = await services.repositoryDriver(source)
-          driver.requireOptions(options)
+          // Opening the driver probes the sites of a failover group, which is slow during an outage.
+          if (input.options) (await services.repositoryDriver(source)).requireOptions(options)
           return { fingerprint: '' }
         }
         // Without a WAL switch, a target from a few seconds ago would be refused as out of range.
