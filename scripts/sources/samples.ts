@@ -15,5 +15,6 @@ export const SAMPLES: Readonly<Record<string, () => Promise<OpenSample>>> = {
   redis: async () => (await import('./redis.ts')).openRedis,
   ...falkordb,
   rocksdb: async () => (await import('./rocksdb.ts')).openRocksdb,
+  sqlite: async () => (await import('./sqlite.ts')).openSqlite,
   temporal: async () => (await import('./temporal.ts')).openTemporal,
 }

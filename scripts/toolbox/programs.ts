@@ -51,6 +51,7 @@ const ENGINES_DEBIAN = {
   'redis-server': ['redis-server'],
   'redis-tools': ['redis-cli', 'redis-check-rdb', 'redis-check-aof'],
   'rocksdb-tools': ['ldb', 'sst_dump', 'db_bench'],
+  sqlite3: ['sqlite3'],
   gnupg: ['gpg', 'gpgconf', 'gpg-agent'],
   git: ['git'],
   'openssh-client': ['ssh', 'ssh-keygen'],

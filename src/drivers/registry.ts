@@ -10,6 +10,7 @@ import { qdrantSource } from './qdrant/config.ts'
 import { raftClusterSource } from './raft-cluster/config.ts'
 import { redisSource } from './redis/config.ts'
 import { rocksdbSource } from './rocksdb/config.ts'
+import { sqliteSource } from './sqlite/config.ts'
 import { temporalSource } from './temporal/config.ts'
 import { vaultSource } from './vault/config.ts'
 
@@ -25,6 +26,7 @@ export const DRIVERS = {
   'raft-cluster': { config: raftClusterSource, load: () => import('./raft-cluster/driver.ts') },
   redis: { config: redisSource, load: () => import('./redis/driver.ts') },
   rocksdb: { config: rocksdbSource, load: () => import('./rocksdb/driver.ts') },
+  sqlite: { config: sqliteSource, load: () => import('./sqlite/driver.ts') },
   temporal: { config: temporalSource, load: () => import('./temporal/driver.ts') },
   vault: { config: vaultSource, load: () => import('./vault/driver.ts') },
 } as const
