@@ -43,8 +43,8 @@ export const retention = defineWorkflow('retention', {
 async function pruneSource(run: Run, source: string, input: ParsedInput<'retention'>): Promise<RetentionReport> {
   const { dryRun } = input
   const plan = await control.planRetention({ source, repository: input.repository })
-  const { repository, pitrWindow, keepSnapshots, keepLogs = [], move = [] } = plan
-  const prunesEngineData = pitrWindow !== undefined || keepSnapshots !== undefined || keepLogs.length > 0
+  const { repository, pitrWindow, keepSnapshots, walRetention = [], move = [] } = plan
+  const prunesEngineData = pitrWindow !== undefined || keepSnapshots !== undefined || walRetention.length > 0
   if (!prunesEngineData && (dryRun || plan.delete.length + move.length === 0)) return plan
   const { worker } = await findRepositoryWorker(source, 'retention')
   const record = async (report: object) => {
@@ -76,12 +76,12 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
   // WAL is pruned last, so that only the remaining recovery points protect it.
   const prunedIds = listDeleted(report).map(({ id }) => id)
   const logs: WalPruneReport[] = []
-  for (const { archive, keep } of keepLogs) {
+  for (const { archive, keep } of walRetention) {
     const request = { source, repository, archive, keep }
     // Planning is a separate activity, so the recorded numbers are unaffected by retries of the deletion.
-    const log = await worker.planLog({ ...request, prunedIds: dryRun ? prunedIds : [] }, `log ${archive} of before the last ${keep}`)
+    const log = await worker.planWalPruning({ ...request, prunedIds: dryRun ? prunedIds : [] }, `log ${archive} of before the last ${keep}`)
     if (!dryRun && log.last !== undefined) {
-      Object.assign(log, await worker.removeLog({ ...request, last: log.last }, `${log.segments} segments of ${archive}`))
+      Object.assign(log, await worker.deleteWal({ ...request, last: log.last }, `${log.segments} segments of ${archive}`))
       await record({ source, repository, log })
     }
     logs.push(log)
@@ -109,8 +109,8 @@ function describeReport(report: RetentionReport, dryRun: boolean): string {
   const parts = [`${count} ${deleted}, ${keep.length} kept${spared > 0 ? `, ${spared} kept: locked, on hold or needed` : ''}`]
   if (move.length > 0) {
     const locked = moved?.locked ? `, ${moved.locked} objects still locked` : ''
-    const mismatched = moved?.unlike ? `, ${moved.unlike.objects} objects not moved: ${moved.unlike.first}` : ''
-    parts.push(`${move.length} ${moved ? `moved (${moved.objects} objects)` : 'would move'} to another storage class${locked}${mismatched}`)
+    const mismatchNote = moved?.mismatched ? `, ${moved.mismatched.objects} objects not moved: ${moved.mismatched.first}` : ''
+    parts.push(`${move.length} ${moved ? `moved (${moved.objects} objects)` : 'would move'} to another storage class${locked}${mismatchNote}`)
   }
   if (archive)
     parts.push(archive.skipReason === undefined ? `${archive.segments} WAL segments ${deleted}` : `no WAL: ${archive.skipReason}`)

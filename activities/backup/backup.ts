@@ -229,11 +229,11 @@ export async function stageBackup(
   const staging = slots ? slots.run(writeAndStage, { ...getSlotRequest(Context.current()), onWait }) : writeAndStage()
   // A stale attempt may get here long after its workflow has ended. It must then delete its own data.
   const result = await staging.catch(async (error: unknown) => {
-    await catalog.settle(source, id).catch(() => {})
+    await catalog.deleteAttemptLeftovers(source, id).catch(() => {})
     await discardIfAbandoned(services, context, { source, id }).catch(() => {})
     throw error
   })
-  await catalog.settle(source, id)
+  await catalog.deleteAttemptLeftovers(source, id)
   await discardIfAbandoned(services, context, { source, id })
   return result
 }

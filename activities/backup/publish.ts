@@ -67,7 +67,7 @@ export function createPublishActivities(services: Services) {
         throw error
       })
       if (!staged) {
-        await catalog.settle(source, id)
+        await catalog.deleteAttemptLeftovers(source, id)
         const shrink = findUnacceptedShrink(await catalog.listPoints(source))
         return { id, shrink }
       }
@@ -115,7 +115,7 @@ export function createPublishActivities(services: Services) {
         runId: input.runId,
       }
       await catalog.publishManifest(manifest, { requireCurrent: () => requireCurrentAttempt(), givenUp: () => isActivityAbandoned() })
-      await catalog.settle(source, id)
+      await catalog.deleteAttemptLeftovers(source, id)
       await catalog.sweepOrphans(source, { olderThan: new Date(Date.now() - ORPHAN_AGE_MS), inUse: [id] })
       return { id, shrink: guard.shrink }
     },

@@ -125,7 +125,7 @@ async function rotateKeys(
       try {
         const { manifest } = await catalog.readManifest(source, point.id)
         if (listOwnEncryptedArtifacts(manifest).length === 0) return []
-        return [{ ...point, readers: listPointRecipients(manifest, await catalog.keysOf(source, point.id)) }]
+        return [{ ...point, readers: listPointRecipients(manifest, await catalog.listKeyRotations(source, point.id)) }]
       } catch (error) {
         problems.push(toRotationProblem(location, point.id, error))
         return []
@@ -175,7 +175,7 @@ async function createRewrapper({ services, context, source, repository }: KeyLoc
     })
     await context.requireCurrent()
     const at = new Date().toISOString()
-    await catalog.addKeys({ format: 'holdfast/v1', type: 'keys', source, id, at, recipients, headers, workflowId, runId })
+    await catalog.addKeyRotation({ format: 'holdfast/v1', type: 'keys', source, id, at, recipients, headers, workflowId, runId })
   }
 }
 

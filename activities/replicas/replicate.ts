@@ -78,7 +78,7 @@ export function createReplicationActivities(services: Services) {
         const { selection, toRetrieve } = retrieve
           ? await partitionByReadability({ source, store, catalog, here, signal }, choose)
           : { selection: choose(), toRetrieve: [] }
-        const states = await catalog.compareCopies(await services.store(to), source)
+        const states = await catalog.compareReplicas(await services.store(to), source)
         const unverified = states.flatMap(({ id, hasOwnVerification }) =>
           hasOwnVerification || selection.points.some((point) => point.id === id) ? [] : [id],
         )
@@ -101,7 +101,7 @@ export function createReplicationActivities(services: Services) {
     },
 
     /** Replicates the missing WAL segments that the recovery points in the repository `to` need. */
-    async replicateLogs({ source, to }: ReplicationRoute): Promise<WalArchiveReplicationReport[]> {
+    async replicateWalArchives({ source, to }: ReplicationRoute): Promise<WalArchiveReplicationReport[]> {
       return withProgress(async (context) => {
         const reports: WalArchiveReplicationReport[] = []
         const { points } = await readPointInventory(services, source, to)

@@ -65,7 +65,7 @@ export function createWalPruneActivities(services: Services) {
     },
 
     /** Plans the pruning of a `holdfast wal push` archive, and deletes nothing. */
-    async planLog({ prunedIds, ...request }: WalPruneInput & PrunedIds): Promise<WalPruneReport> {
+    async planWalPruning({ prunedIds, ...request }: WalPruneInput & PrunedIds): Promise<WalPruneReport> {
       return withProgress(async (context) => {
         const { archive, keep, source } = request
         const empty = { archive, keep, segments: 0, bytes: 0 }
@@ -92,7 +92,7 @@ export function createWalPruneActivities(services: Services) {
      * @returns In `locked`, the segment at which an object lock stopped the deletion.
      * @throws POINT_PROTECTED if `last` has become needed since the plan was made.
      */
-    async removeLog({ last, ...request }: WalPruneInput & { last: string }): Promise<{ locked?: string }> {
+    async deleteWal({ last, ...request }: WalPruneInput & { last: string }): Promise<{ locked?: string }> {
       return withProgress(async (context) => {
         const { source, archive, repository } = request
         const { remaining } = await readArchiveDependents(services, request)

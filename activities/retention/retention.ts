@@ -120,7 +120,7 @@ export function createRetentionActivities(services: Services) {
       if (isAcceptance) return acceptShrink(catalog, hold, parseShrinkThreshold(getSourceConfig(config, source).shrinkThreshold))
       await catalog.readManifest(source, id)
       if (!hold.held) {
-        const holds = await catalog.holdsOf(source, id)
+        const holds = await catalog.listHolds(source, id)
         const isRetry = holds.some(({ at }) => at === hold.at)
         if (!isRetry && !hasManualHold(holds)) refuseIfShrinkHold('release', source, id, await catalog.listPoints(source))
       }
@@ -186,7 +186,7 @@ async function buildRetentionPlan(services: Services, source: string, replica: s
     failed: unlessEmpty(failed),
     move: unlessEmpty(move),
     stay: unlessEmpty(stay),
-    keepLogs: unlessEmpty(archives),
+    walRetention: unlessEmpty(archives),
   }
   if (isReplica) return { ...report, repository }
   // An engine's own WAL archive and its host snapshots are pruned only together with the source's own repository.
@@ -230,7 +230,7 @@ async function acceptShrink(
     return
   }
   for (const point of points.filter(({ shrinkAcceptedUpTo, createdAt }) => shrinkAcceptedUpTo === createdAt))
-    if ((await catalog.holdsOf(source, point.id)).some((hold) => hold.acceptsShrink === id && hold.at === at)) return
+    if ((await catalog.listHolds(source, point.id)).some((hold) => hold.acceptsShrink === id && hold.at === at)) return
   throw errors.notFound(`Cannot accept a shrink of ${source}: no unaccepted shrink holds ${id}`, {
     object: id,
     next: shrink ? acceptShrinkCommand(source, shrink) : 'holdfast status',

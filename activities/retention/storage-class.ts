@@ -43,7 +43,7 @@ export function createStorageClassActivities(services: Services) {
             context.signal.throwIfAborted()
             const problem = await findObjectProblem(store, key, artifactsByKey.get(key))
             if (problem !== undefined) {
-              moved.unlike = { objects: (moved.unlike?.objects ?? 0) + 1, first: moved.unlike?.first ?? problem }
+              moved.mismatched = { objects: (moved.mismatched?.objects ?? 0) + 1, first: moved.mismatched?.first ?? problem }
               return
             }
             const outcome = await store.classes?.moveTo(key, storageClass, context.signal)
@@ -87,11 +87,11 @@ async function saveEncryptionHeaders(
 ): Promise<void> {
   const { source, id, encryption } = manifest
   const own = listOwnEncryptedArtifacts(manifest)
-  if (own.length === 0 || (await catalog.keysOf(source, id)).length > 0) return
+  if (own.length === 0 || (await catalog.listKeyRotations(source, id)).length > 0) return
   try {
     const headers = await mapConcurrently(own, async ({ key }) => ({ key, header: (await readAgeHeader(store, key)).toString() }))
     const rotation = { format: 'holdfast/v1', type: 'keys', source, id, at: new Date().toISOString(), headers } as const
-    await catalog.addKeys({ ...rotation, recipients: encryption.recipients, workflowId, runId })
+    await catalog.addKeyRotation({ ...rotation, recipients: encryption.recipients, workflowId, runId })
   } catch (error) {
     if (!hasErrorCode(error, 'INTEGRITY', 'NOT_FOUND', 'POINT_ARCHIVED')) throw error
   }

@@ -11,7 +11,7 @@ import { reportProgress } from './context.ts'
 
 const LONG_ACTIVITIES = [
   'importBackup',
-  'replicateLogs',
+  'replicateWalArchives',
   'replicatePoint',
   'dump',
   'findBackups',

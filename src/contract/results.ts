@@ -216,7 +216,7 @@ export interface ReplicationSummary {
   /** The replicated log segments, one entry per archive. */
   logs?: { archive: string; segments: number; bytes: number }[]
   /** Number of skipped recovery points that `skipped` does not list. */
-  unnamed: number
+  unlistedSkips: number
 }
 
 /** The result of replicating one source to its replica repositories. */
@@ -234,7 +234,7 @@ export interface TransitionSummary {
   /** Number of objects that stay in their storage class until their object lock expires. */
   locked: number
   /** Objects that do not match their manifest. They are left unchanged, so that a verification can inspect them. */
-  unlike?: { objects: number; first: string }
+  mismatched?: { objects: number; first: string }
 }
 
 /** The result of pruning the WAL that is older than the recovery window. */
@@ -276,7 +276,7 @@ export interface RetentionReport {
   pitrWindow?: string
   archive?: ArchiveExpiry
   /** The `holdfast wal push` archives that have a retention period. `logs` has the pruning plan of each. */
-  keepLogs?: { archive: string; keep: string }[]
+  walRetention?: { archive: string; keep: string }[]
   logs?: WalPruneReport[]
   /** The retention period of the engine's snapshots on the source host. */
   keepSnapshots?: string

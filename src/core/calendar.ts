@@ -178,9 +178,9 @@ export function createOffsetReader(timeZone: string): (at: number) => number {
 /** A scheduled run that is moved because a clock change skips or repeats its local time. */
 export interface MovedRun {
   change: ClockChange
-  /** The scheduled local time. It and the replacement `instead` are encoded as if they were UTC. */
+  /** The scheduled local time. It and the replacement `movedTo` are encoded as if they were UTC. */
   local: number
-  instead: number
+  movedTo: number
   /** The instants at which the run must not start. `at` is the instant at which it starts. */
   skipped: number[]
   at: number
@@ -202,7 +202,7 @@ export function findMovedRuns(calendar: Calendar, changes: readonly ClockChange[
         return {
           change,
           local,
-          instead: local + length,
+          movedTo: local + length,
           skipped: repeated ? [first - length, first] : [],
           at: repeated ? first + length : first,
         }

@@ -24,7 +24,7 @@ export interface ReplicationSelection {
   /** Recovery points that the replica repository would keep, but that failed verification or are archived. Newest first. */
   skipped: { id: string; why: string }[]
   /** Number of skipped recovery points that `skipped` does not list. */
-  unnamed: number
+  unlistedSkips: number
   /** Number of recovery points that remain for the next run. */
   left: number
 }
@@ -60,7 +60,7 @@ export function selectPointsToReplicate(
   return {
     points: points.slice(0, options.most),
     skipped: skipped.slice(0, MAX_LISTED_SKIPS),
-    unnamed: Math.max(0, skipped.length - MAX_LISTED_SKIPS),
+    unlistedSkips: Math.max(0, skipped.length - MAX_LISTED_SKIPS),
     left: Math.max(0, points.length - options.most),
   }
 }

@@ -44,7 +44,7 @@ interface RetentionOutcome {
   failed?: readonly unknown[]
   archive?: { unhealthy?: true }
   logs?: readonly { unhealthy?: true; locked?: string }[]
-  moved?: { unlike?: unknown }
+  moved?: { mismatched?: unknown }
 }
 
 /**
@@ -56,7 +56,7 @@ export const isRetentionDegraded = ({ failed, needed, locked, archive, logs = []
   archive?.unhealthy === true ||
   logs.some((log) => log.unhealthy === true || log.locked !== undefined) ||
   needed !== undefined ||
-  moved?.unlike !== undefined ||
+  moved?.mismatched !== undefined ||
   (locked.length > 0 && locked.length === listed.length)
 
 type KeepReasons = Map<PointSummary, string[]>

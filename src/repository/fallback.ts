@@ -39,20 +39,20 @@ export async function tryRepositories<Repository, T>(
  * Calls `read` on a WAL archive. If the data is damaged or has an invalid signature, it tries each of the archive's repositories until one
  * returns a value.
  *
- * @returns The result. After a fallback, `instead` has the archive that supplied it and the message of the original error.
+ * @returns The result. If a replica supplied it, `fallback` has that archive and the message of the original error.
  * @throws The original error if no repository returns a value.
  */
 export async function readWalWithFallback<T>(
   archive: FetchableWalArchive,
   read: (replica: FetchableWalArchive) => Promise<T>,
-): Promise<{ found: T; instead?: { replica: FetchableWalArchive; why: string } }> {
+): Promise<{ found: T; fallback?: { replica: FetchableWalArchive; reason: string } }> {
   try {
     return { found: await read(archive) }
   } catch (error) {
     if (!isIntegrityError(error)) throw error
     const { found: result } = await tryRepositories((await archive.replicas?.()) ?? [], async (replica) => {
       const found = await read(replica)
-      return found === undefined ? undefined : { found, instead: { replica, why: error.message } }
+      return found === undefined ? undefined : { found, fallback: { replica, reason: error.message } }
     })
     if (result) return result
     throw error

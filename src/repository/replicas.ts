@@ -141,7 +141,7 @@ export async function openWalArchive(config: Config, archive: string, { together
     store: await openStore(repository, getConfigEntry('repository', config.repositories, repository)),
     verifier: createVerifier(config.signing.publicKeys),
     identityFile: config.encryption.identityFile,
-    copyIn: repository === own ? undefined : repository,
+    replicaRepository: repository === own ? undefined : repository,
   })
   if (replicas.length === 0) return open(own)
 

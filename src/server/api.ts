@@ -111,7 +111,7 @@ function addBackupRoutes(server: FastifyInstance, { state, services, config }: O
   const show = { tags: POINT_TAGS, summary: 'Show the manifest, verifications and holds of a recovery point', params: point }
   api.get('/api/v1/admin/backups/:source/:id', { schema: show }, async ({ params: { source, id } }) => {
     const { catalog, manifest, digest, repository, others } = await openPoint(services, config, { source, id })
-    const [verifications, holds] = await Promise.all([catalog.listVerifications(source, id), catalog.holdsOf(source, id)])
+    const [verifications, holds] = await Promise.all([catalog.listVerifications(source, id), catalog.listHolds(source, id)])
     return { manifest, digest, repository, replicas: others, verifications, holds }
   })
 }

@@ -14,7 +14,7 @@ const PERIOD = [Date.UTC(2026, 0), Date.UTC(2026 + YEARS.length, 0)] as const
 const changesByTimezone = new Map<string, ReturnType<typeof findClockChanges>>()
 
 /**
- * Returns the calendar entries to add (`instead`) and to exclude (`skip`) on days with a clock change. Both are empty for most schedules.
+ * Returns the calendar entries to add (`replacements`) and to exclude (`skip`) on days with a clock change. Both are usually empty.
  */
 export function clockChangeSpec(schedule: Pick<DesiredSchedule, 'calendar' | 'timezone'>): Record<'instead' | 'skip', CalendarSpec[]> {
   const { calendar, timezone } = schedule
@@ -23,7 +23,7 @@ export function clockChangeSpec(schedule: Pick<DesiredSchedule, 'calendar' | 'ti
   const moved = findMovedRuns(calendar, changes)
   const comment = `${calendar.comment}, on the day of a clock change`
   return {
-    instead: toCalendarSpecs(moved.map(({ instead }) => instead)).map((spec) => ({ ...spec, comment })),
+    replacements: toCalendarSpecs(moved.map(({ movedTo }) => movedTo)).map((spec) => ({ ...spec, comment })),
     skip: toCalendarSpecs(moved.filter(({ change }) => change.repeated).map(({ local }) => local)),
   }
 }
@@ -68,9 +68,9 @@ export function listUpcomingClockChanges(config: Config, now: number): ClockChan
   )
 }
 
-function describeMovedRun({ change, local, instead }: MovedRun, timezone: string): string {
+function describeMovedRun({ change, local, movedTo }: MovedRun, timezone: string): string {
   const [date, time] = splitDateAndTime(local)
-  const [, later] = splitDateAndTime(instead)
+  const [, later] = splitDateAndTime(movedTo)
   if (change.repeated) return `${date} ${time} comes twice in ${timezone}: it runs once, at ${later}`
   return `${date} ${time} does not exist in ${timezone}: it runs at ${later}`
 }

@@ -80,9 +80,9 @@ function buildDefinition(schedule: DesiredSchedule): ScheduleDefinition {
 
 function buildDefinitionWithoutHash(schedule: DesiredSchedule): ScheduleDefinition {
   const { workflowType, workflowId, taskQueue, input, summary, calendar, timezone, jitter, catchupWindow } = schedule
-  const { instead, skip } = clockChangeSpec({ calendar, timezone })
+  const { replacements, skip } = clockChangeSpec({ calendar, timezone })
   return {
-    spec: { calendars: [calendar, ...instead], ...(skip.length > 0 && { skip }), timezone, jitter },
+    spec: { calendars: [calendar, ...replacements], ...(skip.length > 0 && { skip }), timezone, jitter },
     action: { type: 'startWorkflow', workflowType, workflowId, taskQueue, args: [input], staticSummary: summary },
     // Pausing after a failure would silently stop all later backups.
     policies: { overlap: 'SKIP', catchupWindow, pauseOnFailure: false },

@@ -147,7 +147,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     const copy = createMemoryStore({ now: () => late })
     const { files: held } = await listWalFiles(shop)
     await replicateWal(shop, copy, namesOf(held), {})
-    const wiring = { source: 'orders', archive: async () => ({ ...shop, store: copy, copyIn: 'dr' }) }
+    const wiring = { source: 'orders', archive: async () => ({ ...shop, store: copy, replicaRepository: 'dr' }) }
     const named = openTestSource(raftDriver, source.config({ wal: { archive: 'shop' } }), wiring)
     const restored = await named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: { time: wanted.time } })
     expect(restored.stoppedAt?.time).toBe(wanted.time)
@@ -169,7 +169,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     const [key = ''] = held.at(-1)?.objects ?? []
     const damage = async (store: MemoryStore) => store.overwrite(key, (await readObject(store, key)).fill(0, 9, 12))
     await damage(shop.store)
-    const places = async () => [shop, { ...shop, store: copy, copyIn: 'dr' }]
+    const places = async () => [shop, { ...shop, store: copy, replicaRepository: 'dr' }]
     const wiring = { source: 'orders', archive: async () => ({ ...shop, replicas: places }) }
     const named = openTestSource(raftDriver, source.config({ wal: { archive: 'shop' } }), wiring)
     const { target, warnings } = await named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: { latest: true } })
@@ -246,7 +246,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     const services = createServices(config, {} as never)
     const copies = createReplicationActivities(services)
     await inActivity(() => copies.replicatePoint({ source: 'orders', to: 'dr', id: manifest.id }))
-    expect(await inActivity(() => copies.replicateLogs({ source: 'orders', to: 'dr' }))).toMatchObject([{ archive: 'shop' }])
+    expect(await inActivity(() => copies.replicateWalArchives({ source: 'orders', to: 'dr' }))).toMatchObject([{ archive: 'shop' }])
     await rename(join(dir, 'hot'), join(dir, 'hot-gone'))
 
     // Create new services, like a worker that starts after the primary repository was lost.

@@ -257,7 +257,7 @@ function replicas(): Scenario[] {
       input: source,
       fakes: sourceFakes({
         listReplicaTargets: async () => ({ targets: [{ to: 'dr', verify: 'read', log: true }] }),
-        replicateLogs: async () => [{ archive: 'log', segments: 2, bytes: 80 }],
+        replicateWalArchives: async () => [{ archive: 'log', segments: 2, bytes: 80 }],
       }),
     },
     { name: 'backup-copied', type: 'backup', input: source, fakes: sourceFakes(copied) },
@@ -305,11 +305,11 @@ function archived(): Scenario[] {
     planRetention: async ({ source }) => ({ source, keep: [{ id: POINT, reasons: ['newest'] }], delete: [], locked: [], held: [], move }),
     movePoints: async () => ({ objects: 3, bytes: 400, locked: 0 }),
   }
-  const keepLogs = [{ archive: 'log', keep: '30d' }]
+  const walRetention = [{ archive: 'log', keep: '30d' }]
   const logging: Fakes = {
-    planRetention: async ({ source }) => ({ source, keep: [], delete: [], locked: [], held: [], keepLogs }),
-    planLog: async ({ archive, keep }) => ({ archive, keep, segments: 2, bytes: 80, first: '1-10.wal', last: '11-20.wal' }),
-    removeLog: async () => ({}),
+    planRetention: async ({ source }) => ({ source, keep: [], delete: [], locked: [], held: [], walRetention }),
+    planWalPruning: async ({ archive, keep }) => ({ archive, keep, segments: 2, bytes: 80, first: '1-10.wal', last: '11-20.wal' }),
+    deleteWal: async () => ({}),
   }
   return [
     { name: 'replicate-archived', type: 'replicate', input: { ...source, retrieve: true }, fakes: sourceFakes(copiedLater()) },

@@ -50,7 +50,7 @@ describe('base backup selection for a Raft cluster', () => {
   })
 
   it('uses the replica if the primary and WAL repositories are both lost', async () => {
-    await inActivity(() => createReplicationActivities(services(['dr'])).replicateLogs({ source: 'pages', to: 'dr' }))
+    await inActivity(() => createReplicationActivities(services(['dr'])).replicateWalArchives({ source: 'pages', to: 'dr' }))
     for (const repository of ['hot', 'logs']) await lose(repository)
     expect(await find()).toMatchObject({ id: OLD, repository: 'dr', fallbackWarning: expect.stringContaining('the copy in dr is used') })
   })
@@ -77,7 +77,7 @@ describe('base backup selection for a Raft cluster', () => {
   })
 
   it('uses replicated WAL if older WAL was pruned from the WAL repository', async () => {
-    await inActivity(() => createReplicationActivities(services(['dr'])).replicateLogs({ source: 'pages', to: 'dr' }))
+    await inActivity(() => createReplicationActivities(services(['dr'])).replicateWalArchives({ source: 'pages', to: 'dr' }))
     await catalogOn(await store('hot')).deletePoint('pages', OLD)
     const logs = { archive: 'pages', store: await store('logs') }
     await pushWal(under.on(logs.store, 'pages'), await under.file('21-30.wal', 'new'))

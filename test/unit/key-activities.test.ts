@@ -92,7 +92,7 @@ sources: { orders: { driver: files, root: /srv, repository: hot, replicas: [dr] 
     check: () => inActivity(() => keys.checkKeys({ source: 'orders' })),
   }
 }
-const notesIn = async (repository: 'hot' | 'dr', id: string) => (await catalogOn(stores[repository]).keysOf('orders', id)).length
+const notesIn = async (repository: 'hot' | 'dr', id: string) => (await catalogOn(stores[repository]).listKeyRotations('orders', id)).length
 
 describe('a recovery point that exists only as a replica', () => {
   it('is rotated in the replica repository, while others are rotated only in the primary repository', async () => {
@@ -144,7 +144,7 @@ describe('a recovery point in an archive class', () => {
     await worker(next, old).rotate()
     archived.add(OLD)
     expect(await worker(third, next).rotate()).toMatchObject({ rotated: 1, ids: [OLD], problems: [] })
-    expect(await catalogOn(stores.dr).keysOf('orders', OLD)).toMatchObject([
+    expect(await catalogOn(stores.dr).listKeyRotations('orders', OLD)).toMatchObject([
       { recipients: [next.recipient] },
       { recipients: [third.recipient] },
     ])
@@ -162,7 +162,7 @@ describe('a recovery point in an archive class', () => {
     }
     expect(archived).toEqual(new Set([MIDDLE]))
     expect(await rotate()).toMatchObject({ points: 2, rotated: 2, problems: [] })
-    expect((await catalogOn(stores.dr).keysOf('orders', MIDDLE)).map(({ recipients }) => recipients)).toEqual([
+    expect((await catalogOn(stores.dr).listKeyRotations('orders', MIDDLE)).map(({ recipients }) => recipients)).toEqual([
       [old.recipient],
       [next.recipient],
     ])

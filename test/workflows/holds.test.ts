@@ -37,7 +37,7 @@ test('a retried release is recorded once, and its stale attempt does not release
     await run(true)
   })
   for (const input of given) await holdPoint(input)
-  const holds = await catalog.holdsOf('orders', POINT)
+  const holds = await catalog.listHolds('orders', POINT)
   expect(holds.map(({ held, reason }) => [held, reason])).toEqual([
     [false, 'over'],
     [true, 'legal case'],

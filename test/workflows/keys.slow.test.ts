@@ -149,7 +149,7 @@ testWithWorkers('a worker without an identity takes backups that the break-glass
   const catalog = await blind.services.catalog('hot')
   const { manifest } = await catalog.readManifest('settings', id)
   expect(manifest.encryption.recipients).toEqual([old.recipient, safe.recipient])
-  expect(await catalog.readersOf(manifest)).toEqual([old.recipient, safe.recipient])
+  expect(await catalog.findCommonRecipients(manifest)).toEqual([old.recipient, safe.recipient])
   expect(await canDecrypt(safe)).toBe(true)
   expect(await canDecrypt(next)).toBe(false)
 })
@@ -211,7 +211,7 @@ testWithWorkers('rotation fails and names a key record with an untrusted signatu
   const worker = workerWith({ recipients: [next], identityFile: old.file })
   const at = '2026-01-02T03:04:05.678Z'
   const note = { format: 'holdfast/v1', type: 'keys', source: 'settings', id, at, workflowId: 'w', runId: 'r' } as const
-  const planted = await catalogOn(await worker.services.store('hot'), stranger).addKeys({
+  const planted = await catalogOn(await worker.services.store('hot'), stranger).addKeyRotation({
     ...note,
     headers: [],
     recipients: [next.recipient],

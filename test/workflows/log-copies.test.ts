@@ -22,27 +22,27 @@ const listReplicaTargets = async () => ({ targets: [{ to: 'dr', verify: 'read', 
 
 test('replicates the WAL after the recovery points, to the same repository', async () => {
   const asked: unknown[] = []
-  const replicateLogs = async (request: unknown) => {
+  const replicateWalArchives = async (request: unknown) => {
     asked.push(request)
     return [
       { archive: 'pages-2', segments: 4, bytes: 64 },
       { archive: 'pages-1', segments: 0, bytes: 0 },
     ]
   }
-  await stage.play(sourceFakes({ listReplicaTargets, replicateLogs }), async () => {
+  await stage.play(sourceFakes({ listReplicaTargets, replicateWalArchives }), async () => {
     const run = await start()
     expect(await run.result()).toMatchObject({ replicas: [{ to: 'dr', logs: [{ archive: 'pages-2', segments: 4, bytes: 64 }] }] })
     expect(asked).toEqual([{ source: 'orders', to: 'dr' }])
-    expect(stage.ran.filter((name) => /^(listReplicaTargets|replicatePoint|replicateLogs)$/.test(name))).toEqual(['listReplicaTargets', 'replicatePoint', 'replicateLogs'])
+    expect(stage.ran.filter((name) => /^(listReplicaTargets|replicatePoint|replicateWalArchives)$/.test(name))).toEqual(['listReplicaTargets', 'replicatePoint', 'replicateWalArchives'])
     expect(await outcomeOf(run)).toBe('success')
   })
 })
 
 test('still replicates recovery points if WAL replication fails, and ends as degraded', async () => {
-  const replicateLogs = async () => {
+  const replicateWalArchives = async () => {
     throw nonRetryableFailure('STORE_DENIED', 'no access to the log')
   }
-  await stage.play(sourceFakes({ listReplicaTargets, replicateLogs }), async () => {
+  await stage.play(sourceFakes({ listReplicaTargets, replicateWalArchives }), async () => {
     const run = await start()
     expect(await run.result()).toMatchObject({
       replicas: [{ to: 'dr', copied: [expect.any(String)], verified: 1 }],
@@ -54,8 +54,8 @@ test('still replicates recovery points if WAL replication fails, and ends as deg
 
 test('reports gaps in the replicated WAL, and ends as degraded', async () => {
   const lacking = 'entries 11 to 20 of pages-2 are missing: later moments cannot be recovered from 20250101_120000_full'
-  const replicateLogs = async () => [{ archive: 'pages-2', segments: 2, bytes: 64, problems: [lacking] }]
-  await stage.play(sourceFakes({ listReplicaTargets, replicateLogs }), async () => {
+  const replicateWalArchives = async () => [{ archive: 'pages-2', segments: 2, bytes: 64, problems: [lacking] }]
+  await stage.play(sourceFakes({ listReplicaTargets, replicateWalArchives }), async () => {
     const run = await start()
     expect(await run.result()).toMatchObject({
       replicas: [{ to: 'dr', logs: [{ archive: 'pages-2', segments: 2, bytes: 64 }] }],
@@ -68,6 +68,6 @@ test('reports gaps in the replicated WAL, and ends as degraded', async () => {
 test('skips WAL replication for a source without WAL', async () => {
   await stage.play(sourceFakes(), async () => {
     expect(await (await start()).result()).toMatchObject({ outcome: 'success' })
-    expect(stage.ran).not.toContain('replicateLogs')
+    expect(stage.ran).not.toContain('replicateWalArchives')
   })
 })

@@ -134,12 +134,12 @@ test('ends as degraded if WAL is kept because the archive is unhealthy, and succ
 
 const withLogs = async (request: { source: string }) => ({
   ...(await planRetention(request)),
-  keepLogs: [
+  walRetention: [
     { archive: 'pages-2', keep: '30d' },
     { archive: 'pages-1', keep: '7d' },
   ],
 })
-const planLog = async ({ archive, keep }: { archive: string; keep: string }) =>
+const planWalPruning = async ({ archive, keep }: { archive: string; keep: string }) =>
   archive === 'pages-2'
     ? { archive, keep, segments: 3, bytes: 48, first: '1-10.wal', last: '21-30.wal' }
     : { archive, keep, segments: 0, bytes: 0 }
@@ -149,11 +149,11 @@ test('prunes engine-shipped WAL after the recovery points, by the rule of each a
   const removed: unknown[] = []
   const fakes = sourceFakes({
     planRetention: withLogs,
-    planLog: async (request: { archive: string; keep: string }) => {
+    planWalPruning: async (request: { archive: string; keep: string }) => {
       planned.push(request)
-      return planLog(request)
+      return planWalPruning(request)
     },
-    removeLog: async (request: unknown) => {
+    deleteWal: async (request: unknown) => {
       removed.push(request)
       return {}
     },
@@ -175,7 +175,7 @@ test('prunes engine-shipped WAL after the recovery points, by the rule of each a
     expect(removed).toEqual([{ source: 'orders', archive: 'pages-2', keep: '30d', last: '21-30.wal' }])
     expect(stage.ran.filter((name) => /deletePoints|Log|writeAuditRecord/.test(name))).toEqual([
       ...['deletePoints', 'writeAuditRecord'],
-      ...['planLog', 'removeLog', 'writeAuditRecord', 'planLog'],
+      ...['planWalPruning', 'deleteWal', 'writeAuditRecord', 'planWalPruning'],
     ])
     expect(await outcomeOf(run)).toBe('success')
   })
@@ -185,11 +185,11 @@ test('plans and prunes replicated WAL in the replica repository', async () => {
   const asked: unknown[] = []
   const fakes = sourceFakes({
     planRetention: async (request: { source: string }) => ({ ...(await withLogs(request)), delete: [], repository: 'dr' }),
-    planLog: async (request: { archive: string; keep: string; repository: string }) => {
+    planWalPruning: async (request: { archive: string; keep: string; repository: string }) => {
       asked.push(request.repository)
-      return planLog(request)
+      return planWalPruning(request)
     },
-    removeLog: async ({ repository }: { repository: string }) => {
+    deleteWal: async ({ repository }: { repository: string }) => {
       asked.push(`from ${repository}`)
       return {}
     },
@@ -204,23 +204,23 @@ test('a dry run plans WAL pruning as if the expired recovery points were deleted
   const prunedIds: unknown[] = []
   const fakes = sourceFakes({
     planRetention: withLogs,
-    planLog: async (request: { archive: string; keep: string; prunedIds: string[] }) => {
+    planWalPruning: async (request: { archive: string; keep: string; prunedIds: string[] }) => {
       prunedIds.push(request.prunedIds)
-      return planLog(request)
+      return planWalPruning(request)
     },
   })
   await stage.play(fakes, async () => {
     const run = await start('retention', { source: 'orders', dryRun: true })
     expect(await run.result()).toMatchObject([{ logs: [{ segments: 3, last: '21-30.wal' }, { segments: 0 }] }])
     expect(prunedIds).toEqual(Array(2).fill(OLD.map(({ id }) => id)))
-    expect(stage.ran).not.toContain('removeLog')
+    expect(stage.ran).not.toContain('deleteWal')
     expect(stage.ran).not.toContain('writeAuditRecord')
   })
 })
 
 test('ends as degraded if engine-shipped WAL is locked or its archive is unhealthy', async () => {
-  const locked = { planLog, removeLog: async () => ({ locked: '11-20.wal' }) }
-  const unwell = { planLog: async (request: object) => ({ ...request, segments: 0, bytes: 0, skipReason: 'why', unhealthy: true }) }
+  const locked = { planWalPruning, deleteWal: async () => ({ locked: '11-20.wal' }) }
+  const unwell = { planWalPruning: async (request: object) => ({ ...request, segments: 0, bytes: 0, skipReason: 'why', unhealthy: true }) }
   for (const fakes of [locked, unwell])
     await stage.play(sourceFakes({ planRetention: withLogs, ...fakes } as never), async () => {
       const run = await start('retention', { source: 'orders' })

@@ -95,8 +95,8 @@ describe('storage classes', () => {
       await s3.client.send(new PutObjectCommand({ Bucket: orders.bucket, Key, Body, ChecksumAlgorithm: 'CRC32' }))
       await stage.play(orders.fakes, async () => {
         const retention = await start('retention')
-        const unlike = { objects: 1, first: expect.stringContaining(`${key} has the checksum`) }
-        expect(await retention.result()).toMatchObject([{ moved: { objects: 1, unlike } }])
+        const mismatched = { objects: 1, first: expect.stringContaining(`${key} has the checksum`) }
+        expect(await retention.result()).toMatchObject([{ moved: { objects: 1, mismatched } }])
         const { typedSearchAttributes } = await retention.describe()
         expect(typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)).toBe('degraded')
         expect(await orders.classes(old)).toEqual([undefined, 'GLACIER'])

@@ -102,8 +102,8 @@ function showPoint(context: CommandContext, { source, recoveryPoint: id, reposit
     const [points, verifications, holds, readers] = await Promise.all([
       catalog.listPoints(source),
       catalog.listVerifications(source, id),
-      catalog.holdsOf(source, id),
-      catalog.readersOf(manifest),
+      catalog.listHolds(source, id),
+      catalog.findCommonRecipients(manifest),
     ])
     const storageClasses = points.find((point) => point.id === id)?.storageClasses
     const shrink = findUnacceptedShrink(points)
@@ -218,12 +218,12 @@ function formatImportResult({ source, dryRun, imported, already, more, skipped, 
 
 function formatReplicationReport({ replicas, warnings }: ReplicationReport): string[] {
   return [
-    ...replicas.flatMap(({ to, copied, bytes: sent, verified, skipped, unnamed = 0, logs = [], pruned }) => [
+    ...replicas.flatMap(({ to, copied, bytes: sent, verified, skipped, unlistedSkips = 0, logs = [], pruned }) => [
       `${to}: ${copied.length} copied, ${formatBytes(sent)}, ${verified} verified there`,
       ...copied.map((id) => `  copied ${id}`),
       ...logs.map(({ archive, segments, bytes: size }) => `  log    ${archive}: ${segments} segments, ${formatBytes(size)}`),
       ...skipped.map(({ id, why }) => `  skipped ${id}  ${why}`),
-      ...(unnamed > 0 ? [`  skipped ${unnamed} more`] : []),
+      ...(unlistedSkips > 0 ? [`  skipped ${unlistedSkips} more`] : []),
       ...formatPruned(pruned),
     ]),
     ...formatWarnings(warnings),

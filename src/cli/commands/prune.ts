@@ -37,10 +37,10 @@ export function formatRetentionReport(report: RetentionReport, dryRun: boolean):
   ]
 }
 
-function formatMovedObjects({ objects, bytes: size, locked, unlike }: NonNullable<RetentionReport['moved']>): string[] {
+function formatMovedObjects({ objects, bytes: size, locked, mismatched }: NonNullable<RetentionReport['moved']>): string[] {
   const remaining = locked > 0 ? `; ${locked} objects are moved when their lock ends` : ''
-  const mismatches = unlike
-    ? [`  left   ${unlike.objects} objects that differ from what was stored; verify their recovery points: ${unlike.first}`]
+  const mismatches = mismatched
+    ? [`  left   ${mismatched.objects} objects that differ from what was stored; verify their recovery points: ${mismatched.first}`]
     : []
   return [`  moved  ${objects} objects, ${formatBytes(size)}${remaining}`, ...mismatches]
 }

@@ -40,7 +40,7 @@ interface RaftWalArchive {
   /** Sorted by entry number. */
   segments: EntrySegment[]
   /** Name of the replica repository, if it is read instead of the primary. Its WAL ends at the last replication run. */
-  copyIn?: string
+  replicaRepository?: string
   /** Warnings about segments that were unreadable and were read from another repository. */
   damaged: string[]
   times(segment: EntrySegment): Promise<SegmentTimes>
@@ -73,7 +73,7 @@ async function openArchive(source: RaftSource, name: string, options?: { togethe
     name,
     damaged,
     segments: parseSegments(files),
-    copyIn: archive.copyIn,
+    replicaRepository: archive.replicaRepository,
     async times(segment) {
       const { found: record } = await readWalWithFallback(archive, (replica) => findWalRecord(replica, parseWalName(segment.name)))
       const archivedAt = record ? new Date(record.archivedAt) : segment.archivedAt
@@ -82,8 +82,8 @@ async function openArchive(source: RaftSource, name: string, options?: { togethe
     },
     async fetch(segment, into, signal) {
       const path = join(into, segment.name)
-      const { found, instead } = await readWalWithFallback(archive, (replica) => fetchWal(replica, segment.name, path, signal))
-      if (instead) damaged.push(`${instead.why}; it was read from ${instead.replica.copyIn ?? 'its own repository'}`)
+      const { found, fallback } = await readWalWithFallback(archive, (replica) => fetchWal(replica, segment.name, path, signal))
+      if (fallback) damaged.push(`${fallback.reason}; it was read from ${fallback.replica.replicaRepository ?? 'its own repository'}`)
       if (found) return
       throw errors.targetOutOfRange(`${segment.name} was removed from ${name} meanwhile`, { object: segment.name })
     },
@@ -353,8 +353,8 @@ function requireCompleteUntil({ archive, gap, segments, through, completeUntil }
 
 /** Returns a note on where the WAL ends if it was read from a replica. */
 function describeReplicaWal({ archive, segments, through }: WalReplayPlan): string[] {
-  if (archive.copyIn === undefined) return []
+  if (archive.replicaRepository === undefined) return []
   const end = segments.at(-1)
   const until = end ? `, archived at ${end.archivedAt.toISOString()}` : ''
-  return [`the log was read from its replica in ${archive.copyIn}, which ends with entry ${through}${until}`]
+  return [`the log was read from its replica in ${archive.replicaRepository}, which ends with entry ${through}${until}`]
 }

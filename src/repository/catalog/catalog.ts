@@ -51,20 +51,20 @@ export function createCatalog(context: CatalogContext) {
     appendVerification: bind(verificationRecords.append),
     listVerifications: bind(verificationRecords.list),
     addHold: bind(holdRecords.append),
-    holdsOf: bind(holdRecords.list),
-    addKeys: bind(keyRotationRecords.append),
-    keysOf: bind(keyRotationRecords.list),
-    readersOf: bind(findCommonRecipients),
+    listHolds: bind(holdRecords.list),
+    addKeyRotation: bind(keyRotationRecords.append),
+    listKeyRotations: bind(keyRotationRecords.list),
+    findCommonRecipients: bind(findCommonRecipients),
     /** Returns a lookup for rotated age headers. It caches annotations, so create a new lookup for each read operation. */
     headers: bind(createRotatedHeaderLookup),
 
     deletePoint: bind(deletePoint),
     discard: bind(discardUnpublished),
-    settle: bind(deleteAttemptLeftovers),
+    deleteAttemptLeftovers: bind(deleteAttemptLeftovers),
     sweepOrphans: bind(sweepOrphans),
 
     replicatePoint: bind(replicatePoint),
-    compareCopies: bind(compareReplicas),
+    compareReplicas: bind(compareReplicas),
     replicateAnnotations: bind(replicateAnnotations),
 
     publishSet: bind(publishSet),
@@ -72,6 +72,6 @@ export function createCatalog(context: CatalogContext) {
 
     appendAuditRecord: bind(appendAuditRecord),
     verifyAuditLog: bind(verifyAuditLog),
-    publishHead: bind(publishAuditHead),
+    publishAuditHead: bind(publishAuditHead),
   }
 }

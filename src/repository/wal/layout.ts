@@ -89,7 +89,7 @@ export interface ReadableWalArchive {
 export interface FetchableWalArchive extends ReadableWalArchive {
   identityFile: string | undefined
   /** The name of the replica repository, if a replica is read instead of the archive's own repository. */
-  copyIn?: string
+  replicaRepository?: string
   /** Returns one archive for each reachable repository that has this WAL. Absent if only one repository is configured. */
   replicas?(): Promise<FetchableWalArchive[]>
 }

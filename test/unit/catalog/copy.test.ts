@@ -222,7 +222,7 @@ describe('replicating annotations', () => {
     await recordVerification('read', '2026-01-16T01:00:00Z')
     await recordVerification('full', '2026-01-16T02:00:00Z')
     await copy()
-    expect(await catalogOn(there).holdsOf('orders', ID)).toEqual(await catalogOn(here).holdsOf('orders', ID))
+    expect(await catalogOn(there).listHolds('orders', ID)).toEqual(await catalogOn(here).listHolds('orders', ID))
     expect((await catalogOn(there).listVerifications('orders', ID)).map(({ depth }) => depth)).toEqual(['full'])
     expect(await catalogOn(there).listPoints('orders')).toMatchObject([{ held: true, verified: true }])
   })
@@ -262,13 +262,13 @@ describe('replicating annotations', () => {
     await takePoint()
     await recordVerification('full', '2026-01-16T02:00:00Z')
     await copy()
-    expect(await catalogOn(here).compareCopies(there, 'orders')).toMatchObject([
+    expect(await catalogOn(here).compareReplicas(there, 'orders')).toMatchObject([
       { id: ID, hasOwnVerification: false, missingAnnotations: [] },
     ])
     await recordVerification('read', '2026-01-16T03:00:00Z', true, there)
-    expect(await catalogOn(here).compareCopies(there, 'orders')).toMatchObject([{ id: ID, hasOwnVerification: true }])
+    expect(await catalogOn(here).compareReplicas(there, 'orders')).toMatchObject([{ id: ID, hasOwnVerification: true }])
     await there.delete(manifestKey('orders', ID))
-    expect(await catalogOn(here).compareCopies(there, 'orders')).toEqual([])
+    expect(await catalogOn(here).compareReplicas(there, 'orders')).toEqual([])
   })
 })
 

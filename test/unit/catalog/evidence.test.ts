@@ -86,7 +86,7 @@ describe('the audit log chain', () => {
   it('detects replaced final records by comparing with an externally stored head', async () => {
     await write(4)
     const elsewhere = createMemoryStore()
-    await catalog.publishHead(WRITER, elsewhere)
+    await catalog.publishAuditHead(WRITER, elsewhere)
     for (const number of [3, 4]) await store.delete(key(number))
     for (const run of [13, 14]) await catalog.appendAuditRecord(WRITER, audit(run))
     expect(await problems()).toEqual([])
@@ -96,8 +96,8 @@ describe('the audit log chain', () => {
   it('detects truncation by comparing with an externally stored head', async () => {
     await write(5)
     const elsewhere = createMemoryStore()
-    expect(await catalog.publishHead(WRITER, elsewhere)).toMatchObject({ number: 5 })
-    await catalog.publishHead(WRITER, elsewhere)
+    expect(await catalog.publishAuditHead(WRITER, elsewhere)).toMatchObject({ number: 5 })
+    await catalog.publishAuditHead(WRITER, elsewhere)
     await catalog.appendAuditRecord(WRITER, audit(6))
     expect(await problems(elsewhere)).toEqual([])
     for (const number of [5, 6]) await store.delete(key(number))

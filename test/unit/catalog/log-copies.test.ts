@@ -45,7 +45,7 @@ function use(replicas: unknown[]): void {
 }
 const point = async (repository: string, id: string, index: number, archive = 'pages-2') =>
   addPoint(await store(repository), id, { source: 'pages', inventory: { wal: { archive }, snapshot: { index } } })
-const replicateLogs = (to = 'dr') => inActivity(() => createReplicationActivities(services).replicateLogs({ source: 'pages', to }))
+const replicateWalArchives = (to = 'dr') => inActivity(() => createReplicationActivities(services).replicateWalArchives({ source: 'pages', to }))
 const heldOf = async (repository: string, wanted: string) =>
   (await listWalFiles({ archive: 'pages-2', store: await store(repository) })).files.filter(({ name }) => name === wanted)
 const removeFrom = async (repository: string, name: string) =>
@@ -68,16 +68,16 @@ describe('WAL replication', () => {
 
   it('starts at the oldest replicated recovery point and later copies only new segments', async () => {
     await point('hot', OLD, 5)
-    expect(await replicateLogs()).toMatchObject([{ segments: 0 }, { segments: 0 }])
+    expect(await replicateWalArchives()).toMatchObject([{ segments: 0 }, { segments: 0 }])
     await point('dr', NEWEST, 15)
-    expect(await replicateLogs()).toMatchObject([
+    expect(await replicateWalArchives()).toMatchObject([
       { archive: 'pages-2', segments: 2, bytes: expect.any(Number) },
       { archive: 'pages-1', segments: 0 },
     ])
     expect(await inDr()).toEqual(['11-20.wal', '21-30.wal'])
     expect(await inDr('pages-1')).toEqual([])
     await pushWal(under.on(await store('logs'), 'pages-2'), await under.file('31-40.wal', 'new'))
-    expect(await replicateLogs()).toMatchObject([{ segments: 1 }, { segments: 0 }])
+    expect(await replicateWalArchives()).toMatchObject([{ segments: 1 }, { segments: 0 }])
     expect(await inDr()).toEqual(['11-20.wal', '21-30.wal', '31-40.wal'])
   })
 
@@ -86,9 +86,9 @@ describe('WAL replication', () => {
     await addPoint(await store('dr'), OLD, former)
     await point('hot', NEWEST, 30)
     const plan = () =>
-      inActivity(() => createRetentionActivities(services).planLog({ source: 'pages', archive: 'pages-2', keep: '0s', prunedIds: [] }))
+      inActivity(() => createRetentionActivities(services).planWalPruning({ source: 'pages', archive: 'pages-2', keep: '0s', prunedIds: [] }))
     expect(await plan()).toMatchObject({ segments: 1, needed: { by: `${OLD} in dr, which lacks them,` } })
-    expect(await replicateLogs()).toMatchObject([{ archive: 'pages-2', segments: 2 }, {}])
+    expect(await replicateWalArchives()).toMatchObject([{ archive: 'pages-2', segments: 2 }, {}])
     expect(await plan()).toMatchObject({ segments: 3 })
   })
 
@@ -96,26 +96,26 @@ describe('WAL replication', () => {
     await removeFrom('logs', '11-20.wal')
     await point('dr', OLD, 5)
     const gap = `entries 11 to 20 of pages-2 are missing: later moments cannot be recovered from ${OLD}`
-    expect(await replicateLogs()).toEqual([
+    expect(await replicateWalArchives()).toEqual([
       { archive: 'pages-2', segments: 2, bytes: expect.any(Number), problems: [gap] },
       { archive: 'pages-1', segments: 0, bytes: 0 },
     ])
-    expect(await replicateLogs()).toMatchObject([{ segments: 0, problems: [gap] }, {}])
+    expect(await replicateWalArchives()).toMatchObject([{ segments: 0, problems: [gap] }, {}])
     await (await catalogOn(await store('dr'))).deletePoint('pages', OLD)
     await point('dr', NEWEST, 20)
-    expect((await replicateLogs())[0]).not.toHaveProperty('problems')
+    expect((await replicateWalArchives())[0]).not.toHaveProperty('problems')
   })
 
   it('reports a gap if the WAL starts after the oldest replica', async () => {
     await removeFrom('logs', '1-10.wal')
     await point('dr', OLD, 5)
-    expect(await replicateLogs()).toMatchObject([{ problems: [expect.stringContaining('entries 6 to 10 of pages-2')] }, {}])
+    expect(await replicateWalArchives()).toMatchObject([{ problems: [expect.stringContaining('entries 6 to 10 of pages-2')] }, {}])
   })
 
   it('skips and reports a segment that is corrupt in the original archive', async () => {
     await damage('logs', '11-20.wal')
     await point('dr', OLD, 5)
-    expect(await replicateLogs()).toMatchObject([
+    expect(await replicateWalArchives()).toMatchObject([
       {
         segments: 2,
         problems: [
@@ -132,31 +132,31 @@ describe('WAL replication', () => {
     await mkdir(join(dir, 'far'))
     use(['dr', 'far'])
     for (const repository of ['dr', 'far']) await point(repository, OLD, 5)
-    await replicateLogs('far')
+    await replicateWalArchives('far')
     await removeFrom('logs', '1-10.wal')
     await damage('logs', '21-30.wal')
-    expect((await replicateLogs())[0]).toEqual({ archive: 'pages-2', segments: 3, bytes: expect.any(Number) })
+    expect((await replicateWalArchives())[0]).toEqual({ archive: 'pages-2', segments: 3, bytes: expect.any(Number) })
     expect(await inDr()).toEqual(['1-10.wal', '11-20.wal', '21-30.wal'])
     // If that repository is unavailable too, the missing entries are reported.
     await removeFrom('dr', '1-10.wal')
     await rm(join(dir, 'far'), { recursive: true })
-    expect(await replicateLogs()).toMatchObject([{ segments: 0, problems: [expect.stringContaining('entries 6 to 10')] }, {}])
+    expect(await replicateWalArchives()).toMatchObject([{ segments: 0, problems: [expect.stringContaining('entries 6 to 10')] }, {}])
   })
 
   it('retains WAL in the replica repository for its own recovery points, using the keep setting of the archive', async () => {
     await point('hot', NEWEST, 30)
     await point('dr', OLD, 15)
-    await replicateLogs()
+    await replicateWalArchives()
     const retention = createRetentionActivities(services)
     expect(await retention.planRetention({ source: 'pages', repository: 'dr' })).toMatchObject({
       repository: 'dr',
-      keepLogs: [{ archive: 'pages-2', keep: '30d' }],
+      walRetention: [{ archive: 'pages-2', keep: '30d' }],
     })
     use([{ to: 'dr', log: false }])
-    expect((await createRetentionActivities(services).planRetention({ source: 'pages', repository: 'dr' })).keepLogs).toBeUndefined()
+    expect((await createRetentionActivities(services).planRetention({ source: 'pages', repository: 'dr' })).walRetention).toBeUndefined()
     const plan = (repository?: string) =>
       inActivity(() =>
-        retention.planLog({ source: 'pages', archive: 'pages-2', keep: '0s', prunedIds: [], ...(repository && { repository }) }),
+        retention.planWalPruning({ source: 'pages', archive: 'pages-2', keep: '0s', prunedIds: [], ...(repository && { repository }) }),
       )
     expect(await plan()).toMatchObject({ segments: 3, last: '21-30.wal' })
     expect(await plan('dr')).toMatchObject({ segments: 0, needed: { segments: 2, by: OLD } })
@@ -164,16 +164,16 @@ describe('WAL replication', () => {
     await point('dr', NEWEST, 20)
     const { last = '' } = await plan('dr')
     expect(last).toBe('11-20.wal')
-    await inActivity(() => retention.removeLog({ source: 'pages', archive: 'pages-2', keep: '0s', repository: 'dr', last }))
+    await inActivity(() => retention.deleteWal({ source: 'pages', archive: 'pages-2', keep: '0s', repository: 'dr', last }))
     expect(await inDr()).toEqual(['21-30.wal'])
     expect((await listWalFiles({ archive: 'pages-2', store: await store('logs') })).files).toHaveLength(3)
   })
 
   it('keeps original WAL while a replica needs and lacks it, or the replica repository is unreachable', async () => {
     await point('hot', NEWEST, 30)
-    const { planLog, removeLog } = createRetentionActivities(services)
+    const { planWalPruning, deleteWal } = createRetentionActivities(services)
     const request = { source: 'pages', archive: 'pages-2', keep: '0s' }
-    const plan = () => inActivity(() => planLog({ ...request, prunedIds: [] }))
+    const plan = () => inActivity(() => planWalPruning({ ...request, prunedIds: [] }))
     expect(await plan()).toMatchObject({ segments: 3 })
     await point('dr', OLD, 15)
     expect(await plan()).toMatchObject({
@@ -181,7 +181,7 @@ describe('WAL replication', () => {
       last: '1-10.wal',
       needed: { segments: 2, by: `${OLD} in dr, which lacks them,` },
     })
-    await expect(inActivity(() => removeLog({ ...request, last: '21-30.wal' }))).rejects.toMatchObject({ code: 'POINT_PROTECTED' })
+    await expect(inActivity(() => deleteWal({ ...request, last: '21-30.wal' }))).rejects.toMatchObject({ code: 'POINT_PROTECTED' })
     await rename(join(dir, 'dr'), join(dir, 'dr-away'))
     expect(await plan()).toMatchObject({
       segments: 0,
@@ -189,7 +189,7 @@ describe('WAL replication', () => {
       skipReason: expect.stringContaining('whether its replicas have it'),
     })
     await rename(join(dir, 'dr-away'), join(dir, 'dr'))
-    await replicateLogs()
+    await replicateWalArchives()
     expect(await plan()).toMatchObject({ segments: 3, last: '21-30.wal' })
   })
 
@@ -198,7 +198,7 @@ describe('WAL replication', () => {
       await pushWal(under.on(await store('dr'), 'here'), await under.file(name, name))
     await point('hot', NEWEST, 30, 'here')
     const plan = (prunedIds: string[] = []) =>
-      inActivity(() => createRetentionActivities(services).planLog({ source: 'pages', archive: 'here', keep: '0s', prunedIds }))
+      inActivity(() => createRetentionActivities(services).planWalPruning({ source: 'pages', archive: 'here', keep: '0s', prunedIds }))
     expect(await plan()).toMatchObject({ segments: 3 })
     for (const repository of ['hot', 'dr']) await point(repository, OLD, 10, 'here')
     expect(await plan()).toMatchObject({ segments: 1, needed: { segments: 2, by: OLD } })
@@ -206,17 +206,17 @@ describe('WAL replication', () => {
     expect(await plan([OLD])).toMatchObject({ segments: 1, needed: { segments: 2, by: OLD } })
     use([{ to: 'dr', log: false }])
     expect(await plan([OLD])).toMatchObject({ segments: 3 })
-    expect((await createRetentionActivities(services).planRetention({ source: 'pages', repository: 'dr' })).keepLogs).toBeUndefined()
+    expect((await createRetentionActivities(services).planRetention({ source: 'pages', repository: 'dr' })).walRetention).toBeUndefined()
   })
 
   it('offers every reachable repository as a location to read WAL from', async () => {
     await point('dr', OLD, 5)
-    await replicateLogs()
-    const places = async () => (await (await openWalArchive(services.config, 'pages-2')).replicas?.())?.map(({ copyIn }) => copyIn)
+    await replicateWalArchives()
+    const places = async () => (await (await openWalArchive(services.config, 'pages-2')).replicas?.())?.map(({ replicaRepository }) => replicaRepository)
     expect(await places()).toEqual([undefined, 'dr'])
     const opened = await openWalArchive(services.config, 'pages-2')
     await rename(join(dir, 'logs'), join(dir, 'gone'))
-    expect((await opened.replicas?.())?.map(({ copyIn }) => copyIn)).toEqual(['dr'])
+    expect((await opened.replicas?.())?.map(({ replicaRepository }) => replicaRepository)).toEqual(['dr'])
     use([{ to: 'dr', log: false }])
     await rename(join(dir, 'gone'), join(dir, 'logs'))
     expect(await places()).toBeUndefined()
@@ -224,10 +224,10 @@ describe('WAL replication', () => {
 
   it('reads from the replica repository, and reports that, only if the original archive is missing or empty', async () => {
     await point('dr', OLD, 5)
-    await replicateLogs()
+    await replicateWalArchives()
     const where = async () => {
-      const { store: opened, copyIn } = await openWalArchive(services.config, 'pages-2')
-      return [(opened as Store).name, copyIn]
+      const { store: opened, replicaRepository } = await openWalArchive(services.config, 'pages-2')
+      return [(opened as Store).name, replicaRepository]
     }
     expect(await where()).toEqual([`folder:${join(dir, 'logs')}`, undefined])
     await rename(join(dir, 'logs'), join(dir, 'gone'))

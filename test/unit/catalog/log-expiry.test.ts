@@ -68,14 +68,14 @@ const services = {
 const activities = createRetentionActivities(services)
 const request = (archive: string) => ({ source: 'pages', archive, keep: '30d' })
 const plan = (archive = 'pages-2', prunedIds: string[] = []): Promise<WalPruneReport> =>
-  inActivity(() => activities.planLog({ ...request(archive), prunedIds }))
-const removeThrough = (last: string, archive = 'pages-2') => inActivity(() => activities.removeLog({ ...request(archive), last }))
+  inActivity(() => activities.planWalPruning({ ...request(archive), prunedIds }))
+const removeThrough = (last: string, archive = 'pages-2') => inActivity(() => activities.deleteWal({ ...request(archive), last }))
 const entries = async (archive = 'pages-2') =>
   (await listWalFiles({ archive, store: log })).files.map(({ name }) => Number(name.slice(0, 6)))
 
 describe('pruning the WAL of a source', () => {
   it('covers the current and earlier archives if they have a keep setting', async () => {
-    const planned = async (name: string) => (await activities.planRetention({ source: name })).keepLogs
+    const planned = async (name: string) => (await activities.planRetention({ source: name })).walRetention
     expect(await planned('pages')).toEqual(['pages-2', 'pages-1'].map((archive) => ({ archive, keep: '30d' })))
     expect(await planned('kept')).toBeUndefined()
   })
@@ -202,7 +202,7 @@ describe('pruning the WAL of a source', () => {
     const denied = { ...log, delete: async () => Promise.reject(new Error('access denied')) }
     const refusing = createRetentionActivities({ ...services, store: async () => denied } as unknown as Services)
     const { last } = await plan()
-    await expect(inActivity(() => refusing.removeLog({ ...request('pages-2'), last: String(last) }))).rejects.toThrow('access denied')
+    await expect(inActivity(() => refusing.deleteWal({ ...request('pages-2'), last: String(last) }))).rejects.toThrow('access denied')
     expect(await entries()).toHaveLength(40)
   })
 })

@@ -150,7 +150,7 @@ describe('holds', () => {
     expect(await shown()).toMatchObject({ held: false })
     await catalog.addHold(hold(3, true))
     expect(await shown()).toMatchObject({ held: true })
-    expect(await catalog.holdsOf('orders', ID)).toMatchObject([{ held: true }, { held: false }, { held: true, actor: 'ann' }])
+    expect(await catalog.listHolds('orders', ID)).toMatchObject([{ held: true }, { held: false }, { held: true, actor: 'ann' }])
   })
 
   it('are ignored and reported if they belong to another recovery point', async () => {

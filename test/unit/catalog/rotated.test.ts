@@ -65,31 +65,31 @@ const WRONG = { code: 'KEY_WRONG', object: expect.stringContaining('database') }
 describe('a key rotation record', () => {
   it('lets its recipients decrypt the recovery point, and the original recipients still can', async () => {
     await expect(readBy(next)).rejects.toMatchObject(WRONG)
-    await catalog.addKeys(await noteFor([next.recipient]))
+    await catalog.addKeyRotation(await noteFor([next.recipient]))
     expect(await readBy(next)).toBe(TEXT)
     expect(await readBy(old)).toBe(TEXT)
     await expect(readBy(other)).rejects.toMatchObject(WRONG)
   })
 
   it('stays valid after a later rotation', async () => {
-    await catalog.addKeys(await noteFor([next.recipient]))
-    await catalog.addKeys(await noteFor([other.recipient], '2026-02-02T03:04:05.678Z'))
+    await catalog.addKeyRotation(await noteFor([next.recipient]))
+    await catalog.addKeyRotation(await noteFor([other.recipient], '2026-02-02T03:04:05.678Z'))
     expect(await readBy(next)).toBe(TEXT)
     expect(await readBy(other)).toBe(TEXT)
-    expect(listPointRecipients(manifest, await catalog.keysOf('orders', ID))).toEqual([old.recipient, next.recipient, other.recipient])
+    expect(listPointRecipients(manifest, await catalog.listKeyRotations('orders', ID))).toEqual([old.recipient, next.recipient, other.recipient])
   })
 
   it('also applies to objects that a later recovery point shares', async () => {
     const own = await stored(CHILD, 'added')
     const child = manifestOf('orders', CHILD, [artifact, own], { parents: [ID] })
     expect(listOwnEncryptedArtifacts(child)).toEqual([own])
-    await catalog.addKeys(await noteFor([next.recipient]))
+    await catalog.addKeyRotation(await noteFor([next.recipient]))
     expect(await readBy(next, child.artifacts[0])).toBe(TEXT)
     await expect(readBy(next, own)).rejects.toMatchObject({ code: 'KEY_WRONG', object: own.key })
   })
 
   it('does not bypass the integrity check against the manifest', async () => {
-    await catalog.addKeys(await noteFor([next.recipient]))
+    await catalog.addKeyRotation(await noteFor([next.recipient]))
     await readAndDiscardArtifact(store, artifact, { identityFile: next.file, headersOf: catalog.headers() })
     const body = Buffer.from(await readObject(store, artifact.key))
     body[body.length - 20] = (body[body.length - 20] as number) ^ 1
@@ -100,7 +100,7 @@ describe('a key rotation record', () => {
   })
 
   it('is read only once, and not at all if the original header can be decrypted', async () => {
-    await catalog.addKeys(await noteFor([next.recipient]))
+    await catalog.addKeyRotation(await noteFor([next.recipient]))
     const asked: string[] = []
     const log = (key: string, options?: object) => {
       asked.push(key)
@@ -118,24 +118,24 @@ describe('a key rotation record', () => {
 
   it('is rejected for a recovery point that does not exist', async () => {
     const note = { ...(await noteFor([next.recipient])), id: CHILD }
-    await expect(catalog.addKeys(note)).rejects.toMatchObject({ code: 'NOT_FOUND', object: CHILD })
+    await expect(catalog.addKeyRotation(note)).rejects.toMatchObject({ code: 'NOT_FOUND', object: CHILD })
   })
 })
 
 describe('an untrusted key rotation record', () => {
   it('does not block other identities, and is reported if no other header can be decrypted', async () => {
-    const planted = await catalogOn(store, stranger).addKeys(await noteFor([other.recipient], '2026-03-02T03:04:05.678Z'))
+    const planted = await catalogOn(store, stranger).addKeyRotation(await noteFor([other.recipient], '2026-03-02T03:04:05.678Z'))
     expect(await readBy(old)).toBe(TEXT)
     await expect(readBy(other)).rejects.toMatchObject({ code: 'SIGNATURE_INVALID', object: planted })
-    await catalog.addKeys(await noteFor([next.recipient]))
+    await catalog.addKeyRotation(await noteFor([next.recipient]))
     expect(await readBy(next)).toBe(TEXT)
-    await expect(catalog.keysOf('orders', ID)).rejects.toMatchObject({ code: 'SIGNATURE_INVALID' })
+    await expect(catalog.listKeyRotations('orders', ID)).rejects.toMatchObject({ code: 'SIGNATURE_INVALID' })
   })
 
   it('causes INTEGRITY if its timestamp differs from its object key', async () => {
-    const elsewhere = await catalog.addKeys(await noteFor([next.recipient]))
+    const elsewhere = await catalog.addKeyRotation(await noteFor([next.recipient]))
     await store.put(elsewhere.replace('20260102', '20270102'), Buffer.from(await text(elsewhere)), { ifAbsent: true })
-    await expect(catalog.keysOf('orders', ID)).rejects.toMatchObject({
+    await expect(catalog.listKeyRotations('orders', ID)).rejects.toMatchObject({
       code: 'INTEGRITY',
       message: expect.stringContaining('it is from 2026'),
     })
@@ -144,8 +144,8 @@ describe('an untrusted key rotation record', () => {
 
 describe('a recovery point with rotated keys', () => {
   it('keeps its rotation records during cleanup, and they are deleted with it', async () => {
-    const key = await catalog.addKeys(await noteFor([next.recipient]))
-    await catalog.settle('orders', ID)
+    const key = await catalog.addKeyRotation(await noteFor([next.recipient]))
+    await catalog.deleteAttemptLeftovers('orders', ID)
     expect(await keysIn(store)).toContain(key)
     const { deleted } = await catalog.deletePoint('orders', ID)
     expect(deleted).toContain(key)
@@ -154,7 +154,7 @@ describe('a recovery point with rotated keys', () => {
   })
 
   it('fails with KEY_WRONG if the identity file is invalid', async () => {
-    await catalog.addKeys(await noteFor([next.recipient]))
+    await catalog.addKeyRotation(await noteFor([next.recipient]))
     const file = join(dir, 'nonsense')
     await writeFile(file, 'nonsense\n')
     await expect(readBy({ file, recipient: '' })).rejects.toMatchObject({ code: 'KEY_WRONG' })

@@ -40,16 +40,16 @@ async function publish(): Promise<string[]> {
 it('keeps only the manifest, its artifacts and the annotations of a published recovery point', async () => {
   await writeAttemptLeftovers(2)
   const whole = await publish()
-  await catalog.settle('orders', ID)
+  await catalog.deleteAttemptLeftovers('orders', ID)
   expect(await below()).toEqual(whole)
   expect(await uploads()).toEqual([])
 })
 
 it('removes objects that a stale attempt wrote after the run was published', async () => {
   const whole = await publish()
-  await catalog.settle('orders', ID)
+  await catalog.deleteAttemptLeftovers('orders', ID)
   await writeAttemptLeftovers(1)
-  await catalog.settle('orders', ID)
+  await catalog.deleteAttemptLeftovers('orders', ID)
   expect(await below()).toEqual(whole)
   expect(await uploads()).toEqual([])
 })
@@ -57,7 +57,7 @@ it('removes objects that a stale attempt wrote after the run was published', asy
 it('removes objects that a stale attempt wrote after the run was discarded', async () => {
   await catalog.discard('orders', ID)
   await writeAttemptLeftovers(1)
-  await catalog.settle('orders', ID)
+  await catalog.deleteAttemptLeftovers('orders', ID)
   expect(await below()).toEqual([])
   expect(await uploads()).toEqual([])
 })
@@ -65,7 +65,7 @@ it('removes objects that a stale attempt wrote after the run was discarded', asy
 it('does not remove anything of a run in progress', async () => {
   await writeAttemptLeftovers(1)
   const before = await below()
-  expect(await catalog.settle('orders', ID)).toEqual({ deleted: [], locked: [] })
+  expect(await catalog.deleteAttemptLeftovers('orders', ID)).toEqual({ deleted: [], locked: [] })
   expect(await below()).toEqual(before)
   expect(before).toContain(reservationKey('orders', ID))
   expect(await uploads()).toHaveLength(1)

@@ -3,7 +3,7 @@ import { findClockChanges, findMovedRuns, parseCalendar } from '../../../src/cor
 
 const inYear = (calendar: string, timezone: string, year = 2027) =>
   findMovedRuns(parseCalendar(calendar), findClockChanges(timezone, Date.UTC(year, 0), Date.UTC(year + 1, 0))).map(
-    ({ local, instead, at }) => [local, instead, at].map((time) => new Date(time).toISOString().slice(0, 16)).join(' '),
+    ({ local, movedTo, at }) => [local, movedTo, at].map((time) => new Date(time).toISOString().slice(0, 16)).join(' '),
   )
 
 it.each([

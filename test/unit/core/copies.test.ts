@@ -13,7 +13,7 @@ describe('selecting recovery points to replicate', () => {
     const here = [3, 2, 1].map((days) => point(days))
     expect(idsOf(here)).toEqual([here[2]?.id, here[1]?.id, here[0]?.id])
     expect(idsOf(here, [point(2)])).toEqual([here[2]?.id, here[0]?.id])
-    expect(choose(here, here)).toEqual({ points: [], skipped: [], unnamed: 0, left: 0 })
+    expect(choose(here, here)).toEqual({ points: [], skipped: [], unlistedSkips: 0, left: 0 })
   })
 
   it('returns the configured kinds, and by default all except pre_restore', () => {
@@ -62,7 +62,7 @@ describe('selecting recovery points to replicate', () => {
         { id: resting.id, why: expect.stringContaining(`needs ${broken.id}`) },
         { id: broken.id, why: expect.stringContaining('verification (full) FAILED') },
       ],
-      unnamed: 0,
+      unlistedSkips: 0,
       left: 0,
     })
   })
@@ -71,10 +71,10 @@ describe('selecting recovery points to replicate', () => {
     const broken = Array.from({ length: 80 }, (_, days) => point(days, failed))
     const all = choose(broken)
     expect(all.skipped.map(({ id }) => id)).toEqual(broken.slice(0, 50).map(({ id }) => id))
-    expect(all.unnamed).toBe(30)
+    expect(all.unlistedSkips).toBe(30)
     const kept = choose(broken, [], { rules: { ...NONE, keepLast: 3 } })
     expect(kept.skipped.map(({ id }) => id)).toEqual(broken.slice(0, 3).map(({ id }) => id))
-    expect(kept.unnamed).toBe(0)
+    expect(kept.unlistedSkips).toBe(0)
     const [newest, sound] = [point(0, failed), point(1)]
     expect(choose([newest, sound, ...broken.slice(2)], [], { newest: 1 }).skipped).toMatchObject([{ id: newest.id }])
   })

@@ -6,12 +6,12 @@ import type { FetchableWalArchive } from '../../../src/repository/wal/layout.ts'
 import { verifier } from '../../support/catalog.ts'
 import { readWalWithFallback } from '../../../src/repository/fallback.ts'
 
-const createRepository = (copyIn?: string): FetchableWalArchive => ({
+const createRepository = (replicaRepository?: string): FetchableWalArchive => ({
   archive: 'shop',
   store: createMemoryStore(),
   verifier,
   identityFile: undefined,
-  ...(copyIn !== undefined && { copyIn }),
+  ...(replicaRepository !== undefined && { replicaRepository }),
 })
 const own = {
   ...createRepository(),
@@ -20,8 +20,8 @@ const own = {
 const damaged = new HoldfastError('INTEGRITY', 'one is damaged')
 const reading =
   (what: Record<string, string | undefined | Error>) =>
-  async ({ copyIn = 'own' }: FetchableWalArchive) => {
-    const found = what[copyIn]
+  async ({ replicaRepository = 'own' }: FetchableWalArchive) => {
+    const found = what[replicaRepository]
     if (found instanceof Error) throw found
     return found
   }
@@ -33,9 +33,9 @@ it('does not fall back if the first repository returns the file or reports it as
 
 it('reads a corrupt file from the first replica that has it, skipping unreachable and empty replicas', async () => {
   const away = new HoldfastError('STORE_UNREACHABLE', 'no answer')
-  const { found, instead } = await readWalWithFallback(own, reading({ own: damaged, away, dr: 'whole' }))
+  const { found, fallback } = await readWalWithFallback(own, reading({ own: damaged, away, dr: 'whole' }))
   expect(found).toBe('whole')
-  expect(instead).toMatchObject({ replica: { copyIn: 'dr' }, why: 'one is damaged' })
+  expect(fallback).toMatchObject({ replica: { replicaRepository: 'dr' }, reason: 'one is damaged' })
 })
 
 it('throws the original error if no replica returns the file or there are no replicas', async () => {

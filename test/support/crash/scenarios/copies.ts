@@ -30,7 +30,7 @@ export const replicas = (subject: Subject, to: string): Scenario => ({
 
 /** Checks that the notes were replicated and that the new replica has exactly one successful `read` verification. */
 async function replicaProblems({ lane: { services }, source }: Subject, to: string, id: string): Promise<string[]> {
-  const states = await (await services.catalog('hot')).compareCopies(await services.store(to), source)
+  const states = await (await services.catalog('hot')).compareReplicas(await services.store(to), source)
   const verifications = (await (await services.catalog(to)).listVerifications(source, id)).filter(({ depth, ok }) => depth === 'read' && ok)
   return [
     ...states.flatMap((state) => state.missingAnnotations.map((key) => `${key} is not in ${to}`)),

@@ -45,7 +45,7 @@ export const rotation = (subject: Subject, { dir, know }: KeyRing): Scenario => 
 
 async function decryptionProblems({ lane: { services }, source }: Subject, id: string, { file, recipient }: Identity): Promise<string[]> {
   const [store, catalog] = [await services.store('hot'), await services.catalog('hot')]
-  const notes = (await catalog.keysOf(source, id)).filter(({ recipients }) => recipients.includes(recipient))
+  const notes = (await catalog.listKeyRotations(source, id)).filter(({ recipients }) => recipients.includes(recipient))
   const counted = notes.length === 1 ? [] : [`${id} has ${notes.length} notes for the new recipient`]
   const { manifest } = await catalog.readManifest(source, id)
   const opened = listOwnEncryptedArtifacts(manifest).map((artifact) =>

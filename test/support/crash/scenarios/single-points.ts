@@ -16,7 +16,7 @@ function holding(subject: Subject, name: string, held: boolean): Scenario {
       return {
         start: starting(lane, 'holdRecoveryPoint', { source, recoveryPoint: id, held, actor: 'crash', reason }),
         async compare(crashed) {
-          const holds = await (await lane.services.catalog('hot')).holdsOf(source, id)
+          const holds = await (await lane.services.catalog('hot')).listHolds(source, id)
           const own = holds.filter((one) => one.reason === reason)
           const right = own.length === 1 && own[0]?.held === held
           const wrong = right ? [] : [`${id} has ${own.length} notes of the run`]
