@@ -82,7 +82,14 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
   const warnOnFailure = (prefix: string) => tolerate(({ message }) => warn(`${prefix}: ${message}`))
   run.phase(`copy to ${to}`)
   run.setStep(to, 'running')
-  const { points, unverified, skipped, unlistedSkips = 0, left, toRetrieve = [] } = await worker.planReplication({ source, to, retrieve }, to)
+  const {
+    points,
+    unverified,
+    skipped,
+    unlistedSkips = 0,
+    left,
+    toRetrieve = [],
+  } = await worker.planReplication({ source, to, retrieve }, to)
   const summary: ReplicationSummary = { to, copied: [], bytes: 0, verified: 0, ...summaries.get(to), skipped, unlistedSkips }
   summaries.set(to, summary)
 
@@ -100,7 +107,8 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
 
   // The WAL follows the recovery points, because they determine which segments the replica needs.
   const logs =
-    target.log && (await worker.replicateWalArchives({ source, to }, `log of ${source} to ${to}`).catch(warnOnFailure('Cannot copy the log')))
+    target.log &&
+    (await worker.replicateWalArchives({ source, to }, `log of ${source} to ${to}`).catch(warnOnFailure('Cannot copy the log')))
   if (logs) {
     summary.logs = [...(summary.logs ?? []), ...logs.map(({ problems: _, ...log }) => log).filter(({ segments }) => segments > 0)]
     warn(...logs.flatMap(({ problems = [] }) => problems))

@@ -110,7 +110,9 @@ function describeReport(report: RetentionReport, dryRun: boolean): string {
   if (move.length > 0) {
     const locked = moved?.locked ? `, ${moved.locked} objects still locked` : ''
     const mismatchNote = moved?.mismatched ? `, ${moved.mismatched.objects} objects not moved: ${moved.mismatched.first}` : ''
-    parts.push(`${move.length} ${moved ? `moved (${moved.objects} objects)` : 'would move'} to another storage class${locked}${mismatchNote}`)
+    parts.push(
+      `${move.length} ${moved ? `moved (${moved.objects} objects)` : 'would move'} to another storage class${locked}${mismatchNote}`,
+    )
   }
   if (archive)
     parts.push(archive.skipReason === undefined ? `${archive.segments} WAL segments ${deleted}` : `no WAL: ${archive.skipReason}`)

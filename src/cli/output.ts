@@ -2,7 +2,6 @@
 import type { Failure } from '../temporal/runs/failure.ts'
 
 export interface CommandOutput {
-  readonly json: boolean
   /** True in an interactive terminal, where the progress line can be overwritten. */
   readonly live: boolean
   /** Writes the result to stdout: `value` with `--json`, otherwise `lines`. Call it once per command. */
@@ -40,7 +39,6 @@ export function createOutput(json: boolean, streams: Streams = { out: process.st
     line(text)
   }
   return {
-    json,
     live,
     result(value, lines) {
       clear()

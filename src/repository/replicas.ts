@@ -131,11 +131,8 @@ export async function searchRepositories<T extends { id: string }>(
  * @throws NOT_FOUND if the archive is not configured.
  */
 export async function openWalArchive(config: Config, archive: string, { together = false } = {}): Promise<FetchableWalArchive> {
-  const [own, ...replicas] = listArchiveRepositories(config, archive)
-  if (own === undefined) {
-    const known = Object.keys(config.archives).join(', ') || 'none'
-    throw errors.notFound(`There is no archive "${archive}"; the configuration has ${known}`, { object: archive })
-  }
+  const own = getConfigEntry('archive', config.archives, archive).repository
+  const replicas = listArchiveRepositories(config, archive).slice(1)
   const open = async (repository: string) => ({
     archive,
     store: await openStore(repository, getConfigEntry('repository', config.repositories, repository)),

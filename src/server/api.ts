@@ -1,13 +1,10 @@
 /** Implements the HTTP API. The route schemas also generate its OpenAPI description. */
 import { setTimeout as sleep } from 'node:timers/promises'
-import swagger from '@fastify/swagger'
-import swaggerUi from '@fastify/swagger-ui'
 import type { Client } from '@temporalio/client'
 import type { FastifyInstance, FastifyReply } from 'fastify'
 import { jsonSchemaTransform, serializerCompiler, validatorCompiler, type ZodTypeProvider } from 'fastify-type-provider-zod'
 import { z } from 'zod'
-import { requireRole, roleToStart, roleToUpdate, type UpdateName } from './auth/roles.ts'
-import { authenticateToken, type Principal, readTokens } from './auth/tokens.ts'
+import { requireRole, roleToStart, roleToUpdate, type UpdateName, authenticateToken, type Principal, readTokens } from './auth.ts'
 import { getConfigEntry } from '../config/lookup.ts'
 import { WORKFLOWS, type WorkflowType } from '../contract/inputs.ts'
 import { UPDATES } from '../contract/messages.ts'
@@ -27,6 +24,8 @@ import type { Config } from '../config/schema.ts'
 import type { CollectorOptions } from '../status/collect.ts'
 import type { Overview } from '../status/health.ts'
 import type { RefreshingCache } from '../status/cache.ts'
+import swagger from '@fastify/swagger'
+import swaggerUi from '@fastify/swagger-ui'
 
 /** The dependencies of the route handlers. */
 export interface WebContext {

@@ -2,7 +2,7 @@
 import type { FastifyError } from 'fastify'
 import { hasZodFastifySchemaValidationErrors } from 'fastify-type-provider-zod'
 import { html } from 'ghtml'
-import type { Principal } from './auth/tokens.ts'
+import type { Principal } from './auth.ts'
 import { errors, EXIT } from '../core/errors.ts'
 import { type Failure, failureOf } from '../temporal/runs/failure.ts'
 import { renderNextStep, renderPage } from './pages/components.ts'

@@ -1,7 +1,7 @@
 /** Starts and stops the web server for `holdfast serve` and `holdfast dev`. */
 import { readFile } from 'node:fs/promises'
 import { isIP } from 'node:net'
-import { readTokens } from './auth/tokens.ts'
+import { readTokens } from './auth.ts'
 import type { Config } from '../config/schema.ts'
 import { errors } from '../core/errors.ts'
 import { createOverviewCollector } from '../status/collect.ts'

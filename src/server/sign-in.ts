@@ -1,16 +1,15 @@
 /** Authenticates requests by bearer token, session cookie or the headers of a trusted proxy, and serves the sign-in page. */
 import { timingSafeEqual } from 'node:crypto'
-import '@fastify/cookie'
 import type { FastifyInstance, FastifyRequest } from 'fastify'
 import { html } from 'ghtml'
-import { requireRole } from './auth/roles.ts'
-import { authenticateToken, type Principal, readTokens, TOKEN_PATTERN } from './auth/tokens.ts'
+import { requireRole, authenticateToken, type Principal, readTokens, TOKEN_PATTERN } from './auth.ts'
 import type { Config } from '../config/schema.ts'
 import { resolveSecret } from '../config/secrets.ts'
 import type { Role } from '../contract/constants.ts'
 import { errors } from '../core/errors.ts'
 import { inputField } from './pages/forms.ts'
 import { renderPage, sendHtml } from './pages/components.ts'
+import '@fastify/cookie'
 
 declare module 'fastify' {
   interface FastifyContextConfig {

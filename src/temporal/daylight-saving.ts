@@ -16,7 +16,7 @@ const changesByTimezone = new Map<string, ReturnType<typeof findClockChanges>>()
 /**
  * Returns the calendar entries to add (`replacements`) and to exclude (`skip`) on days with a clock change. Both are usually empty.
  */
-export function clockChangeSpec(schedule: Pick<DesiredSchedule, 'calendar' | 'timezone'>): Record<'instead' | 'skip', CalendarSpec[]> {
+export function clockChangeSpec(schedule: Pick<DesiredSchedule, 'calendar' | 'timezone'>): Record<'replacements' | 'skip', CalendarSpec[]> {
   const { calendar, timezone } = schedule
   const changes = changesByTimezone.get(timezone) ?? findClockChanges(timezone, ...PERIOD)
   changesByTimezone.set(timezone, changes)

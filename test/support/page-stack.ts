@@ -1,7 +1,7 @@
 /** The web page with a real PostgreSQL source named `shop`, a Temporal server and a worker. */
 import type { OpenSample } from '../../scripts/sources/sample.ts'
 import { createCluster } from '../../scripts/toolbox/postgres.ts'
-import { createToken } from '../../src/server/auth/tokens.ts'
+import { createToken } from '../../src/server/auth.ts'
 import { loadConfig } from '../../src/config/load.ts'
 import { reconcileSchedules } from '../../src/temporal/reconcile-schedules.ts'
 import { startWebServer } from '../../src/server/serve.ts'

@@ -33,7 +33,11 @@ test('replicates the WAL after the recovery points, to the same repository', asy
     const run = await start()
     expect(await run.result()).toMatchObject({ replicas: [{ to: 'dr', logs: [{ archive: 'pages-2', segments: 4, bytes: 64 }] }] })
     expect(asked).toEqual([{ source: 'orders', to: 'dr' }])
-    expect(stage.ran.filter((name) => /^(listReplicaTargets|replicatePoint|replicateWalArchives)$/.test(name))).toEqual(['listReplicaTargets', 'replicatePoint', 'replicateWalArchives'])
+    expect(stage.ran.filter((name) => /^(listReplicaTargets|replicatePoint|replicateWalArchives)$/.test(name))).toEqual([
+      'listReplicaTargets',
+      'replicatePoint',
+      'replicateWalArchives',
+    ])
     expect(await outcomeOf(run)).toBe('success')
   })
 })

@@ -4,7 +4,7 @@ import { loadConfig } from '../../config/load.ts'
 import { ROLES } from '../../contract/constants.ts'
 import { errors } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { createToken, readTokens, revokeToken } from '../../server/auth/tokens.ts'
+import { createToken, readTokens, revokeToken } from '../../server/auth.ts'
 import { DEFAULT_WEB_PORT } from '../../server/urls.ts'
 import type { CliCommand } from '../build-program.ts'
 import { byOption, type CommandContext, oneOf, parsePort, withServices } from '../context.ts'
@@ -39,7 +39,7 @@ export function addServerCommands(program: CliCommand): void {
     .addOption(byOption('person whom the agent acts for'))
     .option('--page <url>', 'address of holdfast serve, where a person confirms requests')
     .handle(async (context, { requestedBy: name, page: pageUrl }) => {
-      const { serveStdin } = await import('../../server/mcp/stdio.ts')
+      const { serveStdin } = await import('../../server/mcp/server.ts')
       await withServices(context, (services, config) => serveStdin({ services, config, name, pageUrl }))
     })
   program

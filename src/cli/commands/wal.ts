@@ -4,7 +4,7 @@ import { InvalidArgumentError, type OptionValues } from 'commander'
 import { createVerifier } from '../../repository/catalog/signing.ts'
 import { listRecipients, openSigner } from '../../config/keys.ts'
 import { loadConfig } from '../../config/load.ts'
-import { getSegmentNamePattern, listArchiveOwners } from '../../config/lookup.ts'
+import { getConfigEntry, getSegmentNamePattern, listArchiveOwners } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'
 import { formatBytes, parseDurationSeconds } from '../../core/format.ts'
 import { errors, EXIT, messageOf } from '../../core/errors.ts'
@@ -53,7 +53,7 @@ interface OpenedArchive {
 
 async function pushFile({ wal, config, output, signal }: OpenedArchive, { path }: OptionValues): Promise<number> {
   const recipients = listRecipients(config.encryption)
-  const { compressionLevel } = getArchiveConfig(config, wal.archive)
+  const { compressionLevel } = getConfigEntry('archive', config.archives, wal.archive)
   const signer = await openSigner(config.signing)
   output.result(await pushWal({ ...wal, signer, recipients, compressionLevel }, path, signal), [])
   return EXIT.ok
@@ -158,9 +158,8 @@ function withArchive(use: (opened: OpenedArchive, values: OptionValues) => Promi
   return async ({ options, output }: CommandContext, values: OptionValues): Promise<number> => {
     const { archive } = values
     const config = await loadConfig(options.config)
-    const { repository: name } = getArchiveConfig(config, archive)
-    const repository = config.repositories[name]
-    if (!repository) throw errors.notFound(`the archive "${archive}" has no repository in holdfast.yaml`, { object: archive })
+    const { repository: name } = getConfigEntry('archive', config.archives, archive)
+    const repository = getConfigEntry('repository', config.repositories, name)
 
     const controller = new AbortController()
     let signalNumber = 0
@@ -184,11 +183,4 @@ function withArchive(use: (opened: OpenedArchive, values: OptionValues) => Promi
       for (const signal of STOP_SIGNALS) process.off(signal, onSignal)
     }
   }
-}
-
-function getArchiveConfig({ archives }: Config, name: string): Config['archives'][string] {
-  const archive = archives[name]
-  if (archive) return archive
-  const next = `choose one of archives in holdfast.yaml: ${Object.keys(archives).join(', ') || 'it has none'}`
-  throw errors.notFound(`there is no archive "${name}"`, { object: name, next })
 }

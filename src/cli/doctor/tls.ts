@@ -1,7 +1,7 @@
 /** Decides whether a connection that leaves this machine is encrypted and authenticates the server. Performs no I/O. */
 
 /** Returns true for Unix sockets and loopback addresses. */
-export function isLocalHost(host: string): boolean {
+function isLocalHost(host: string): boolean {
   return host.startsWith('/') || host === '' || host === 'localhost' || host === '::1' || /^127(\.\d{1,3}){3}$/.test(host)
 }
 

@@ -34,7 +34,7 @@ export async function restoreFiles(
     await source.toFile(artifact, file)
     files.push(file)
   }
-  return { files, next: isDump(manifest) ? [DUMP_INSTRUCTIONS, ...listDumpLoadCommands(manifest, into)] : listManualSteps(manifest, into) }
+  return { files, next: listManualSteps(manifest, into) }
 }
 
 function resolveArtifactPath({ part, key }: Artifact, into: string): string {
@@ -43,8 +43,6 @@ function resolveArtifactPath({ part, key }: Artifact, into: string): string {
     throw errors.integrity(`the part ${key} refers to a file outside its folder`, { object: key })
   return file
 }
-
-const isDump = ({ driver }: Manifest) => driver.startsWith('postgres-') && driver !== 'postgres-physical'
 
 interface DumpConsistency {
   database?: { name?: string }
@@ -99,11 +97,12 @@ const listCommandDriverSteps = (_: Manifest, into: string): string[] => [
 const STEPS_BY_DRIVER: Readonly<Record<string, (manifest: Manifest, into: string) => string[]>> = {
   files: listExtractCommands,
   command: listCommandDriverSteps,
+  'postgres-logical': (manifest, into) => [DUMP_INSTRUCTIONS, ...listDumpLoadCommands(manifest, into)],
   // A recovery point with a pgBackRest `reference` is restored by physical.ts instead.
   'postgres-physical': listBaseBackupSteps,
 }
 
-/** Returns the manual steps for a recovery point that is not a PostgreSQL dump. Falls back to a reference to the driver's README. */
+/** Returns the steps that load the files of a recovery point by hand. Falls back to a reference to the driver's README. */
 export const listManualSteps = (manifest: Manifest, into: string): string[] =>
   STEPS_BY_DRIVER[manifest.driver]?.(manifest, into) ?? [
     `# The decrypted files are in ${quoteShellArg(into)}. How to load them: src/drivers/${manifest.driver}/README.md, "${MANUAL_RESTORE_HEADING}"`,

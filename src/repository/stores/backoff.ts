@@ -8,8 +8,9 @@ export interface BackoffOptions {
   attempts?: number
   /** Delay after the first failure; 200 ms by default. It doubles after each failure, and jitter shortens it by up to half. */
   firstPauseMs?: number
-  maxPauseMs?: number
 }
+
+const MAX_PAUSE_MS = 10_000
 
 /** Tracks the failures of one request, or of one stream since it last made progress. */
 export interface Backoff {
@@ -22,10 +23,7 @@ export interface Backoff {
 export type BackoffFactory = (operation: string, signal?: AbortSignal) => Backoff
 
 /** Returns a factory of backoffs for operations on the store named `store`. */
-export function createBackoffFactory(
-  store: string,
-  { attempts = 6, firstPauseMs = 200, maxPauseMs = 10_000 }: BackoffOptions = {},
-): BackoffFactory {
+export function createBackoffFactory(store: string, { attempts = 6, firstPauseMs = 200 }: BackoffOptions = {}): BackoffFactory {
   return (operation, signal) => {
     let failures: string[] = []
     let since = performance.now()
@@ -40,7 +38,7 @@ export function createBackoffFactory(
           const message = `Cannot ${operation} in ${store}: ${failures.length} attempts failed within ${seconds} s, the last one with: ${error.message}`
           throw amendError(error, { message, details: { tries: failures } })
         }
-        const pause = Math.min(firstPauseMs * 2 ** (failures.length - 1), maxPauseMs)
+        const pause = Math.min(firstPauseMs * 2 ** (failures.length - 1), MAX_PAUSE_MS)
         await delay(pause * (1 - Math.random() / 2), undefined, { signal })
       },
       progressed() {

@@ -1,8 +1,24 @@
-/** Configures the AWS S3 client, adapts its requests to the features of S3-compatible stores, and translates its errors. */
+/** Configures the AWS S3 client, adapts its requests to S3-compatible stores, and translates its errors and object metadata. */
 import { readFileSync } from 'node:fs'
-import { S3Client } from '@aws-sdk/client-s3'
+import { S3Client, HeadObjectCommand, type HeadObjectCommandOutput } from '@aws-sdk/client-s3'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import { objectNotFoundError } from './store.ts'
+import { objectNotFoundError, type ObjectInfo } from './store.ts'
+import { isArchiveClass } from '../../core/storage-classes.ts'
+
+/** The client and settings shared by all requests to one bucket. */
+export interface S3Context {
+  client: S3Client
+  bucket: string
+  storageClass: string | undefined
+  /** If true, the signature omits the part's data, so the part can be sent as a stream. */
+  hasUnsignedParts: boolean
+  /** If true, create-only writes do not rely on `If-None-Match` alone. */
+  checksCreateOnly: boolean
+  name: string
+  full(key: string): string
+  head(key: string): Promise<ObjectInfo | undefined>
+  problem(error: unknown, action: string, key: string): unknown
+}
 
 export interface S3Options {
   bucket: string
@@ -220,4 +236,46 @@ function findRejectedFeatures(error: unknown, commandName: string, input: Comman
   const mentioned = used.filter(({ mention }) => mention.test(text))
   if (mentioned.length > 0 && (isUnsupported || status === 400)) return mentioned
   return isUnsupported || (!isCompletion && INVALID_REQUEST.test(name)) ? used : []
+}
+
+export async function headS3Object(
+  { client, bucket, full, problem }: Pick<S3Context, 'client' | 'bucket' | 'full' | 'problem'>,
+  key: string,
+): Promise<HeadObjectCommandOutput | undefined> {
+  try {
+    return await client.send(new HeadObjectCommand({ Bucket: bucket, Key: full(key), ChecksumMode: 'ENABLED' }))
+  } catch (error) {
+    if (parseS3Error(error).status === 404) return undefined
+    throw problem(error, 'check', key)
+  }
+}
+
+export function toObjectInfo(key: string, found: HeadObjectCommandOutput): ObjectInfo {
+  const crc32 = getFullObjectCrc32(found)
+  return {
+    key,
+    size: found.ContentLength ?? 0,
+    modified: found.LastModified ?? new Date(0),
+    ...(crc32 ? { crc32 } : {}),
+    ...(found.ObjectLockRetainUntilDate ? { retainUntil: found.ObjectLockRetainUntilDate } : {}),
+    ...toStorageClassField(found.StorageClass),
+    ...(isArchiveClass(found.StorageClass) ? { retrieve: parseRetrievalState(found.Restore) } : {}),
+  }
+}
+
+/** Omits the STANDARD class, because S3 reports it in listings but not in HEAD responses. */
+export const toStorageClassField = (storageClass: string | undefined): Pick<ObjectInfo, 'storageClass'> =>
+  storageClass && storageClass !== 'STANDARD' ? { storageClass } : {}
+
+/** Ignores composite checksums (such as "…-3"), which are computed from the part checksums and not from the whole object. */
+function getFullObjectCrc32({ ChecksumType, ChecksumCRC32 }: HeadObjectCommandOutput): string | undefined {
+  return ChecksumType === 'COMPOSITE' || ChecksumCRC32?.includes('-') ? undefined : ChecksumCRC32
+}
+
+const parseRetrievalState = (restoreHeader: string | undefined): NonNullable<ObjectInfo['retrieve']> =>
+  restoreHeader === undefined ? 'none' : restoreHeader.includes('ongoing-request="false"') ? 'readable' : 'asked'
+
+export function isLocked(found: HeadObjectCommandOutput): boolean {
+  const until = found.ObjectLockRetainUntilDate
+  return found.ObjectLockLegalHoldStatus === 'ON' || (until !== undefined && until > new Date())
 }

@@ -14,9 +14,7 @@ import {
 } from '@aws-sdk/client-s3'
 import { errors } from '../../core/errors.ts'
 import { copyInParts, formatCopySource } from './s3-copy.ts'
-import { parseS3Error } from './s3-client.ts'
-import { headS3Object, toObjectInfo, isLocked } from './s3-head.ts'
-import type { S3Context } from './s3-upload.ts'
+import { parseS3Error, headS3Object, toObjectInfo, isLocked, type S3Context } from './s3-client.ts'
 import type { StorageClassOperations } from './store.ts'
 
 /** S3 can copy 5 GB in one request, but smaller parts keep each request from reaching the idle timeout. */

@@ -5,7 +5,6 @@ import {
   CreateMultipartUploadCommand,
   ListMultipartUploadsCommand,
   ListPartsCommand,
-  type S3Client,
   UploadPartCommand,
 } from '@aws-sdk/client-s3'
 import { Readable } from 'node:stream'
@@ -15,30 +14,14 @@ import {
   computeCrc32,
   type MultipartUpload,
   objectExistsError,
-  type ObjectInfo,
   uploadMismatchError,
   uploadNotFoundError,
   validateObjectKey,
 } from './store.ts'
-import { parseS3Error } from './s3-client.ts'
+import { parseS3Error, type S3Context } from './s3-client.ts'
 
 const MAX_ABORT_ATTEMPTS = 5
 const ABORT_RECHECK_MS = 100
-
-/** The client and settings shared by all requests to one bucket. */
-export interface S3Context {
-  client: S3Client
-  bucket: string
-  storageClass: string | undefined
-  /** If true, the signature omits the part's data, so the part can be sent as a stream. */
-  hasUnsignedParts: boolean
-  /** If true, create-only writes do not rely on `If-None-Match` alone. */
-  checksCreateOnly: boolean
-  name: string
-  full(key: string): string
-  head(key: string): Promise<ObjectInfo | undefined>
-  problem(error: unknown, action: string, key: string): unknown
-}
 
 interface UploadedPart {
   ETag: string | undefined

@@ -11,9 +11,20 @@ import {
   PutObjectCommand,
 } from '@aws-sdk/client-s3'
 import { createS3StorageClasses } from './s3-storage-class.ts'
-import { applyFeatureSettings, createS3Client, hasUnsignedParts, parseS3Error, type S3Options, toS3StoreError } from './s3-client.ts'
-import { toStorageClassField, headS3Object, toObjectInfo, isLocked } from './s3-head.ts'
-import { abortS3Upload, type S3Context, startS3Upload } from './s3-upload.ts'
+import {
+  applyFeatureSettings,
+  createS3Client,
+  hasUnsignedParts,
+  parseS3Error,
+  type S3Options,
+  toS3StoreError,
+  toStorageClassField,
+  headS3Object,
+  toObjectInfo,
+  isLocked,
+  type S3Context,
+} from './s3-client.ts'
+import { abortS3Upload, startS3Upload } from './s3-upload.ts'
 import { computeCrc32, type ObjectInfo, type Store, validateObjectKey } from './store.ts'
 
 /** The minimum size that S3 requires of every part except the last. */

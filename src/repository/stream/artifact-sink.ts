@@ -9,6 +9,7 @@ import type { Command } from '../../process/command.ts'
 import type { Store } from '../stores/store.ts'
 import { progressWatchdog } from '../../process/watchdog.ts'
 import { type BandwidthLimiter, uploadStream } from './upload.ts'
+import { run } from '../../process/run.ts'
 
 /** Stores the parts of a backup. The pipeline compresses, encrypts, digests and uploads each part. */
 export interface ArtifactSink {
@@ -126,4 +127,15 @@ function buildEncodeCommands({ recipients, compressionLevel = 3 }: SinkOptions, 
   const zstd: Command = { program: 'zstd', args: ['-q', `-${compressionLevel}`, '-T1', '-c', ...(file ? ['-f', '--', file] : [])] }
   const age: Command = { program: 'age', args: ['-e', ...recipients.flatMap((recipient) => ['-r', recipient])] }
   return [zstd, ...(recipients.length > 0 ? [age] : [])]
+}
+
+/**
+ * Encrypts a short sample for all recipients together, and decrypts it if an identity file is given.
+ *
+ * @throws PROCESS_FAILED with the message from age if either step fails.
+ */
+export async function checkAgeKeys(recipients: readonly string[], identityFile?: string): Promise<void> {
+  const args = ['-e', '-a', ...recipients.flatMap((recipient) => ['-r', recipient])]
+  const { stdout } = await run({ program: 'age', args, stdin: 'ten bytes.' })
+  if (identityFile !== undefined) await run({ program: 'age', args: ['-d', '-i', identityFile], stdin: stdout })
 }

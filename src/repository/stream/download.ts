@@ -10,7 +10,6 @@ export interface DownloadOptions {
   signal?: AbortSignal
   /** Maximum number of times that an interrupted download is resumed; 8 by default. */
   resumes?: number
-  onBytes?(bytes: number): void
 }
 
 export interface ArtifactDownload {
@@ -47,7 +46,6 @@ export function downloadArtifact(store: StoreReader, artifact: Artifact, options
     for await (const chunk of readWithResume(store, artifact, options)) {
       hasher.update(chunk)
       size += chunk.length
-      options.onBytes?.(size)
       if (withheld) yield withheld
       withheld = chunk
     }

@@ -1,7 +1,6 @@
 /** Renders the forms of the web UI. They work without JavaScript. */
 import { html } from 'ghtml'
-import { hasRole, roleToStart, roleToUpdate, type UpdateName } from '../auth/roles.ts'
-import type { Principal } from '../auth/tokens.ts'
+import { hasRole, roleToStart, roleToUpdate, type UpdateName, type Principal } from '../auth.ts'
 import type { WorkflowType } from '../../contract/inputs.ts'
 import { toKebabCase, runPagePath } from '../urls.ts'
 

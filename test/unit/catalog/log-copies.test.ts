@@ -45,7 +45,8 @@ function use(replicas: unknown[]): void {
 }
 const point = async (repository: string, id: string, index: number, archive = 'pages-2') =>
   addPoint(await store(repository), id, { source: 'pages', inventory: { wal: { archive }, snapshot: { index } } })
-const replicateWalArchives = (to = 'dr') => inActivity(() => createReplicationActivities(services).replicateWalArchives({ source: 'pages', to }))
+const replicateWalArchives = (to = 'dr') =>
+  inActivity(() => createReplicationActivities(services).replicateWalArchives({ source: 'pages', to }))
 const heldOf = async (repository: string, wanted: string) =>
   (await listWalFiles({ archive: 'pages-2', store: await store(repository) })).files.filter(({ name }) => name === wanted)
 const removeFrom = async (repository: string, name: string) =>
@@ -86,7 +87,9 @@ describe('WAL replication', () => {
     await addPoint(await store('dr'), OLD, former)
     await point('hot', NEWEST, 30)
     const plan = () =>
-      inActivity(() => createRetentionActivities(services).planWalPruning({ source: 'pages', archive: 'pages-2', keep: '0s', prunedIds: [] }))
+      inActivity(() =>
+        createRetentionActivities(services).planWalPruning({ source: 'pages', archive: 'pages-2', keep: '0s', prunedIds: [] }),
+      )
     expect(await plan()).toMatchObject({ segments: 1, needed: { by: `${OLD} in dr, which lacks them,` } })
     expect(await replicateWalArchives()).toMatchObject([{ archive: 'pages-2', segments: 2 }, {}])
     expect(await plan()).toMatchObject({ segments: 3 })
@@ -212,7 +215,8 @@ describe('WAL replication', () => {
   it('offers every reachable repository as a location to read WAL from', async () => {
     await point('dr', OLD, 5)
     await replicateWalArchives()
-    const places = async () => (await (await openWalArchive(services.config, 'pages-2')).replicas?.())?.map(({ replicaRepository }) => replicaRepository)
+    const places = async () =>
+      (await (await openWalArchive(services.config, 'pages-2')).replicas?.())?.map(({ replicaRepository }) => replicaRepository)
     expect(await places()).toEqual([undefined, 'dr'])
     const opened = await openWalArchive(services.config, 'pages-2')
     await rename(join(dir, 'logs'), join(dir, 'gone'))

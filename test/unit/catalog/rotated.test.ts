@@ -76,7 +76,11 @@ describe('a key rotation record', () => {
     await catalog.addKeyRotation(await noteFor([other.recipient], '2026-02-02T03:04:05.678Z'))
     expect(await readBy(next)).toBe(TEXT)
     expect(await readBy(other)).toBe(TEXT)
-    expect(listPointRecipients(manifest, await catalog.listKeyRotations('orders', ID))).toEqual([old.recipient, next.recipient, other.recipient])
+    expect(listPointRecipients(manifest, await catalog.listKeyRotations('orders', ID))).toEqual([
+      old.recipient,
+      next.recipient,
+      other.recipient,
+    ])
   })
 
   it('also applies to objects that a later recovery point shares', async () => {
