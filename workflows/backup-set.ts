@@ -4,8 +4,7 @@ import type { PlannedSetMember, SetMemberBackup } from '../activities/backup/set
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import { omissionWarnings } from '../src/core/omissions.ts'
 import { control, dataWorker } from './lib/activities.ts'
-import { runChild } from './lib/child.ts'
-import { defineWorkflow } from './lib/define-workflow.ts'
+import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { tolerate, workflowFailure } from './lib/failure.ts'
 import type { Run } from './lib/run.ts'
 

@@ -1,8 +1,7 @@
 /** The workflow that starts a backup when enough data has been written. */
 import type { WorkflowResult } from '../src/contract/results.ts'
 import { control, dataWorker } from './lib/activities.ts'
-import { runChild } from './lib/child.ts'
-import { parseInput } from './lib/define-workflow.ts'
+import { parseInput, runChild } from './lib/define-workflow.ts'
 
 /** Asks the driver whether a backup is due, and runs one if so. Otherwise writes no audit record, so it can be scheduled often. */
 export async function backupWhenDue(given: unknown): Promise<WorkflowResult<'backupWhenDue'>> {

@@ -5,8 +5,7 @@ import { rebuildSite } from './failover-steps/rewind-or-clone.ts'
 import { createStepRunner } from './failover-steps/step-runner.ts'
 import { createPhaseTimer, rejoinAsStandby, switchOver } from './failover-steps/switch-over.ts'
 import { control } from './lib/activities.ts'
-import { runChild } from './lib/child.ts'
-import { defineWorkflow } from './lib/define-workflow.ts'
+import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { withLocks } from './lib/lock.ts'
 
 /**

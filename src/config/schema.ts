@@ -1,12 +1,12 @@
 /** The schema of holdfast.yaml. The JSON Schema and the configuration reference are generated from it. */
 import { z } from 'zod'
-import { accessSchema } from './schema/access.ts'
+import { ROLES } from '../contract/constants.ts'
 import { applicationSchema, projectionSchema } from './schema/applications.ts'
 import { archiveSchema, repositorySchema } from './schema/storage.ts'
 import { failoverGroup } from './schema/failover-groups.ts'
 import { notificationsSchema } from './schema/notifications.ts'
 import { setSchema, sourceSchema } from './schema/sources.ts'
-import { name } from './schema/values.ts'
+import { name, secret } from './schema/values.ts'
 
 export * from './schema/applications.ts'
 export * from './schema/failover-groups.ts'
@@ -14,6 +14,21 @@ export * from './schema/notifications.ts'
 export * from './schema/storage.ts'
 export * from './schema/sources.ts'
 export { duration } from './schema/values.ts'
+
+const proxySchema = z.strictObject({
+  secret: secret.describe('secret that the proxy sends in X-Holdfast-Proxy, so that it cannot be bypassed; a secret reference'),
+  userHeader: z.string().default('x-forwarded-user').describe('header with the name of the signed-in user'),
+  roles: z.record(z.string(), z.enum(ROLES)).default({}).describe('role of each user'),
+  otherwise: z.enum(ROLES).default('viewer').describe('role of all other signed-in users'),
+})
+
+/** Authentication and roles for the web UI and API of `holdfast serve`. */
+const accessSchema = z
+  .strictObject({
+    tokensFile: z.string().default('tokens.json').describe('file for the names, roles and hashes of tokens'),
+    proxy: proxySchema.optional().describe('a reverse proxy that authenticates users, for example with OIDC'),
+  })
+  .default({ tokensFile: 'tokens.json' })
 
 /** Validates structure and types only. References between sections, calendars and time zones are checked in validate.ts. */
 export const configSchema = z.strictObject({

@@ -1,6 +1,9 @@
-/** Names the sessions of a backup, so that a retry can terminate the sessions that a killed worker left behind. */
+/**
+ * The server side of both PostgreSQL drivers' backups. Names their sessions, so that a retry can terminate those that a killed worker left
+ * behind, and records the WAL position at the barrier of a recovery set.
+ */
 import { hash } from 'node:crypto'
-import { queryRows } from './client.ts'
+import { queryRows, queryValue, withClient } from './client.ts'
 
 /**
  * Returns a name that is stable across the attempts of a run. It includes a hash of the source, because backups of two sources that start
@@ -24,4 +27,18 @@ export async function terminateNamedSessions(connection: string, applicationName
          and exists (select from unnest($1::text[]) as name where pg_catalog.starts_with(a.application_name || ' ', name || ' '))`,
     applicationNames,
   )
+}
+
+/**
+ * Creates a restore point named `label` and returns `{ lsn, restorePoint }`. On a standby, or if the role lacks the privilege, returns only
+ * the current `lsn`.
+ */
+export async function markWalPosition(connection: string, label: string): Promise<Record<string, string>> {
+  return withClient(connection, {}, async (client): Promise<Record<string, string>> => {
+    const canCreate = "select has_function_privilege('pg_create_restore_point(text)', 'execute') and not pg_is_in_recovery()"
+    if (await queryValue<boolean>(client, canCreate))
+      return { lsn: await queryValue(client, 'select pg_create_restore_point($1)::text', label), restorePoint: label }
+    const position = 'select (case when pg_is_in_recovery() then pg_last_wal_replay_lsn() else pg_current_wal_insert_lsn() end)::text'
+    return { lsn: (await queryValue<string | null>(client, position)) ?? '' }
+  })
 }

@@ -3,9 +3,9 @@ import { hash } from 'node:crypto'
 import { join } from 'node:path'
 import { errors } from '../core/errors.ts'
 import { run } from '../process/run.ts'
-import { blankAttverOptions } from './attribute-options.ts'
 import { selectionArguments, type TableSelection } from './relations.ts'
 import { programEnvironment } from './session.ts'
+import { blankAttverOptions } from './sql.ts'
 
 export interface SchemaHashOptions {
   connection: string

@@ -3,12 +3,11 @@
  */
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
-import { blankAttverOptions } from '../postgres/attribute-options.ts'
 import { type Client, queryColumn, queryValue } from '../postgres/client.ts'
 import { createTocParser, qualifiedEntryName, type TocEntry } from '../postgres/dump-toc.ts'
 import { resolveDumpPrograms } from '../postgres/programs.ts'
 import { programEnvironment } from '../postgres/session.ts'
-import { quoteIdentifier } from '../postgres/sql.ts'
+import { blankAttverOptions, quoteIdentifier } from '../postgres/sql.ts'
 import { startChain } from '../process/chain.ts'
 import { buildInheritedCheckSql } from './constraints.ts'
 import type { TableRestorePlan } from './plan.ts'

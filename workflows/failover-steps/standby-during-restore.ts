@@ -4,7 +4,7 @@
  */
 import type { SiteFacts, StandbyReport } from '../../src/contract/failover.ts'
 import { control, siteWorker } from '../lib/activities.ts'
-import { runChild } from '../lib/child.ts'
+import { runChild } from '../lib/define-workflow.ts'
 import { rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run.ts'
 import { probeAllSites, probeAndPlan } from './probe-and-plan.ts'

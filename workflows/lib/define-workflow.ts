@@ -1,7 +1,10 @@
-/** The work that all public workflows share: input validation, progress, locks, rollback, the outcome and the audit record. */
-import { isCancellation, workflowInfo } from '@temporalio/workflow'
+/**
+ * Defines public workflows and runs them as children. They all share input validation, progress, locks, rollback, the outcome and the audit
+ * record.
+ */
+import { executeChild, isCancellation, workflowInfo } from '@temporalio/workflow'
 import { z } from 'zod'
-import { type ParsedInput, WORKFLOWS, type WorkflowInput, type WorkflowType } from '../../src/contract/inputs.ts'
+import { type ParsedInput, type WorkflowInput, WORKFLOWS, type WorkflowType } from '../../src/contract/inputs.ts'
 import type { RunCompletion } from '../../src/contract/messages.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
 import { type AuditSubject, writeAuditRecord } from './audit.ts'
@@ -86,4 +89,12 @@ function getFailureOutcome(error: unknown): 'aborted' | 'skipped' | 'failed' {
   const { workflowType, parent, searchAttributes } = workflowInfo()
   const isAutomatic = parent !== undefined || searchAttributes['TemporalScheduledById'] !== undefined
   return code === 'BUSY' && isAutomatic && POSTPONABLE_WORKFLOWS.includes(workflowType) ? 'skipped' : 'failed'
+}
+
+/** Runs a child workflow with the id `<parent id>/<name>` and returns its result. Throws if the child fails. */
+export function runChild<T extends WorkflowType>(type: T, name: string, input: WorkflowInput<T>): Promise<WorkflowResult<T>> {
+  return executeChild<(input: WorkflowInput<T>) => Promise<WorkflowResult<T>>>(type, {
+    workflowId: `${workflowInfo().workflowId}/${name}`,
+    args: [input],
+  })
 }

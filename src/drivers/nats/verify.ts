@@ -5,8 +5,7 @@ import type { DriverContext } from '../../core/progress.ts'
 import type { Manifest, VerificationCheck } from '../../core/records.ts'
 import { becomesTrue } from '../../process/wait.ts'
 import type { VerifyJob } from '../job.ts'
-import { equalCheck, runCheck } from '../kit/checks.ts'
-import type { Facts } from '../kit/inventory.ts'
+import { equalCheck, type Facts, runCheck } from '../kit/checks.ts'
 import {
   type ConsumerInfo,
   findMessage,

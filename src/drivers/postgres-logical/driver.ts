@@ -1,7 +1,7 @@
 /** Driver that backs up a PostgreSQL database with pg_dump from one snapshot, and verifies a restore table by table. */
 import { join } from 'node:path'
+import { markWalPosition } from '../../postgres/backup-sessions.ts'
 import { destroyInstance } from '../../postgres/instance.ts'
-import { markWalPosition } from '../../postgres/restore-point.ts'
 import type { Driver } from '../driver.ts'
 import { backUpDatabase } from './backup.ts'
 import type { EventStoreConfig, LogicalSourceConfig } from './config.ts'

@@ -1,9 +1,9 @@
 /** The physical PostgreSQL driver: backs up a whole cluster with one of two engines, and recovers it to any point in its archived WAL. */
 import { join } from 'node:path'
 import { createSilentContext } from '../../core/progress.ts'
+import { markWalPosition } from '../../postgres/backup-sessions.ts'
 import { destroyInstance } from '../../postgres/instance.ts'
 import { listPhysicalOmissions } from '../../postgres/relations.ts'
-import { markWalPosition } from '../../postgres/restore-point.ts'
 import type { Driver } from '../driver.ts'
 import { resolveDumpPrograms } from '../../postgres/programs.ts'
 import { switchWalAndAwaitArchive } from './archiver.ts'

@@ -2,7 +2,7 @@
 import { basename } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import type { ConfirmedJob, InPlace, InPlaceCommitResult } from '../driver.ts'
-import { compareFacts } from '../kit/inventory.ts'
+import { compareFacts } from '../kit/checks.ts'
 import { readPart } from '../kit/manifest.ts'
 import { ACL_PART, setUsers } from './acl.ts'
 import { GRAPH_MODULE, identifyServer, inDatabase, listModules, type RedisClient, withLiveServer } from './client.ts'

@@ -5,8 +5,7 @@ import type { VerificationCheck } from '../../core/records.ts'
 import { blake3Hex } from '../../repository/catalog/signing.ts'
 import type { NamespaceSession } from '../../temporal/namespace-session.ts'
 import type { UserDefinedCheck } from '../job.ts'
-import { equalCheck, runCheck } from '../kit/checks.ts'
-import { compareFacts } from '../kit/inventory.ts'
+import { compareFacts, equalCheck, runCheck } from '../kit/checks.ts'
 import {
   type BundleIndexLine,
   type BundleRecords,

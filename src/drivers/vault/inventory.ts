@@ -2,8 +2,8 @@
 import type { Inventory, VerificationCheck } from '../../core/records.ts'
 import { noteProgress } from '../../process/watchdog.ts'
 import type { VerifyJob } from '../job.ts'
+import { compareFacts } from '../kit/checks.ts'
 import { createUnorderedDigest } from '../kit/digest.ts'
-import { compareFacts } from '../kit/inventory.ts'
 import { encodePath, type VaultClient } from './client.ts'
 
 type Mounts = Record<string, { type: string; options?: Record<string, string> | null }>

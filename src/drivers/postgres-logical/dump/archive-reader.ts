@@ -3,10 +3,10 @@ import { hash } from 'node:crypto'
 import { closeSync, openSync, readFileSync, readSync } from 'node:fs'
 import { join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { blankAttverOptions } from '../../../postgres/attribute-options.ts'
 import { createTocParser, NUMBER_BYTES, parseCopyTarget, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { RowDigest } from '../../../postgres/row-digest.ts'
 import { normaliseArrayCasts } from '../../../postgres/schema-hash.ts'
+import { blankAttverOptions } from '../../../postgres/sql.ts'
 
 export interface DumpStats extends SchemaStats {
   /** Keyed by SQL name. `columns` is the SQL column list in the order of the dumped rows. */

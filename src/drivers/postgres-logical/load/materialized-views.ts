@@ -4,10 +4,10 @@
  * A view's query may need a search path or another server, so a failed refresh is a warning and not an error.
  */
 import { messageOf } from '../../../core/errors.ts'
-import { blankAttverOptions } from '../../../postgres/attribute-options.ts'
 import { type Client, queryColumn } from '../../../postgres/client.ts'
 import { patchArchiveFile } from '../../../postgres/dump-toc.ts'
 import { withUserSearchPath } from '../../../postgres/session.ts'
+import { blankAttverOptions } from '../../../postgres/sql.ts'
 import { type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'
 
 /**
