@@ -1,7 +1,6 @@
 /**
  * Failover activities that run on a site's host: inspect, fence, drain and promote. All are idempotent, and role changes carry the epoch.
  */
-import { access } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { FenceSummary, PromoteSummary, SiteFacts } from '../../src/contract/failover.ts'
 import { errors } from '../../src/core/errors.ts'
@@ -13,6 +12,7 @@ import { awaitReplayPast, promoteStandby } from '../../src/failover/promote/prom
 import { readSlotFiles } from '../../src/failover/replication.ts'
 import { revokePromotion, unfenceSite } from '../../src/failover/promote/abort.ts'
 import { inspectSite } from '../../src/failover/site.ts'
+import { isAccessiblePath } from '../../src/repository/stores/missing-files.ts'
 import { requireSiteDown, signsOfLife } from './dns-and-probes.ts'
 import { createRebuildActivities } from './rebuild-standby.ts'
 import type { Services } from '../runtime/services.ts'
@@ -44,10 +44,7 @@ const ARCHIVE_BACKLOG_TIMEOUT_MS = 60_000
 const HOST_STEPS = {
   async inspect({ site }: SiteJob): Promise<SiteFacts> {
     const { running, role, pinned, epoch, answer: why, timeline, lsn, walLevel, waitsFor } = await inspectSite(site)
-    const walReadable = await access(join(site.dataDir, 'pg_wal')).then(
-      () => true,
-      () => false,
-    )
+    const walReadable = await isAccessiblePath(join(site.dataDir, 'pg_wal'))
     const slots = await readSlotFiles(site.dataDir)
     return { reachable: true, running, role, pinned, epoch, walReadable, streaming: false, slots, why, timeline, lsn, walLevel, waitsFor }
   },

@@ -1,8 +1,9 @@
 /** Loads and validates holdfast.yaml, and resolves its relative paths against the directory of the file. */
-import { access, readFile } from 'node:fs/promises'
+import { readFile } from 'node:fs/promises'
 import { dirname, resolve } from 'node:path'
 import { type Document, LineCounter, parseDocument } from 'yaml'
 import { errors, type HoldfastError } from '../core/errors.ts'
+import { isAccessiblePath } from '../repository/stores/missing-files.ts'
 import { explainIssue } from './error-messages.ts'
 import { validateSemantics } from './validate.ts'
 import { type ConfigPath, type ConfigProblem, findLine, formatConfigPath, type LocatedProblem } from './problems.ts'
@@ -117,10 +118,3 @@ function isPathSetting(at: ConfigPath): boolean {
   if (part === 'sources' && key === 'gpg' && inner === 'home') return true
   return PATH_KEY.test(String(at.at(-1))) && !USER_KEYED_MAPPINGS.includes(String(at.at(-2)))
 }
-
-/** Returns true if the path exists and is accessible to this process. */
-export const isAccessiblePath = (path: string): Promise<boolean> =>
-  access(path).then(
-    () => true,
-    () => false,
-  )

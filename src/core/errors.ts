@@ -218,6 +218,17 @@ export function ignoreErrorCodes(...codes: ErrorCode[]): (error: unknown) => und
   }
 }
 
+/** True for a system error with one of these codes, such as `ENOENT`. */
+export const hasErrnoCode = (error: unknown, ...codes: string[]): boolean =>
+  codes.includes((error as NodeJS.ErrnoException | undefined)?.code ?? '')
+
+/** Like `ignoreErrorCodes`, for system errors such as `EEXIST`. */
+export function ignoreErrno(...codes: string[]): (error: unknown) => undefined {
+  return (error) => {
+    if (!hasErrnoCode(error, ...codes)) throw error
+  }
+}
+
 /** Returns the message of an `Error`, or any other thrown value as a string. */
 export function messageOf(error: unknown): string {
   return error instanceof Error ? error.message : String(error)

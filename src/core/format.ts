@@ -74,3 +74,7 @@ export const getLocalTimeZone = (): string => Intl.DateTimeFormat().resolvedOpti
 
 /** Returns the seconds since a `performance.now()` value, with millisecond precision. */
 export const secondsSince = (startedAt: number): number => Math.round(performance.now() - startedAt) / 1000
+
+/** Compiles a name pattern of the configuration, in which `*` matches any text. */
+export const globToRegExp = (pattern: string): RegExp =>
+  new RegExp(`^${pattern.replace(/[.+?^${}()|[\]\\]/g, '\\$&').replaceAll('*', '.*')}$`, 's')

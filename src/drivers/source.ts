@@ -3,7 +3,7 @@
  * unsupported options, confirmation of a restore in place, and free space for downloads.
  */
 import { dirname } from 'node:path'
-import { amendError, errors, HoldfastError, messageOf } from '../core/errors.ts'
+import { amendError, errors, hasErrorCode, HoldfastError, messageOf } from '../core/errors.ts'
 import { createSilentContext, type DriverContext } from '../core/progress.ts'
 import type { Manifest } from '../core/records.ts'
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
@@ -149,7 +149,7 @@ function createJobRunner<C>(source: SourceContext<C>) {
     try {
       return await operation({ ...source, signal, onProgress, requireCurrent })
     } catch (error) {
-      if (!signal.aborted || (error instanceof HoldfastError && error.code === 'CANCELLED')) throw error
+      if (!signal.aborted || hasErrorCode(error, 'CANCELLED')) throw error
       const reason = error instanceof HoldfastError ? `: ${error.message}` : ''
       throw errors.cancelled(`the operation on ${source.source} was cancelled${reason}`, { object: source.source, cause: error })
     }

@@ -9,7 +9,7 @@ import { chmod, mkdir, readdir, readFile, stat, writeFile } from 'node:fs/promis
 import { join } from 'node:path'
 import { amendError, errors, HoldfastError } from '../core/errors.ts'
 import { type Command, describeCommand } from '../process/command.ts'
-import { DENIED, listPids, readAsOwners, readProc, readStatus } from '../process/proc.ts'
+import { DENIED, listPids, readAsOwners, readProc, readStatus, sendSignal } from '../process/proc.ts'
 import { run, type RunOptions, type RunResult } from '../process/run.ts'
 import { until } from '../process/wait.ts'
 import { syncFolder, writeSynced } from '../repository/stores/durable-files.ts'
@@ -243,12 +243,4 @@ async function listDescendants(roots: number[]): Promise<number[]> {
     found.push(...level)
   }
   return found
-}
-
-function sendSignal(pid: number, signal: NodeJS.Signals): void {
-  try {
-    process.kill(pid, signal)
-  } catch (error) {
-    if ((error as NodeJS.ErrnoException).code !== 'ESRCH') throw error
-  }
 }

@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors } from '../core/errors.ts'
 import { ifMissing } from '../repository/stores/missing-files.ts'
-import { DENIED, listPids, readAsOwners, readOwner, readProc, readStatus } from './proc.ts'
+import { DENIED, listPids, processExists, readAsOwners, readOwner, readProc, readStatus, sendSignal } from './proc.ts'
 import { until } from './wait.ts'
 
 /** A process that was found by its working directory. */
@@ -87,12 +87,7 @@ async function findHiddenServer(root: string, denied: number[], readableUids: nu
 
 /** True if the process exists although /proc omits it, as with the mount option `hidepid=invisible`. */
 async function isUnlisted(pid: number): Promise<boolean> {
-  if (await readOwner(pid)) return false
-  try {
-    return process.kill(pid, 0)
-  } catch (error) {
-    return (error as NodeJS.ErrnoException).code === 'EPERM'
-  }
+  return !(await readOwner(pid)) && processExists(pid)
 }
 
 async function hasArgumentIn(root: string, pid: number): Promise<boolean> {
@@ -102,13 +97,7 @@ async function hasArgumentIn(root: string, pid: number): Promise<boolean> {
 
 /** Sends a signal to each process, and ignores processes that have already exited. */
 export function signalAll(processes: readonly FolderProcess[], signal: NodeJS.Signals): void {
-  for (const { pid } of processes) {
-    try {
-      process.kill(pid, signal)
-    } catch (error) {
-      if ((error as NodeJS.ErrnoException).code !== 'ESRCH') throw error
-    }
-  }
+  for (const { pid } of processes) sendSignal(pid, signal)
 }
 
 /**
@@ -156,13 +145,7 @@ export async function stopMarked(mark: string, graceMs = 5_000): Promise<void> {
 }
 
 async function signalMarked(mark: string, signal: NodeJS.Signals): Promise<void> {
-  for (const pid of await listMarkedPids(mark)) {
-    try {
-      process.kill(pid, signal)
-    } catch (error) {
-      if ((error as NodeJS.ErrnoException).code !== 'ESRCH') throw error
-    }
-  }
+  for (const pid of await listMarkedPids(mark)) sendSignal(pid, signal)
 }
 
 /** Lists the processes with the marker of `markerEnv`. Zombies have no environment, so they are not listed. */

@@ -153,3 +153,12 @@ export async function readCaFile({ caFile }: { caFile?: string }): Promise<strin
     throw errors.secretMissing(`Cannot read tls.caFile ${caFile}: ${error.code}`, { object: caFile, next: "let the worker's user read it" })
   })
 }
+
+/** Parses a response that should be a JSON object. Returns an empty object if it is not JSON. */
+export function parseJsonObject(text: string): Record<string, unknown> {
+  try {
+    return { ...JSON.parse(text) }
+  } catch {
+    return {}
+  }
+}

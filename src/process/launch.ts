@@ -5,7 +5,7 @@ import { basename } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, type HoldfastError } from '../core/errors.ts'
 import { type Command, describeCommand, requireProgram } from './command.ts'
-import { createUsageProbe } from './proc.ts'
+import { createUsageProbe, sendSignal } from './proc.ts'
 import { until } from './wait.ts'
 import { currentWatchdog, progressWatchdog } from './watchdog.ts'
 
@@ -150,9 +150,9 @@ const SIGKILL_TIMEOUT_MS = 10_000
 export async function terminate(launched: LaunchedProgram, { graceMs = 10_000, signal = 'SIGTERM' }: TerminateOptions = {}): Promise<void> {
   const { pid, command } = launched
   if (launched.allGone()) return
-  signalGroup(pid, signal)
+  sendSignal(-pid, signal)
   if (await waitForGroupExit(pid, graceMs)) return
-  signalGroup(pid, 'SIGKILL')
+  sendSignal(-pid, 'SIGKILL')
   if (await waitForGroupExit(pid, SIGKILL_TIMEOUT_MS)) return
   throw errors.processTimeout(
     `${describeCommand(command)} (process group ${pid}) still runs ${SIGKILL_TIMEOUT_MS / 1000} s after SIGKILL`,
@@ -163,14 +163,6 @@ export async function terminate(launched: LaunchedProgram, { graceMs = 10_000, s
 async function waitForGroupExit(group: number, timeoutMs: number): Promise<boolean> {
   const what = `process group ${group} to end`
   return until(() => !isGroupAlive(group), { timeoutMs, everyMs: 20, what }).catch(() => !isGroupAlive(group))
-}
-
-function signalGroup(group: number, signal: NodeJS.Signals): void {
-  try {
-    process.kill(-group, signal)
-  } catch (error) {
-    if ((error as NodeJS.ErrnoException).code !== 'ESRCH') throw error
-  }
 }
 
 export interface OsUser {

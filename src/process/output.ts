@@ -48,6 +48,16 @@ export function keepTail(stream: Readable, maxBytes: number): CapturedOutput {
   return { text, truncated }
 }
 
+/** Yields the lines of a stream. Unlike `readline`, it throws if the stream fails. */
+export async function* readLines(stream: Readable): AsyncGenerator<string> {
+  let rest = ''
+  for await (const chunk of stream.setEncoding('utf8')) {
+    const lines = (rest + String(chunk)).split('\n')
+    rest = lines.pop() ?? ''
+    yield* lines
+  }
+}
+
 const DRAIN_MS = 2_000
 
 /**

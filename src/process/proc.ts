@@ -153,3 +153,21 @@ async function readIoCounters(pid: number): Promise<Omit<Usage, 'cpuMs'>> {
   const counter = (name: string) => Number(new RegExp(`^${name}: (\\d+)`, 'm').exec(text)?.[1] ?? 0)
   return { readBytes: counter('rchar') + counter('read_bytes'), writtenBytes: counter('wchar') }
 }
+
+/** Sends a signal to a process, or to a process group if `pid` is negative. Ignores a target that has already exited. */
+export function sendSignal(pid: number, signal: NodeJS.Signals): void {
+  try {
+    process.kill(pid, signal)
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code !== 'ESRCH') throw error
+  }
+}
+
+/** True if a process has this id, even if it belongs to another user. */
+export function processExists(pid: number): boolean {
+  try {
+    return process.kill(pid, 0)
+  } catch (error) {
+    return (error as NodeJS.ErrnoException).code === 'EPERM'
+  }
+}

@@ -2,7 +2,7 @@
 import { once } from 'node:events'
 import { connect } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
-import { errors, HoldfastError } from '../core/errors.ts'
+import { errors, hasErrorCode } from '../core/errors.ts'
 import { asPolling } from './watchdog.ts'
 
 /** Options of `until` and `becomesTrue`. */
@@ -42,7 +42,7 @@ export async function until<T>(check: () => Promise<T | undefined | false> | T |
 /** Like `until`, but returns false after the timeout instead of throwing. */
 export async function becomesTrue(check: () => Promise<boolean>, options: UntilOptions): Promise<boolean> {
   return until(check, options).catch((error: unknown) => {
-    if (error instanceof HoldfastError && error.code === 'PROCESS_TIMEOUT') return false
+    if (hasErrorCode(error, 'PROCESS_TIMEOUT')) return false
     throw error
   })
 }

@@ -6,7 +6,7 @@ import type { Client } from '@temporalio/client'
 import { mapConcurrently } from '../process/concurrency.ts'
 import { listSourceRepositories } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
-import { HoldfastError, messageOf } from '../core/errors.ts'
+import { hasErrorCode, messageOf } from '../core/errors.ts'
 import type { RecoveryWindows } from '../core/pitr-plan.ts'
 import { newestFirst } from '../core/select-point.ts'
 import type { PointSummary } from '../core/records.ts'
@@ -50,7 +50,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
       try {
         await (await services.catalog(repository)).checkRepositoryId()
       } catch (error) {
-        if (error instanceof HoldfastError && error.code === 'REPOSITORY_MISMATCH') return [{ repository, message: error.message }]
+        if (hasErrorCode(error, 'REPOSITORY_MISMATCH')) return [{ repository, message: error.message }]
         unreachable.set(repository, messageOf(error))
       }
       return []

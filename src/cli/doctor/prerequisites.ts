@@ -1,10 +1,10 @@
 /** Implements `doctor --bare`, which lists the keys, secrets, programs and services that a recovery from a total loss requires. */
-import { isAccessiblePath } from '../../config/load.ts'
 import type { Config, RepositoryConfig } from '../../config/schema.ts'
 import { abbreviateRecipient } from '../../core/age-recipients.ts'
 import type { RequiredProgram } from '../../drivers/driver.ts'
 import { findBinDir } from '../../postgres/programs.ts'
 import { findProgram } from '../../process/command.ts'
+import { isAccessiblePath } from '../../repository/stores/missing-files.ts'
 import { listRequiredQueues } from '../../status/task-queues.ts'
 import { iterateStrings } from './config.ts'
 import { listRequiredTools } from './tools.ts'

@@ -1,5 +1,5 @@
 /** Checks the sources and their PostgreSQL servers. */
-import { access, constants } from 'node:fs/promises'
+import { constants } from 'node:fs/promises'
 import { join } from 'node:path'
 import { listArchiveOwners } from '../../config/lookup.ts'
 import {
@@ -18,6 +18,7 @@ import { parseMajorVersion, findBinDir, readProgramVersion } from '../../postgre
 import { checkSlotWalLimit } from '../../failover/replication.ts'
 import { checkServerHealth } from '../../failover/checks/server-health.ts'
 import { siteConnectionString, resolveSiteBinDir, type Site } from '../../failover/site.ts'
+import { isAccessiblePath } from '../../repository/stores/missing-files.ts'
 import type { OpenedServices } from '../context.ts'
 import { isPostgresDatabaseEmpty } from '../init/find-server.ts'
 import type { DoctorRecorder } from './checks.ts'
@@ -61,10 +62,7 @@ function checkArchiveOwners(config: Config, recorder: DoctorRecorder): void {
 }
 
 const isReadable = (file: string): Promise<boolean> =>
-  access(file, constants.R_OK).then(
-    () => true,
-    () => false,
-  )
+  isAccessiblePath(file, constants.R_OK)
 
 const findFailoverGroup = ({ failoverGroups }: Config, name: string, source: PostgresSourceConfig): FailoverGroupConfig | undefined =>
   Object.entries(failoverGroups).find(([groupName, group]) => groupName === source.group || group.source === name)?.[1]

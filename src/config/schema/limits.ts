@@ -13,7 +13,6 @@ export const windowsSchema = z
     timezone,
   })
   .describe('when scheduled backups may run. Manual backups and backups before a restore or migration always start immediately')
-export type WindowsConfig = z.infer<typeof windowsSchema>
 
 export const bandwidthSchema = z.strictObject({
   limit: size.optional().describe('total upload bandwidth per worker, in bytes per second, like 50MB'),

@@ -61,7 +61,6 @@ export function getDefaultRetention(driver: string) {
   const usual = Object.entries(DEFAULT_KEEP_LAST_BY_KIND[driver] ?? {})
   return { kinds: Object.fromEntries(usual.map(([kind, count]) => [kind, { keepLast: count }])) }
 }
-export type RetentionConfig = z.infer<typeof retention>
 
 const optionalPeriodCount = (span: string) =>
   z.number().int().positive().optional().describe(`number of ${span} for which the newest recovery point is kept`)

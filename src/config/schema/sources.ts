@@ -58,4 +58,3 @@ export const setSchema = z.strictObject({
     .strictObject({ calendar: z.string().describe('days and time, like "daily 02:00"'), timezone: z.string().default('UTC') })
     .optional(),
 })
-export type SetConfig = z.infer<typeof setSchema>

@@ -35,7 +35,6 @@ export const archiveSchema = z.strictObject({
     .describe('how long to keep WAL segments; by default forever. Segments that a recovery point needs are kept longer'),
   compressionLevel: z.number().int().min(1).max(19).default(3).describe('zstd compression level'),
 })
-export type ArchiveConfig = z.infer<typeof archiveSchema>
 
 const limit = z
   .strictObject({
@@ -100,5 +99,4 @@ const sshRepository = z.strictObject({
 /** An entry of `repositories`: an S3 bucket, a local directory, or a directory on an SSH host. */
 export const repositorySchema = z.discriminatedUnion('type', [s3Repository, folderRepository, sshRepository])
 export type RepositoryConfig = z.infer<typeof repositorySchema>
-export type S3RepositoryConfig = z.infer<typeof s3Repository>
 export type SshRepositoryConfig = z.infer<typeof sshRepository>

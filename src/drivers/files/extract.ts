@@ -6,7 +6,7 @@ import { mkdir, rm, rmdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
-import { errors, HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError, ignoreErrno } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import type { RestoreJob } from '../job.ts'
@@ -68,9 +68,7 @@ async function removeLinkTarget(folder: string, path: BytePath, { isExtracted }:
   await rm(toFsPath(folder, path))
   for (const ancestor of listAncestors(path).reverse()) {
     if (isExtracted(ancestor)) return
-    await rmdir(toFsPath(folder, ancestor)).catch((error: NodeJS.ErrnoException) => {
-      if (error.code !== 'ENOTEMPTY') throw error
-    })
+    await rmdir(toFsPath(folder, ancestor)).catch(ignoreErrno('ENOTEMPTY'))
   }
 }
 

@@ -4,13 +4,13 @@
  */
 import { randomUUID } from 'node:crypto'
 import { type BigIntStats, constants } from 'node:fs'
-import { access, mkdir, readdir, readFile, readlink, realpath, rm, stat, writeFile } from 'node:fs/promises'
+import { mkdir, readdir, readFile, readlink, realpath, rm, stat, writeFile } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { basename, dirname, join, resolve } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/ids.ts'
 import { openJournal, renameDurably, syncFolder, writeSynced } from '../../repository/stores/durable-files.ts'
-import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
+import { ifMissing, isAccessiblePath, pathExists } from '../../repository/stores/missing-files.ts'
 import type { LiveTarget } from '../driver.ts'
 import { createMarkedDir, removeMarkedDir } from '../kit/scratch-dir.ts'
 import { filterItems } from '../kit/sorted-index.ts'
@@ -40,10 +40,7 @@ export async function inspectDestination(given: string): Promise<TreeDestination
       object: dirname(root),
       next: `mount it, or create it: mkdir -p ${dirname(root)}`,
     })
-  const writable = await access(dirname(root), constants.W_OK).then(
-    () => true,
-    () => false,
-  )
+  const writable = await isAccessiblePath(dirname(root), constants.W_OK)
   return { root, stat: found, workDir: found && (found.dev !== parent.dev || !writable) ? root : dirname(root) }
 }
 

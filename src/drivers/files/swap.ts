@@ -2,7 +2,7 @@
 import { constants } from 'node:fs'
 import { chmod, chown, copyFile, link, lstat, mkdir, readlink, rename, rmdir, stat, symlink } from 'node:fs/promises'
 import { basename } from 'node:path'
-import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, ignoreErrno, messageOf } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { renameDurably } from '../../repository/stores/durable-files.ts'
 import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
@@ -176,9 +176,7 @@ async function applyChanges(job: SwapJob, paths: SwapPaths, comparison: TreeComp
   // Remove directories last, deepest first. A directory that still has files outside the selection is not removed.
   for (const folder of removedFolders.reverse()) {
     await createKeptDir(paths, folder)
-    await rmdir(toFsPath(paths.root, folder)).catch((error: NodeJS.ErrnoException) => {
-      if (!['ENOTEMPTY', 'ENOENT', 'ENOTDIR'].includes(error.code ?? '')) throw error
-    })
+    await rmdir(toFsPath(paths.root, folder)).catch(ignoreErrno('ENOTEMPTY', 'ENOENT', 'ENOTDIR'))
   }
 }
 

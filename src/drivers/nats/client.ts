@@ -212,12 +212,10 @@ export interface StreamState {
   first_seq: number
   last_seq: number
   first_ts: string
-  last_ts: string
   num_subjects?: number
   num_deleted?: number
   deleted?: number[] | null
   subjects?: Record<string, number> | null
-  consumer_count: number
 }
 
 export interface StreamInfo {

@@ -1,4 +1,5 @@
 /** Selects the streams that belong to a source and orders them for backup and restore. */
+import { globToRegExp } from '../../core/format.ts'
 import type { StreamConfig, StreamInfo } from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
 
@@ -15,9 +16,6 @@ export function selectStreams<T extends Pick<StreamInfo, 'config'>>(
 
 export const filterByPattern = (pattern: string, names: readonly string[]): string[] =>
   names.filter((name) => globToRegExp(pattern).test(name))
-
-const globToRegExp = (pattern: string): RegExp =>
-  new RegExp(`^${pattern.replace(/[.+?^${}()|[\]\\]/g, '\\$&').replaceAll('*', '.*')}$`, 's')
 
 /** Returns the names of the streams in the same account that this stream mirrors or sources. */
 function listOrigins({ mirror, sources }: StreamConfig): string[] {

@@ -3,6 +3,7 @@ import { link, readFile, writeFile } from 'node:fs/promises'
 import { extname } from 'node:path'
 import { text } from 'node:stream/consumers'
 import { fileURLToPath } from 'node:url'
+import { ignoreErrno } from '../../core/errors.ts'
 import type { DatabaseContent } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
@@ -39,9 +40,7 @@ export async function waitForToc(file: string, signal: AbortSignal): Promise<num
 /** Tells the measuring process to continue or abort. Only the first answer takes effect. */
 export async function sendAnswer(file: string, shouldStore: boolean): Promise<void> {
   await writeFile(`${file}.partial-answer`, shouldStore ? 'store' : 'stop')
-  await link(`${file}.partial-answer`, `${file}.answer`).catch((error: NodeJS.ErrnoException) => {
-    if (error.code !== 'EEXIST') throw error
-  })
+  await link(`${file}.partial-answer`, `${file}.answer`).catch(ignoreErrno('EEXIST'))
 }
 
 /** Generous, because reading the definitions can take very long, and pg_dump has its own lock timeout. */

@@ -1,5 +1,6 @@
 /** Qdrant API calls for collections, aliases and snapshots, and the selection of a source's collections. */
 import type { Schemas } from '@qdrant/js-client-rest'
+import { globToRegExp } from '../../core/format.ts'
 import { ignoreNotFound, type QdrantServer } from './client.ts'
 import type { QdrantSourceConfig } from './config.ts'
 
@@ -11,9 +12,6 @@ export type CollectionAlias = Schemas['AliasDescription']
 export const INTERNAL_PREFIX = 'holdfast_'
 /** The options of a request whose duration grows with the data. */
 export const SLOW = { timeout: 'snapshot' } as const
-
-const globToRegExp = (pattern: string): RegExp =>
-  new RegExp(`^${pattern.replace(/[.+?^${}()|[\]\\]/g, '\\$&').replaceAll('*', '.*')}$`, 's')
 
 /** Returns the names of the aliases that point to a collection. */
 export const findAliasNames = (aliases: readonly CollectionAlias[], collection: string): string[] =>

@@ -114,15 +114,6 @@ export const toCommand = ([program = '', ...args]: readonly string[]): Command =
 export const fillPlaceholders = (text: string, values: Readonly<Record<string, string>>): string =>
   text.replaceAll(/\{(\w+)\}/g, (placeholder, key: string) => values[key] ?? placeholder)
 
-/** Returns the fields of a JSON object, or none if the text is anything else. */
-export function parseJsonObject(text: string): Record<string, unknown> {
-  try {
-    return { ...JSON.parse(text) }
-  } catch {
-    return {}
-  }
-}
-
 /** The fields that the driver reads from the output of `cluster-info`. */
 export const clusterInfoSchema = z.looseObject({
   cluster: z.string().nullish(),

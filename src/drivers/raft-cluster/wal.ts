@@ -5,6 +5,7 @@ import { errors, hasErrorCode, type HoldfastError, messageOf } from '../../core/
 import { compareEntryRanges, ENTRY_RANGE_PATTERN, type EntryGap, type EntrySegment, parseEntryRange } from '../../core/wal-entry-ranges.ts'
 import type { RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { Manifest } from '../../core/records.ts'
+import { parseJsonObject } from '../../process/http.ts'
 import { copyLargeFile } from '../../process/watchdog.ts'
 import { readWalWithFallback } from '../../repository/fallback.ts'
 import { fetchWal } from '../../repository/wal/fetch.ts'
@@ -12,18 +13,7 @@ import { findWalRecord, parseWalName } from '../../repository/wal/layout.ts'
 import { listWalFiles } from '../../repository/wal/list.ts'
 import type { ReplayStopTarget, RestoreOutput, SourceContext } from '../job.ts'
 import { getInventoryValue, type RaftRestoreJob } from './artifacts.ts'
-import {
-  buildOfflineCommand,
-  type Cluster,
-  listNodes,
-  listReachableNodes,
-  parseJsonObject,
-  type RaftNode,
-  readNodeFile,
-  runOnNode,
-  sh,
-  writeNodeFile,
-} from './client.ts'
+import { buildOfflineCommand, type Cluster, listNodes, listReachableNodes, type RaftNode, readNodeFile, runOnNode, sh, writeNodeFile } from './client.ts'
 import type { RaftClusterConfig } from './config.ts'
 
 type RaftSource = SourceContext<RaftClusterConfig>

@@ -1,7 +1,7 @@
 /** Creates a consistent checkpoint of a running RocksDB store, including its WAL, with the application's command or with `ldb`. */
 import { mkdir, readFile, rename, rm, rmdir, stat } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
-import { errors, hasErrorCode } from '../../core/errors.ts'
+import { errors, hasErrorCode, ignoreErrno } from '../../core/errors.ts'
 import type { PointKind } from '../../core/ids.ts'
 import { run } from '../../process/run.ts'
 import { becomesTrue } from '../../process/wait.ts'
@@ -46,9 +46,7 @@ export const snapshots: Snapshots<RocksdbSourceConfig> = {
       const flags = await writeCheckpoint(job, attemptDir, kind)
       await writeDurably(await findHandleFile(attemptDir), JSON.stringify({ ...handle, ...flags } satisfies Checkpoint))
       // A stale attempt may have finished first. Its checkpoint is also consistent, so keep it.
-      await rename(attemptDir, checkpoint).catch((error: NodeJS.ErrnoException) => {
-        if (error.code !== 'ENOTEMPTY' && error.code !== 'EEXIST') throw error
-      })
+      await rename(attemptDir, checkpoint).catch(ignoreErrno('ENOTEMPTY', 'EEXIST'))
     }
     return JSON.parse(await readFile(await findHandleFile(checkpoint), 'utf8'))
   },

@@ -4,7 +4,7 @@ import { stat } from 'node:fs/promises'
 import { text as readText } from 'node:stream/consumers'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { type HttpRequest, readCaFile, requestText, withResponse } from '../../process/http.ts'
+import { type HttpRequest, parseJsonObject, readCaFile, requestText, withResponse } from '../../process/http.ts'
 import type { Job } from '../job.ts'
 import type { VaultSourceConfig } from './config.ts'
 
@@ -62,7 +62,7 @@ export async function openVault({ config, secret, signal }: VaultJob, endpoint: 
   async function request<Body>(method: string, path: string, { json, accept = [] }: { json?: object; accept?: number[] } = {}) {
     const { ok, status, text } = await requestText(`${url}/v1/${path}`, { ...optionsFor(path, 'request'), method, json })
     if (!ok && !accept.includes(status)) throw responseError(url, path, status, text)
-    return { status, body: parseBody(text) as Body }
+    return { status, body: parseJsonObject(text) as Body }
   }
   return {
     url,
@@ -86,14 +86,6 @@ export async function openVault({ config, secret, signal }: VaultJob, endpoint: 
   }
 }
 
-function parseBody(text: string): object {
-  try {
-    return JSON.parse(text) as object
-  } catch {
-    return {}
-  }
-}
-
 export const encodePath = (path: string): string => path.split('/').map(encodeURIComponent).join('/')
 
 export const hasHttpStatus = (error: unknown, ...status: number[]): error is HoldfastError =>
@@ -102,7 +94,7 @@ export const hasHttpStatus = (error: unknown, ...status: number[]): error is Hol
 const DAMAGED_SNAPSHOT_MESSAGE = /unexpected EOF|hash check failed|failed to decompress|failed to read or write snapshot/i
 
 function responseError(url: string, path: string, status: number, text: string): HoldfastError {
-  const { errors: messages } = parseBody(text) as { errors?: string[] }
+  const { errors: messages } = parseJsonObject(text) as { errors?: string[] }
   const reason = (messages ?? [text]).join('; ').trim().slice(0, 500) || `status ${status}`
   const options = { object: url, details: { status } }
   const message = `${url}: ${path}: ${reason}`

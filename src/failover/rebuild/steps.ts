@@ -4,7 +4,7 @@
  */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
-import { errors } from '../../core/errors.ts'
+import { errors, ignoreErrno } from '../../core/errors.ts'
 import { queryValue } from '../../postgres/client.ts'
 import { pathExists } from '../../repository/stores/missing-files.ts'
 import { raiseEpoch, runUnderEpoch } from '../epoch.ts'
@@ -107,7 +107,5 @@ async function moveIntoPlace({ site, primary, epoch, fork }: RebuildRequest, pat
 
 /** Creates an empty data directory if none exists. It cannot be started, and a rename replaces it atomically. */
 export async function ensurePlaceholderDir(paths: RebuildPaths): Promise<void> {
-  await mkdir(paths.data, { mode: 0o700 }).catch((error: NodeJS.ErrnoException) => {
-    if (error.code !== 'EEXIST') throw error
-  })
+  await mkdir(paths.data, { mode: 0o700 }).catch(ignoreErrno('EEXIST'))
 }

@@ -1,6 +1,7 @@
 /** Writes, renames and removes small local files so that the change survives a machine crash. */
 import { open, readFile, rename, rm, writeFile } from 'node:fs/promises'
 import { dirname } from 'node:path'
+import { ignoreErrno } from '../../core/errors.ts'
 
 /** Calls fsync on a directory, which makes its created, renamed and removed entries durable. */
 export async function syncFolder(path: string): Promise<void> {
@@ -39,10 +40,7 @@ export async function removeDurably(path: string): Promise<void> {
 
 /** Parses a JSON file without validating it. Returns undefined if the file is missing. */
 export async function readJson<T>(path: string): Promise<T | undefined> {
-  const text = await readFile(path, 'utf8').catch((error: NodeJS.ErrnoException) => {
-    if (error.code === 'ENOENT') return undefined
-    throw error
-  })
+  const text = await readFile(path, 'utf8').catch(ignoreErrno('ENOENT'))
   return text === undefined ? undefined : (JSON.parse(text) as T)
 }
 

@@ -8,7 +8,7 @@ import { randomBytes } from 'node:crypto'
 import { createReadStream } from 'node:fs'
 import { link, mkdir, open, readdir, readFile, rename, rm, rmdir, stat, writeFile } from 'node:fs/promises'
 import { dirname, join, resolve } from 'node:path'
-import { type ErrorCode, HoldfastError, messageOf } from '../../core/errors.ts'
+import { type ErrorCode, hasErrnoCode, HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { syncFolder, writeSynced } from './durable-files.ts'
 import {
@@ -98,11 +98,6 @@ const CODE_BY_ERRNO: Record<string, ErrorCode> = {
   EEXIST: 'STORE_CONFLICT',
   ENOTSUP: 'STORE_UNSUPPORTED',
   EMLINK: 'STORE_UNSUPPORTED',
-}
-
-/** True for a system error with one of these codes, such as `ENOENT`. */
-export function hasErrnoCode(error: unknown, ...codes: string[]): boolean {
-  return error instanceof Error && 'code' in error && codes.includes(String(error.code))
 }
 
 /** Converts a file system error to a `HoldfastError` with a store error code. Returns a `HoldfastError` or `AbortError` unchanged. */

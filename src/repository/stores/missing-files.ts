@@ -1,5 +1,6 @@
 /** Distinguishes a missing file from a file that cannot be read. */
-import { lstat } from 'node:fs/promises'
+import { access, lstat } from 'node:fs/promises'
+import { hasErrnoCode } from '../../core/errors.ts'
 
 /**
  * Returns a rejection handler that yields `fallback` if the path is missing. It rethrows every other error, such as EACCES or EIO.
@@ -8,11 +9,17 @@ import { lstat } from 'node:fs/promises'
  */
 export function ifMissing<T>(fallback: T): (error: unknown) => T {
   return (error) => {
-    const { code } = error as NodeJS.ErrnoException
-    if (code === 'ENOENT' || code === 'ENOTDIR') return fallback
+    if (hasErrnoCode(error, 'ENOENT', 'ENOTDIR')) return fallback
     throw error
   }
 }
 
 /** Returns whether the path exists, without following a final symbolic link. Throws if that cannot be determined. */
 export const pathExists = (path: string): Promise<boolean> => lstat(path).then(() => true, ifMissing(false))
+
+/** True if this process can access the path. `mode` is a mask such as `constants.R_OK`. Any error counts as false. */
+export const isAccessiblePath = (path: string, mode?: number): Promise<boolean> =>
+  access(path, mode).then(
+    () => true,
+    () => false,
+  )

@@ -8,8 +8,8 @@ import { createHash, randomBytes } from 'node:crypto'
 import { Readable } from 'node:stream'
 import type { SshRepositoryConfig } from '../../config/schema.ts'
 import { errors, type HoldfastError } from '../../core/errors.ts'
-import type { Chain } from '../../process/chain.ts'
 import * as scripts from './ssh-scripts.ts'
+import { readLines } from '../../process/output.ts'
 import { createSshConnection, type SshConnection } from './ssh-connection.ts'
 import {
   compareKeys,
@@ -69,7 +69,7 @@ async function* listRemoteFiles(ssh: SshConnection, prefix: string): AsyncIterab
   const found: ObjectInfo[] = []
   try {
     const chain = await ssh.open(scripts.LIST, [prefix.slice(0, prefix.lastIndexOf('/') + 1)])
-    for await (const line of readLines(chain)) {
+    for await (const line of readLines(chain.stdout)) {
       const [path = '', size, modified] = line.split('\t')
       const key = path.slice('./'.length)
       if (key.startsWith(prefix)) found.push({ key, size: Number(size), modified: new Date(Number(modified) * 1000) })
@@ -78,15 +78,6 @@ async function* listRemoteFiles(ssh: SshConnection, prefix: string): AsyncIterab
     throw ssh.toStoreError(error, 'list', prefix)
   }
   yield* found.sort((a, b) => compareKeys(a.key, b.key))
-}
-
-async function* readLines(chain: Chain): AsyncGenerator<string> {
-  let rest = ''
-  for await (const chunk of chain.stdout.setEncoding('utf8')) {
-    const lines = `${rest}${chunk}`.split('\n')
-    rest = lines.pop() ?? ''
-    yield* lines
-  }
 }
 
 async function openRemoteFile(ssh: SshConnection, key: string, { signal, start = 0 }: ReadOptions = {}): Promise<Readable> {

@@ -4,6 +4,7 @@ import { open, readdir, rename, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
+import { processExists } from '../../process/proc.ts'
 import { createArtifactSource } from '../stream/artifact-source.ts'
 import { archivePrefix, findWalRecord, parseWalName, type ReadableWalArchive, type WalRecord, type FetchableWalArchive } from './layout.ts'
 
@@ -78,16 +79,7 @@ async function removeStaleTempFiles(destination: string): Promise<void> {
   const begin = `${basename(destination)}${TEMP_FILE_INFIX}`
   for (const entry of await readdir(dirname(destination)).catch(() => [])) {
     const pid = entry.startsWith(begin) ? Number.parseInt(entry.slice(begin.length), 10) : undefined
-    if (pid !== undefined && !isProcessAlive(pid)) await rm(join(dirname(destination), entry), { force: true })
-  }
-}
-
-function isProcessAlive(pid: number): boolean {
-  try {
-    process.kill(pid, 0)
-    return true
-  } catch (error) {
-    return (error as NodeJS.ErrnoException).code === 'EPERM'
+    if (pid !== undefined && !processExists(pid)) await rm(join(dirname(destination), entry), { force: true })
   }
 }
 

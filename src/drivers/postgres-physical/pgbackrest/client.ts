@@ -9,6 +9,7 @@ import { parseSegmentTimeline } from '../../../core/wal.ts'
 import { resolvePostgresUser } from '../../../postgres/instance.ts'
 import { startChain } from '../../../process/chain.ts'
 import type { Command } from '../../../process/command.ts'
+import { readLines } from '../../../process/output.ts'
 import { type RunOptions, run } from '../../../process/run.ts'
 import type { PgbackrestConfig } from '../config.ts'
 import { translatePgbackrestError, translateReportedError } from './errors.ts'
@@ -67,16 +68,6 @@ async function reportProgress(stdout: Readable, phase: string, { onProgress }: D
     bytes += Math.round(Number(file[1]) * (UNITS[file[2] as string] ?? 1))
     const share = Number(file[3])
     onProgress({ phase, bytes, totalBytes: share > 0 ? Math.max(bytes, Math.round((bytes * 100) / share)) : undefined })
-  }
-}
-
-/** Yields the lines of a stream. Unlike `readline`, it throws if the stream fails. */
-export async function* readLines(stream: Readable): AsyncGenerator<string> {
-  let rest = ''
-  for await (const chunk of stream.setEncoding('utf8')) {
-    const lines = (rest + String(chunk)).split('\n')
-    rest = lines.pop() ?? ''
-    yield* lines
   }
 }
 

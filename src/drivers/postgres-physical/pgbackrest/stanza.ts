@@ -8,20 +8,11 @@ import type { DriverContext } from '../../../core/progress.ts'
 import type { EngineBackupReference } from '../../../core/records.ts'
 import { DEFAULT_SEGMENT_BYTES, inferSegmentBytes, parseHistory, type WalArchiveListing } from '../../../core/wal.ts'
 import { giveToPostgres } from '../../../postgres/instance.ts'
+import { readLines } from '../../../process/output.ts'
 import { run } from '../../../process/run.ts'
 import type { InstanceDirs } from '../engine.ts'
 import { quoteCommandWord } from '../recovery-settings.ts'
-import {
-  type BackupType,
-  createPgbackrestClient,
-  ORPHAN_ANNOTATION,
-  type PgbackrestClient,
-  POINT_ID_ANNOTATION,
-  parseArchivedSegmentName,
-  readLines,
-  type StanzaBackup,
-  type StanzaLocation,
-} from './client.ts'
+import { type BackupType, createPgbackrestClient, ORPHAN_ANNOTATION, type PgbackrestClient, POINT_ID_ANNOTATION, parseArchivedSegmentName, type StanzaBackup, type StanzaLocation } from './client.ts'
 import { readStanzaSettings } from './config.ts'
 
 export type Stanza = ReturnType<typeof openStanza>
