@@ -1,7 +1,8 @@
 /** Generates docs/cli.md from the command definitions: `node scripts/cli-reference.ts`. A test checks that the file is up to date. */
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
-import { createProgram, EXIT_MEANINGS } from '../src/cli/program.ts'
+import { EXIT_MEANINGS } from '../src/cli/build-program.ts'
+import { createProgram } from '../src/cli/program.ts'
 import { EXIT } from '../src/core/errors.ts'
 
 type Command = ReturnType<typeof createProgram>['command']

@@ -17,8 +17,6 @@ import { addWalCommands } from './commands/wal.ts'
 import type { CliWiring } from './context.ts'
 import type { Streams } from './output.ts'
 
-export { EXIT_MEANINGS } from './build-program.ts'
-
 const COMMAND_GROUPS: CommandGroups = {
   'Setup:': [addInitCommands, addSetupCommands, addKeyCommands, addTokenCommands],
   'Services:': [addServerCommands],

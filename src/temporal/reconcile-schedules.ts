@@ -8,8 +8,6 @@ import type { Config } from '../config/schema.ts'
 import { clockChangeSpec } from './daylight-saving.ts'
 import { type DesiredSchedule, ignoreMissingSchedule, planSchedules, SCHEDULE_PREFIX } from './plan-schedules.ts'
 
-export { type DesiredSchedule, planSchedules } from './plan-schedules.ts'
-
 /** Schedule IDs by kind of change. */
 export interface ScheduleChanges {
   create: string[]

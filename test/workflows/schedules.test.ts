@@ -9,7 +9,8 @@ import { WORKFLOWS } from '../../src/contract/inputs.ts'
 import { until } from '../../src/process/wait.ts'
 import { inspectSchedules } from '../../src/status/schedules.ts'
 import { connectClient } from '../../src/temporal/connection.ts'
-import { planSchedules, reconcileSchedules } from '../../src/temporal/reconcile-schedules.ts'
+import { planSchedules } from '../../src/temporal/plan-schedules.ts'
+import { reconcileSchedules } from '../../src/temporal/reconcile-schedules.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 
 const base = `

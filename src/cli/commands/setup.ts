@@ -8,7 +8,8 @@ import { reconcileSchedules } from '../../temporal/reconcile-schedules.ts'
 import { registerSearchAttributes } from '../../temporal/search-attributes.ts'
 import type { CliCommand } from '../build-program.ts'
 import { collectRepeated, type CommandContext, withTemporalClient } from '../context.ts'
-import { DOCTOR_AREAS, formatDoctorReport, runDoctor } from '../doctor/doctor.ts'
+import { DOCTOR_AREAS, formatDoctorReport } from '../doctor/checks.ts'
+import { runDoctor } from '../doctor/doctor.ts'
 import { formatRecoveryPrerequisites, listRecoveryPrerequisites } from '../doctor/prerequisites.ts'
 
 /** Registers `doctor` and `apply`. */

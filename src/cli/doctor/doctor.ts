@@ -8,8 +8,6 @@ import { checkRepositories, checkTemporal } from './services.ts'
 import { checkServers, checkSources } from './sources.ts'
 import { checkTools } from './tools.ts'
 
-export { DOCTOR_AREAS, formatDoctorReport } from './checks.ts'
-
 type AreaCheck = (config: Config, recorder: DoctorRecorder, services: OpenedServices) => Promise<void>
 
 const AREA_CHECKS: Record<DoctorArea, AreaCheck> = {

@@ -10,5 +10,3 @@ export async function createDnsProvider(config: TrafficConfig): Promise<DnsProvi
   const { createRoute53 } = await import('./route53.ts')
   return createRoute53(config)
 }
-
-export type { DnsProvider, DnsRecordState } from './records.ts'
