@@ -6,7 +6,13 @@ import type { FenceSummary, PromoteSummary, SiteFacts } from '../../src/contract
 import { errors } from '../../src/core/errors.ts'
 import { readArchiveCommand } from '../../src/failover/archive-status.ts'
 import { readCanary } from '../../src/failover/checks/canary.ts'
-import { archiveInheritedWal, awaitReplayEnd, drainArchive, type DrainOptions, prepareSwitchover } from '../../src/failover/promote/drain.ts'
+import {
+  archiveInheritedWal,
+  awaitReplayEnd,
+  drainArchive,
+  type DrainOptions,
+  prepareSwitchover,
+} from '../../src/failover/promote/drain.ts'
 import { fenceSite } from '../../src/failover/fence/fence.ts'
 import { awaitReplayPast, promoteStandby } from '../../src/failover/promote/promote.ts'
 import { readSlotFiles } from '../../src/failover/replication.ts'

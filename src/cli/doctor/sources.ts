@@ -61,8 +61,7 @@ function checkArchiveOwners(config: Config, recorder: DoctorRecorder): void {
   }
 }
 
-const isReadable = (file: string): Promise<boolean> =>
-  isAccessiblePath(file, constants.R_OK)
+const isReadable = (file: string): Promise<boolean> => isAccessiblePath(file, constants.R_OK)
 
 const findFailoverGroup = ({ failoverGroups }: Config, name: string, source: PostgresSourceConfig): FailoverGroupConfig | undefined =>
   Object.entries(failoverGroups).find(([groupName, group]) => groupName === source.group || group.source === name)?.[1]

@@ -11,7 +11,24 @@ import { parseJsonObject } from '../../process/http.ts'
 import { until } from '../../process/wait.ts'
 import type { BackupRequest, SnapshotHandle } from '../job.ts'
 import { diffListings, digestFiles, listNodeFiles, SNAPSHOTS_DIR } from './artifacts.ts'
-import { callAdminApi, listNodes, listReachableNodes, type RaftJob, type RaftMetrics, type RaftNode, readClusterInfo, readMetrics, readNodeFile, requireNodeSpace, runLongOnNode, runOnNode, sh, stagingRoot, waitForLeader, writeNodeFile } from './client.ts'
+import {
+  callAdminApi,
+  listNodes,
+  listReachableNodes,
+  type RaftJob,
+  type RaftMetrics,
+  type RaftNode,
+  readClusterInfo,
+  readMetrics,
+  readNodeFile,
+  requireNodeSpace,
+  runLongOnNode,
+  runOnNode,
+  sh,
+  stagingRoot,
+  waitForLeader,
+  writeNodeFile,
+} from './client.ts'
 import { resumeOwnPause, type WritePause, withWritesPaused } from './pause-writes.ts'
 
 interface CompletedSnapshot {

@@ -13,7 +13,17 @@ import { findWalRecord, parseWalName } from '../../repository/wal/layout.ts'
 import { listWalFiles } from '../../repository/wal/list.ts'
 import type { ReplayStopTarget, RestoreOutput, SourceContext } from '../job.ts'
 import { getInventoryValue, type RaftRestoreJob } from './artifacts.ts'
-import { buildOfflineCommand, type Cluster, listNodes, listReachableNodes, type RaftNode, readNodeFile, runOnNode, sh, writeNodeFile } from './client.ts'
+import {
+  buildOfflineCommand,
+  type Cluster,
+  listNodes,
+  listReachableNodes,
+  type RaftNode,
+  readNodeFile,
+  runOnNode,
+  sh,
+  writeNodeFile,
+} from './client.ts'
 import type { RaftClusterConfig } from './config.ts'
 
 type RaftSource = SourceContext<RaftClusterConfig>

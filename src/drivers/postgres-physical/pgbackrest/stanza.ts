@@ -12,7 +12,16 @@ import { readLines } from '../../../process/output.ts'
 import { run } from '../../../process/run.ts'
 import type { InstanceDirs } from '../engine.ts'
 import { quoteCommandWord } from '../recovery-settings.ts'
-import { type BackupType, createPgbackrestClient, ORPHAN_ANNOTATION, type PgbackrestClient, POINT_ID_ANNOTATION, parseArchivedSegmentName, type StanzaBackup, type StanzaLocation } from './client.ts'
+import {
+  type BackupType,
+  createPgbackrestClient,
+  ORPHAN_ANNOTATION,
+  type PgbackrestClient,
+  POINT_ID_ANNOTATION,
+  parseArchivedSegmentName,
+  type StanzaBackup,
+  type StanzaLocation,
+} from './client.ts'
 import { readStanzaSettings } from './config.ts'
 
 export type Stanza = ReturnType<typeof openStanza>
