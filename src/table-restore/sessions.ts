@@ -38,7 +38,7 @@ export async function withRestoredSession<T>(connection: string, signal: AbortSi
 }
 
 export async function withLiveSession<T>(connection: string, signal: AbortSignal, use: (live: Client) => Promise<T>): Promise<T> {
-  return withClient(connection, { signal, applicationName: 'holdfast instance copy-back', timeoutMs: 5_000 }, async (client) => {
+  return withClient(connection, { signal, applicationName: 'holdfast copy-back', timeoutMs: 5_000 }, async (client) => {
     await client.query(
       `${SESSION_SETTINGS_SQL}; set lock_timeout = '${LIVE_LOCK_TIMEOUT}'; set idle_in_transaction_session_timeout = '30s'`,
     )

@@ -36,7 +36,7 @@ export async function playCalm(scenario: Scenario): Promise<{ handle: WorkflowHa
 }
 
 /** An expected wait for an operator: the worker on the old primary's host was frozen during planning. */
-const RIGHTLY_ASKED = /^fenceOldPrimary: FENCE_UNVERIFIED: The host of \w+ does not answer/
+const RIGHTLY_ASKED = /^fenceOldPrimary: FENCE_UNVERIFIED: .*the worker on the host of \w+ does not answer/
 
 function problemsOf({ outcome, parked, left }: Crashed, found: string[], mayFail?: RegExp): string[] {
   const why = 'error' in outcome ? formatErrorChain(outcome.error) : undefined
