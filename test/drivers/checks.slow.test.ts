@@ -43,12 +43,10 @@ describe('an HTTP check', () => {
   let server: Server
   let url: string
   let connections = 0
-  let looks = 0
 
   beforeAll(async () => {
     server = createHttpServer((request, reply) => {
       if (request.url === '/moved') reply.writeHead(302, { location: '/well' }).end()
-      else if (request.url === '/settles') reply.writeHead(++looks < 3 ? 503 : 200).end()
       else if (request.url === '/endless') reply.writeHead(200).write('a beginning')
       else reply.writeHead(request.url?.startsWith('/well') ? 200 : 503).end('body')
     }).on('connection', () => connections++)
@@ -85,15 +83,6 @@ describe('an HTTP check', () => {
     const refused = await check({ http: `http://127.0.0.1:${await freePort()}/`, status: 200 })
     expect(refused).toMatchObject({ ok: false })
     expect(refused.detail).toContain('ECONNREFUSED')
-  })
-
-  test('retries until it passes if settleMs is set', async () => {
-    looks = 0
-    expect(await check({ http: `${url}/settles`, status: 200 })).toMatchObject({ ok: false })
-    expect(await check({ http: `${url}/settles`, status: 200 }, { settleMs: 30_000 })).toMatchObject({
-      ok: true,
-      detail: 'status 200 (attempt 2)',
-    })
   })
 
   test('omits the password and query string of the URL from its name', async () => {

@@ -20,7 +20,6 @@ import type { DnsRecordState } from '../../src/failover/dns/records.ts'
 import { startDaemon } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 
-const EAST = { site: 'east', address: '10.0.0.2' }
 const WEST = { site: 'west', address: '10.0.0.3' }
 const ZONE = 'example.test'
 const { signal } = new AbortController()
@@ -147,18 +146,13 @@ const cases: Case[] = [
 ]
 
 describe.each(cases)('$name', ({ before, config = {}, after }) => {
-  test('is moved, read back, and exactly restored by undo', async () => {
+  test('is moved and read back, and its previous state is reported', async () => {
     const name = await record(...before)
-    const asItWas = await served(name)
     const traffic = await trafficFor(name, config)
+    const previous = await traffic.current({ signal })
     const report = await traffic.move(WEST, { signal })
-    expect(report).toMatchObject({ changed: true, confirmedBy: ['route53 INSYNC', 'route53 record set'] })
+    expect(report).toMatchObject({ changed: true, previous, confirmedBy: ['route53 INSYNC', 'route53 record set'] })
     expect(await served(name)).toEqual(after)
-    expect(await traffic.confirm(WEST, { signal })).toMatchObject({ confirmedBy: ['route53 record set'] })
-    const kept = JSON.parse(JSON.stringify(report)) as typeof report
-    expect(await traffic.undo(kept.previous, { signal, expected: kept.now })).toMatchObject({ changed: true })
-    expect(await served(name)).toEqual(asItWas)
-    expect(await traffic.undo(kept.previous, { signal, expected: kept.now })).toMatchObject({ changed: false })
   })
 })
 
@@ -169,14 +163,11 @@ describe('several record sets with one name', () => {
     const own = { ...weighted('main', 90, '10.0.0.2'), HealthCheckId: 'abc' }
     const other = weighted('canary', 10, '10.0.0.7')
     const name = await record(own, other)
-    const asItWas = await served(name)
     const traffic = await trafficFor(name, { setIdentifier: 'main' })
-    const { previous, now } = await traffic.move(WEST, { signal })
+    const { previous } = await traffic.move(WEST, { signal })
     expect(previous.sets).toHaveLength(1)
     const moved = { ...own, TTL: 30, ResourceRecords: [{ Value: '10.0.0.3' }] }
     expect(await served(name)).toEqual(expect.arrayContaining([moved, other]))
-    await traffic.undo(previous, { signal, expected: now })
-    expect(await served(name)).toEqual(asItWas)
   })
 
   test('keeps the failover role of a set, and applies the configured weight to a new set', async () => {
@@ -216,15 +207,13 @@ describe('retries and concurrent changes', () => {
     })
   })
 
-  test('move, undo and confirm report a conflict and do not overwrite an external change', async () => {
+  test('a move reports a conflict and does not overwrite an external change', async () => {
     const name = await record(plain('A', ['10.0.0.2']))
     const traffic = await trafficFor(name)
     const previous = await traffic.current({ signal })
-    const { now } = await traffic.move(WEST, { signal, previous })
+    await traffic.move(WEST, { signal, previous })
     await put(name, plain('A', ['10.0.0.44']))
     expect(await failureOf(traffic.move(WEST, { signal, previous }))).toMatchObject({ code: 'TRAFFIC_CONFLICT', object: name })
-    expect(await failureOf(traffic.undo(previous, { signal, expected: now }))).toMatchObject({ code: 'TRAFFIC_CONFLICT' })
-    expect(await failureOf(traffic.confirm(EAST, { signal }))).toMatchObject({ code: 'TRAFFIC_CONFLICT' })
     expect(await served(name)).toMatchObject([{ ResourceRecords: [{ Value: '10.0.0.44' }] }])
   })
 })

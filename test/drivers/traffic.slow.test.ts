@@ -82,7 +82,6 @@ describe('moving a DNS record', () => {
     expect(await resolveCurrentAddress(name, dns.server)).toBe('127.0.0.3')
     expect(Date.parse(report.oldAnswersUntil)).toBeGreaterThanOrEqual(before + 17_000)
     expect(Date.parse(report.oldAnswersUntil)).toBeLessThanOrEqual(Date.now() + 17_000)
-    expect(await traffic.confirm(WEST, { signal })).toEqual({ confirmedBy: [dns.server], silent: [] })
   })
 
   test('is idempotent and still reports the original state', async () => {
@@ -133,34 +132,17 @@ describe('moving a DNS record', () => {
   })
 })
 
-describe('undo', () => {
+describe('the previous state', () => {
   const cases: [string, DnsRecordState['sets']][] = [
     ['an address with its own TTL', [a(['127.0.0.2'], 299)]],
     ['several addresses of both kinds', [a(['127.0.0.2', '127.0.0.9'], 60), { type: 'AAAA', ttl: 61, values: ['fd00::2'] }]],
     ['an alias', [{ type: 'CNAME', ttl: 120, values: ['db1.example.net.'] }]],
     ['nothing', []],
   ]
-  test.each(cases)('restores a record that held %s', async (_, sets) => {
+  test.each(cases)('is reported for a record that held %s', async (_, sets) => {
     const name = await record(...sets)
-    const traffic = await trafficFor(name)
-    const { previous, now } = await traffic.move(WEST, { signal })
-    const kept = JSON.parse(JSON.stringify({ previous, now })) as { previous: DnsRecordState; now: DnsRecordState }
-    expect(await traffic.undo(kept.previous, { signal, expected: kept.now })).toMatchObject({ changed: true, now: state(name, ...sets) })
-    expect(await traffic.current({ signal })).toEqual(state(name, ...sets))
-    expect(await traffic.undo(kept.previous, { signal, expected: kept.now })).toMatchObject({ changed: false })
-  })
-
-  test('is refused if the record was changed externally since the move', async () => {
-    const name = await record(a(['127.0.0.2']))
-    const traffic = await trafficFor(name)
-    const { previous, now } = await traffic.move(WEST, { signal })
-    await set(name, a(['127.0.0.44']))
-    expect(await failureOf(traffic.undo(previous, { signal, expected: now }))).toMatchObject({
-      code: 'TRAFFIC_CONFLICT',
-      object: name,
-      retryable: false,
-    })
-    expect(await resolveCurrentAddress(name, dns.server)).toBe('127.0.0.44')
+    const report = await (await trafficFor(name)).move(WEST, { signal })
+    expect(report).toMatchObject({ changed: true, previous: state(name, ...sets), now: state(name, a(['127.0.0.3'])) })
   })
 })
 

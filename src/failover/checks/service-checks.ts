@@ -1,5 +1,4 @@
 /** Runs the HTTP and SQL checks that test whether the service behind a failover group works for its users. */
-import { setTimeout as delay } from 'node:timers/promises'
 import type { CheckConfig } from '../../config/schema.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import { secondsSince } from '../../core/format.ts'
@@ -19,10 +18,8 @@ export interface ServiceCheckResult extends ProbeOutcome {
 export interface ServiceCheckOptions {
   /** Connection string of the site that should be the primary. Required only for SQL checks. */
   connection?: string
-  /** Timeout of one attempt. Default: 10 s. */
+  /** Timeout of each check. Default: 10 s. */
   timeoutMs?: number
-  /** How long a failing check is retried. Default: 0, which means a single attempt. */
-  settleMs?: number
 }
 
 /**
@@ -42,17 +39,12 @@ export async function runServiceChecks(
 async function runCheck(check: CheckConfig, options: ServiceCheckOptions, signal: AbortSignal): Promise<ServiceCheckResult> {
   const name = 'http' in check ? `GET ${withoutSecrets(check.http)}` : check.sql
   const startedAt = performance.now()
-  for (let attempts = 1; ; attempts++) {
-    const { ok, detail } = await probeOnce(check, options, signal)
-    if (signal.aborted) throw errors.cancelled(`the check ${name} was cancelled`, { object: name, cause: signal.reason })
-    const seconds = secondsSince(startedAt)
-    if (ok || seconds * 1000 >= (options.settleMs ?? 0))
-      return { name, ok, detail: attempts > 1 ? `${detail} (attempt ${attempts})` : detail, seconds }
-    await delay(250, undefined, { signal }).catch(() => {})
-  }
+  const outcome = await runProbe(check, options, signal)
+  if (signal.aborted) throw errors.cancelled(`the check ${name} was cancelled`, { object: name, cause: signal.reason })
+  return { name, ...outcome, seconds: secondsSince(startedAt) }
 }
 
-async function probeOnce(check: CheckConfig, options: ServiceCheckOptions, signal: AbortSignal): Promise<ProbeOutcome> {
+async function runProbe(check: CheckConfig, options: ServiceCheckOptions, signal: AbortSignal): Promise<ProbeOutcome> {
   const { connection = '', timeoutMs = 10_000 } = options
   if ('sql' in check && !connection)
     throw errors.configInvalid(`Cannot run the check ${check.sql}: it has no database`, { object: 'checks' })

@@ -64,7 +64,7 @@ export const ADDRESS_RECORD_TYPES = ['A', 'AAAA', 'CNAME']
  * TRAFFIC_UNCONFIRMED if a retry may succeed.
  */
 export interface DnsProvider {
-  /** Returns the present state of the record. Save it before `move`, so that `undo` is exact even if `move` is retried. */
+  /** Returns the present state of the record. Pass it to `move` as `previous`, so that a later change is not overwritten. */
   current(options: { signal: AbortSignal }): Promise<DnsRecordState>
   /** Checks whether the record could be changed, without changing it. Failures are returned as results. */
   precheck(options: { signal: AbortSignal }): Promise<HealthCheckResult[]>
@@ -73,13 +73,6 @@ export interface DnsProvider {
    * record types of the name stay unchanged. Idempotent.
    */
   move(to: DnsDestination, options: DnsWaitOptions & { previous?: DnsRecordState }): Promise<DnsChangeReport>
-  /** Waits until the authoritative servers return the site's address. Read-only. */
-  confirm(to: DnsDestination, options: DnsWaitOptions): Promise<DnsConfirmation>
-  /**
-   * Restores `previous` exactly, and deletes the record if `previous` is empty. With `expected`, only if the record still has that state.
-   * Idempotent.
-   */
-  undo(previous: DnsRecordState, options: DnsWaitOptions & { expected?: DnsRecordState }): Promise<DnsChangeReport>
 }
 
 /** Returns true if both states have the same types, TTLs and values. */

@@ -12,7 +12,6 @@ import { confirmOnNameServers, listAuthoritativeServers, queryCnameConflicts, qu
 import {
   ADDRESS_RECORD_TYPES,
   describeRecordState,
-  type DnsDestination,
   type DnsProvider,
   type DnsRecordSet,
   type DnsRecordState,
@@ -32,10 +31,6 @@ const CONFIRM_TIMEOUT_MS = 30_000
 export function createRfc2136(config: Rfc2136Config): DnsProvider {
   const record = normalizeDnsName(config.record)
   const current = ({ signal }: DnsWaitOptions) => queryRecordState(config.server, record, signal)
-  const buildTarget = ({ address }: DnsDestination): DnsRecordState => {
-    const { type, value } = recordForAddress(address)
-    return { record, sets: [{ type, ttl: config.ttl, values: [value] }] }
-  }
 
   const confirm = async (target: DnsRecordState, { signal, timeoutMs = CONFIRM_TIMEOUT_MS }: DnsWaitOptions) => {
     const servers = config.servers
@@ -44,10 +39,12 @@ export function createRfc2136(config: Rfc2136Config): DnsProvider {
     return confirmOnNameServers(servers, target, { signal, timeoutMs, required: [config.server] })
   }
 
-  const change = async (target: DnsRecordState, expected: DnsRecordState | undefined, options: DnsWaitOptions) => {
+  const move: DnsProvider['move'] = async ({ address }, options) => {
+    const { type, value } = recordForAddress(address)
+    const target = { record, sets: [{ type, ttl: config.ttl, values: [value] }] }
     const startedAt = performance.now()
     const found = await current(options)
-    const previous = expected ?? found
+    const previous = options.previous ?? found
     const changed = !isSameRecordState(found, target) && (await applyChange(config, { found, previous, target }, options.signal))
     const confirmation = await confirm(target, options)
     const cachedUntil = oldAnswersUntil(previous, !isSameRecordState(previous, target))
@@ -64,9 +61,7 @@ export function createRfc2136(config: Rfc2136Config): DnsProvider {
         return `${config.server} accepts the key ${config.key.name}`
       }),
     ],
-    move: (to, options) => change(buildTarget(to), options.previous, options),
-    confirm: (to, options) => confirm(buildTarget(to), options),
-    undo: (previous, options) => change(previous, options.expected, options),
+    move,
   }
 }
 

@@ -57,8 +57,11 @@ export function createRoute53(config: Route53Config): DnsProvider {
     return { confirmedBy: ['route53 record set', ...confirmedBy], silent }
   }
 
-  const change = async (found: AddressSet[], expected: AddressSet[], target: AddressSet[], options: DnsWaitOptions) => {
+  const move: DnsProvider['move'] = async (to, options) => {
     const startedAt = performance.now()
+    const found = await list(options)
+    const expected = options.previous ? toRoute53Sets(options.previous) : found
+    const target = buildTargetSets(config, to, expected)
     const changed = !areSetsEqual(found, target)
     if (changed) requireSets(found, expected)
     // The change ID of an interrupted attempt is lost. Submit the same change again to get an ID to wait for.
@@ -76,16 +79,7 @@ export function createRoute53(config: Route53Config): DnsProvider {
     precheck: async (options) => [
       await runPrecheck('record can be read', async () => `${record} is ${describeRecordState(await current(options))}`),
     ],
-    async move(to, options) {
-      const found = await list(options)
-      const expected = options.previous ? toRoute53Sets(options.previous) : found
-      return change(found, expected, buildTargetSets(config, to, expected), options)
-    },
-    confirm: async (to, options) => confirm(buildTargetSets(config, to, await list(options)), options),
-    async undo(previous, options) {
-      const found = await list(options)
-      return change(found, options.expected ? toRoute53Sets(options.expected) : found, toRoute53Sets(previous), options)
-    },
+    move,
   }
 }
 

@@ -12,7 +12,7 @@ import type { Command } from '../../process/command.ts'
 import { blockedControlFile, controlFile, isStartBlocked, readSiteControlData, type SiteControlData } from '../control-data.ts'
 import { raiseEpoch, runUnderEpoch } from '../epoch.ts'
 import { removePromotionIntents } from '../promote/promote.ts'
-import { listSitePids, type Site, sitePsqlEnvironment } from '../site.ts'
+import { listSitePids, type Site } from '../site.ts'
 import { ALL_EXIT_CODES } from './command-fence.ts'
 import { type ConnectionProbes, openConnectionProbes, probePort } from './connection-probes.ts'
 import {
@@ -27,8 +27,6 @@ import {
 } from './stop.ts'
 
 export interface FenceOptions extends SiteStopOptions {
-  /** If true, rolls back prepared transactions before the stop. Set only at an operator's request. */
-  rollbackPrepared?: boolean
   onStep?(name: string): void
 }
 
@@ -92,12 +90,6 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
     (found) => `session ${found.session}, socket ${found.socket}`,
   )
   try {
-    if (options.rollbackPrepared)
-      await step(
-        'rollback',
-        () => rollbackPrepared(site, epoch, probes.prepared ?? []),
-        (count) => `${count} prepared transactions rolled back`,
-      )
     const stopped = await step(
       'stop',
       () => stopSite(site, options),
@@ -147,19 +139,6 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
 export async function runSupervisorCommand(site: Site, epoch: number, verb: 'start' | 'stop' | 'mask' | 'unmask', accept = [0]) {
   const [program, ...args] = site.supervisor[verb] as [string, ...string[]]
   return runUnderEpoch(site, epoch, { program, args }, { accept, timeoutMs: 180_000, leavesServer: verb === 'start' })
-}
-
-async function rollbackPrepared(site: Site, epoch: number, gids: string[]): Promise<number> {
-  for (const gid of gids) {
-    const sql = `rollback prepared '${gid.replaceAll("'", "''")}'`
-    const psql = {
-      program: join(site.binDir, 'psql'),
-      args: ['-X', '-q', '-v', 'ON_ERROR_STOP=1', '-c', sql],
-      env: sitePsqlEnvironment(site),
-    }
-    await runUnderEpoch(site, epoch, psql, { timeoutMs: 30_000 })
-  }
-  return gids.length
 }
 
 /**
