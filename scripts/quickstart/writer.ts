@@ -8,7 +8,7 @@
 import { createWriteStream } from 'node:fs'
 import { setTimeout as pause } from 'node:timers/promises'
 import pg from 'pg'
-import { resolveCurrentAddress } from '../../src/failover/dns/name-servers.ts'
+import { resolveCurrentAddress } from '../toolbox/dns.ts'
 
 interface WriterOptions {
   dns: string

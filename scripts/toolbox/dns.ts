@@ -1,8 +1,10 @@
-/** Starts a local BIND 9 server that is authoritative for one zone and accepts dynamic updates signed with its TSIG key. */
+/** Starts a local BIND 9 server for one zone that accepts updates signed with its TSIG key, and resolves names on it like a client. */
 import { randomBytes } from 'node:crypto'
 import { writeFile } from 'node:fs/promises'
-import { Resolver } from 'node:dns/promises'
+import { lookup, Resolver } from 'node:dns/promises'
 import { join } from 'node:path'
+import { errors, messageOf } from '../../src/core/errors.ts'
+import { formatNameServer, normalizeDnsName, parseNameServer } from '../../src/failover/dns/records.ts'
 import { run } from '../../src/process/run.ts'
 import { findProgram } from './find.ts'
 import { freePort } from './ports.ts'
@@ -124,4 +126,46 @@ async function isServingZone(server: string, zone: string): Promise<boolean> {
     () => true,
     () => false,
   )
+}
+
+/** A longer CNAME chain is treated as a loop. */
+const MAX_ALIASES = 8
+
+/**
+ * Resolves a record to an IPv4 address on one name server (`address:port`), without caching. Follows CNAMEs, and uses the system resolver
+ * for a target outside the server's zones.
+ *
+ * @throws NOT_FOUND if the record has no address.
+ * @throws TRAFFIC_UNCONFIRMED if the server does not answer.
+ */
+export async function resolveCurrentAddress(record: string, server: string, { timeoutMs = 2_000 } = {}): Promise<string> {
+  const { host, port } = parseNameServer(server)
+  // Create a new resolver for each lookup, because a reused resolver may cache answers.
+  const resolver = new Resolver({ timeout: timeoutMs, tries: 1 })
+  resolver.setServers([formatNameServer((await lookup(host)).address, port)])
+  let name = normalizeDnsName(record)
+  for (let aliases = 0; aliases <= MAX_ALIASES; aliases++) {
+    const [address] = await awaitAnswer(resolver.resolve4(name), name, server)
+    if (address) return address
+    const [alias] = await awaitAnswer(resolver.resolveCname(name), name, server)
+    if (!alias) break
+    name = normalizeDnsName(alias)
+  }
+  const outside = name === normalizeDnsName(record) ? undefined : await lookup(name, 4).catch(() => undefined)
+  if (outside) return outside.address
+  throw errors.notFound(`${server} has no address for ${record}`, { object: record, next: `check the DNS record on ${server}` })
+}
+
+/** Returns an empty list if the name or type does not exist, or if the server does not serve the zone. */
+async function awaitAnswer(question: Promise<string[]>, name: string, server: string): Promise<string[]> {
+  try {
+    return await question
+  } catch (error) {
+    const code = (error as NodeJS.ErrnoException).code ?? ''
+    if (['ENODATA', 'ENOTFOUND', 'EREFUSED'].includes(code)) return []
+    throw errors.trafficUnconfirmed(`the name server ${server} does not answer for ${name}: ${messageOf(error)}`, {
+      object: server,
+      cause: error,
+    })
+  }
 }

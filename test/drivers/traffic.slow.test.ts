@@ -1,11 +1,10 @@
 /** Tests the dynamic DNS update (RFC 2136) provider against a real bind9. */
 import { readdirSync, readFileSync } from 'node:fs'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import { type DnsServer, startDns } from '../../scripts/toolbox/dns.ts'
+import { type DnsServer, resolveCurrentAddress, startDns } from '../../scripts/toolbox/dns.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import type { Rfc2136Config } from '../../src/config/schema.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
-import { resolveCurrentAddress } from '../../src/failover/dns/name-servers.ts'
 import { createDnsProvider } from '../../src/failover/dns/provider.ts'
 import type { DnsRecordState, DnsProvider } from '../../src/failover/dns/records.ts'
 import { compareAndSetRecords } from '../../src/failover/dns/rfc2136.ts'

@@ -103,7 +103,7 @@ export async function copyDataDirectory(from: string, target: string, signal?: A
 }
 
 /** Lists `pg_wal` and the entries of `pg_tblspc` that are symbolic links. */
-export async function listExternalLinks(dataDir: string): Promise<string[]> {
+async function listExternalLinks(dataDir: string): Promise<string[]> {
   const spaces = await readdir(join(dataDir, 'pg_tblspc')).catch(ifMissing<string[]>([]))
   const links: string[] = []
   for (const name of ['pg_wal', ...spaces.map((space) => join('pg_tblspc', space))]) {

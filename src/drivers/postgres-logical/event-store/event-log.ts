@@ -5,8 +5,7 @@ import type { Inventory, Manifest } from '../../../core/records.ts'
 import { type Client, queryRow, queryRows, queryValue, withClient } from '../../../postgres/client.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
 import type { Job } from '../../job.ts'
-import type { EventStoreConfig } from '../config.ts'
-import type { EventsConfig } from './config.ts'
+import type { EventsConfig, EventStoreConfig } from '../config.ts'
 import { columnAsText, quoteQualifiedName } from './sql.ts'
 
 /** An inclusive range of missing event numbers. */

@@ -2,9 +2,8 @@
 import { type Client, queryColumn, queryRows, withClient } from '../../../postgres/client.ts'
 import type { Job, PreflightResult, SourcePreflightCheck } from '../../job.ts'
 import { adviceCheck, requiredCheck, warningCheck } from '../../kit/checks.ts'
-import type { EventStoreConfig } from '../config.ts'
+import type { EventsConfig, EventStoreConfig } from '../config.ts'
 import { preflightDatabase } from '../preflight.ts'
-import type { EventsConfig } from './config.ts'
 import { findEventSequence } from './event-log.ts'
 import { quoteQualifiedName } from './sql.ts'
 

@@ -1,7 +1,7 @@
 /** Builds SQL fragments for the configured tables and columns: quoted names, and statements that disable triggers. */
 import type { Client } from '../../../postgres/client.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
-import type { EventsConfig } from './config.ts'
+import type { EventsConfig } from '../config.ts'
 
 /** Quotes each part of a dotted name such as `event_core.event_log`. */
 export function quoteQualifiedName(name: string): string {
