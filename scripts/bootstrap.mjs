@@ -1,6 +1,6 @@
 /**
- * The way in for a machine that has only Node 20 and npm: installs the packages where they are missing, then becomes
- * `node <script>` under the project's own Node, with the same arguments, signals and exit code.
+ * The entry point for a machine that has only Node 20 and npm. Installs the packages if they are missing, and then runs
+ * the script with the project's own Node, with the same arguments, signals and exit code.
  *
  *   node scripts/bootstrap.mjs scripts/test.ts test/unit
  */
@@ -27,13 +27,13 @@ async function main() {
   become(join(bin, 'node'), [...flagsOf(path), path, ...args])
 }
 
-/** True where node_modules holds just what package-lock.json asks for; npm writes its own lock there last of all. */
+/** True if node_modules matches package-lock.json. npm writes its own lock file there as the last step of an install. */
 function packagesFit() {
   const wanted = packagesOf(join(root, 'package-lock.json'))
   const present = packagesOf(join(root, 'node_modules', '.package-lock.json'))
   if (!wanted || !present || !existsSync(join(bin, 'node'))) return false
   const same = (/** @type {string} */ path) => present[path]?.version === wanted[path]?.version
-  // What is optional may be absent, as it is for another platform; what is there must be of the version asked for.
+  // An optional package for another platform may be missing. Every installed package must have the locked version.
   const needed = Object.keys(wanted).filter((path) => path !== '' && !wanted[path].optional && !wanted[path].devOptional)
   return needed.every(same) && Object.keys(present).every((path) => !(path in wanted) || same(path))
 }
@@ -53,7 +53,7 @@ async function install() {
   const started = Date.now()
   const seconds = () => Math.round((Date.now() - started) / 1000)
   const ticker = setInterval(() => say(`installing packages: ${seconds()} s`), 10_000)
-  // The install script of `node` is what brings the program: a user's ignore-scripts would leave none.
+  // The install script of the `node` package downloads the binary, so a user's ignore-scripts setting must not apply.
   const { code, output } = await npm(['ci', '--ignore-scripts=false', '--no-audit', '--no-fund', '--loglevel=error'])
   clearInterval(ticker)
   if (code !== 0) fail(`npm ci ended with ${code}:\n${output.trim().split('\n').slice(0, 40).join('\n')}`)
@@ -61,7 +61,7 @@ async function install() {
   say(`packages installed in ${seconds()} s`)
 }
 
-/** Runs npm in a process group of its own, so that a stop reaches what npm started too. */
+/** Runs npm in its own process group, so that a signal also reaches its child processes. */
 async function npm(/** @type {string[]} */ args) {
   const path = (process.env.PATH ?? '')
     .split(delimiter)
@@ -80,7 +80,7 @@ async function npm(/** @type {string[]} */ args) {
   /** @type {NodeJS.Signals | undefined} */
   let stopped
   const stop = (/** @type {NodeJS.Signals} */ signal) => {
-    // A second signal is the terminal's and npm's both delivering the first: it changes nothing.
+    // Both the terminal and npm deliver the signal, so a repetition is ignored.
     stopped ??= signal
     killGroup(child.pid, 'SIGTERM')
     setTimeout(() => killGroup(child.pid, 'SIGKILL'), 3_000).unref()
@@ -103,19 +103,19 @@ function killGroup(/** @type {number | undefined} */ pid, /** @type {NodeJS.Sign
   }
 }
 
-/** Replaces this process where Node can (22.15 and later), else waits for a child and ends as it ends. */
+/** Replaces this process on Node 22.15 and later. Otherwise runs a child process and exits with its status. */
 function become(/** @type {string} */ program, /** @type {string[]} */ args) {
   const env = { ...process.env, PATH: [bin, process.env.PATH].join(delimiter) }
   const { execve } = /** @type {{ execve?: (file: string, args: string[], env: NodeJS.ProcessEnv) => never }} */ (
     /** @type {unknown} */ (process)
   )
   if (execve) {
-    // It says that it is experimental.
+    // Suppresses the warning that execve is experimental.
     process.removeAllListeners('warning')
     execve.call(process, program, [program, ...args], env)
   }
   const child = spawn(program, args, { stdio: 'inherit', env })
-  // A terminal's Ctrl-C reaches every process of the group: told of it here as well, the child would hear of it twice.
+  // Ctrl-C reaches every process of the group. Forwarding it would signal the child twice.
   const terminal = [process.stdin, process.stdout, process.stderr].some(({ isTTY }) => isTTY)
   for (const signal of SIGNALS)
     process.on(signal, () => {

@@ -1,6 +1,6 @@
 /**
- * One at a time on this machine, for work that two runs must not do at once. The lock is an abstract socket: the kernel
- * gives it to one process and takes it back when that process ends, however it ends; nothing is left on disk.
+ * A machine-wide mutex between processes. The lock is an abstract socket, which the kernel releases when its process exits for any
+ * reason. No file is left on disk.
  */
 import { createHash } from 'node:crypto'
 import { createServer } from 'node:net'
@@ -8,7 +8,7 @@ import { platform, userInfo } from 'node:os'
 import { setTimeout as pause } from 'node:timers/promises'
 
 /**
- * Runs `work` while nobody else holds `name`; `onWait` is called once where somebody does.
+ * Runs `work` while holding the lock `name`. Calls `onWait` once if another process holds it.
  * @template T
  * @param {string} name
  * @param {() => Promise<T>} work
@@ -16,7 +16,7 @@ import { setTimeout as pause } from 'node:timers/promises'
  * @returns {Promise<T>}
  */
 export async function withLock(name, work, options = {}) {
-  // Only Linux has abstract sockets; elsewhere two runs at once are the person's own business.
+  // Only Linux has abstract sockets. Other systems run without a lock.
   if (platform() !== 'linux') return work()
   const digest = createHash('sha256').update(`${userInfo().uid} ${name}`).digest('hex').slice(0, 32)
   let server = await tryListen(`\0holdfast-${digest}`)

@@ -31,7 +31,7 @@ export interface Driver<C> {
 
   /** The options of a restore to a new instance. The core refuses all others. */
   restoreOptions?: readonly RestoreOption[]
-  /** What the restore option `parts` selects, for the restore form, such as `collections`. */
+  /** The kind of item that the restore option `parts` selects, for the restore form, such as `collections`. */
   partsHint?: string
   /** True if the driver takes backups of the kinds `incremental` and `differential`. */
   isIncremental?: boolean
@@ -67,7 +67,7 @@ export type RestoreOption = keyof DriverRestoreOptions
 /** An external program that must be installed on the worker. */
 export interface RequiredProgram {
   program: string
-  /** What it is used for, such as `takes checkpoints`. */
+  /** Its use, such as `takes checkpoints`. */
   purpose: string
   /** The arguments that print its version. Defaults to `--version`. */
   args?: string[]

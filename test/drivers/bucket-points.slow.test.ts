@@ -31,7 +31,7 @@ afterEach(() => bench?.close())
 const source = () => bench.source()
 const incremental = (base: Manifest, baseSource = source()) =>
   takePoint(driver, repository, { ...nextRequest(), kind: 'incremental', base, baseSource })
-const restoreLive = (manifest: Manifest, options?: DriverRestoreOptions) => bench.restoreLive(driver, manifest, options)
+const restoreInPlace = (manifest: Manifest, options?: DriverRestoreOptions) => bench.restoreInPlace(driver, manifest, options)
 
 it('an incremental backup stores only new objects, reuses the packs that it needs, and restores on its own', async () => {
   const full = await takePoint(driver, repository, nextRequest())
@@ -54,7 +54,7 @@ it('an incremental backup stores only new objects, reuses the packs that it need
   expect(failures(await driver.verify(contextFor(), second, target, { depth: 'full', checks: [] }))).toEqual([])
   for (const Key of ['photos/new.jpg', 'photos/2/0002.jpg', 'readme.txt'])
     await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key }))
-  await restoreLive(second)
+  await restoreInPlace(second)
   expect(await shop.contents()).toBe(then)
 })
 
@@ -74,7 +74,7 @@ it('a restore in place restores contents, metadata and tags, and deletes extra o
   await putObject(shop.client, 'photos/1/0001.jpg', { body: 'photo 1 '.repeat(50), type: 'image/png' })
   await putObject(shop.client, 'photos/added.jpg', { body: 'added' })
   await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key: 'photos/large.bin' }))
-  const { notes } = await restoreLive(manifest)
+  const { notes } = await restoreInPlace(manifest)
   expect(await shop.contents()).toBe(before)
   expect(notes).toEqual([expect.stringContaining('older versions')])
   expect(await shop.leftovers()).toEqual([])
@@ -92,7 +92,7 @@ it('restores a large object by multipart upload and leaves no pending upload', a
   const manifest = await takePoint(driver, repository, nextRequest())
   expect(manifest.artifacts.find(({ plainBytes }) => plainBytes === 12_000_000)).toBeDefined()
   await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key: 'big.bin' }))
-  await restoreLive(manifest)
+  await restoreInPlace(manifest)
   expect(await shop.contents()).toBe(before)
   expect(await shop.leftovers()).toEqual([])
 })
@@ -110,10 +110,10 @@ it('restores selected keys and prefixes to a new instance, or in place without t
   await putObject(shop.client, 'readme.txt', { body: 'a ship' })
   await putObject(shop.client, 'photos/3/added.jpg', { body: 'added' })
   await putObject(shop.client, 'photos/1/added.jpg', { body: 'added' })
-  await restoreLive(manifest, { parts })
+  await restoreInPlace(manifest, { parts })
   const keys = (await shop.contents()).split('\n').map((line) => (JSON.parse(line) as [string])[0])
   expect(keys).toEqual(expect.arrayContaining(['photos/3/added.jpg', 'photos/1/added.jpg', 'readme.txt']))
-  await restoreLive(manifest, { parts, mode: 'replace' })
+  await restoreInPlace(manifest, { parts, mode: 'replace' })
   const after = await shop.contents()
   expect(after).not.toContain('photos/3/added.jpg')
   expect(after).toContain('photos/1/added.jpg')
@@ -124,12 +124,12 @@ it('leaves the bucket unchanged on a wrong confirmation, a non-empty target in m
   await putObject(shop.client, 'readme.txt', { body: 'a ship' })
   const before = await shop.contents()
   await expect(driver.inPlace?.check(bench.request(manifest), 'another')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
-  await expect(restoreLive(manifest, { mode: 'empty' })).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
+  await expect(restoreInPlace(manifest, { mode: 'empty' })).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
   const damaged = {
     ...manifest,
     artifacts: manifest.artifacts.map((one) => (one.role === 'pack' ? { ...one, blake3: '0'.repeat(64) } : one)),
   }
-  await expect(restoreLive(damaged)).rejects.toMatchObject({ code: 'INTEGRITY' })
+  await expect(restoreInPlace(damaged)).rejects.toMatchObject({ code: 'INTEGRITY' })
   expect(await shop.contents()).toBe(before)
 })
 
@@ -147,12 +147,12 @@ describe('a restore to another bucket or prefix', () => {
     manifest = await takePoint(driver, repository, nextRequest())
   })
 
-  const restoreLive = (options: DriverRestoreOptions) => bench.restoreLive(driver, manifest, options)
+  const restoreInPlace = (options: DriverRestoreOptions) => bench.restoreInPlace(driver, manifest, options)
 
   it('restores below a prefix of the source bucket without touching other keys', async () => {
     const before = await shop.contents()
     await putObject(shop.client, 'zz', { body: 'after the point' })
-    await restoreLive({ into: `${SHOP_BUCKET}/restored/` })
+    await restoreInPlace({ into: `${SHOP_BUCKET}/restored/` })
     expect(await shop.contents(SHOP_BUCKET, 'restored/')).toBe(before)
     const rest = (await shop.contents()).split('\n').filter((line) => !line.startsWith('["restored/'))
     expect(rest.slice(0, -1).join('\n')).toBe(before)
@@ -165,12 +165,12 @@ describe('a restore to another bucket or prefix', () => {
     await putObject(shop.client, 'photos/1/mine.jpg', { body: 'mine' }, 'other')
     const before = await shop.contents('other')
     const options = { into: 'other', parts: ['photos/3/'] }
-    await expect(restoreLive(options)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('mine.jpg') })
+    await expect(restoreInPlace(options)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('mine.jpg') })
     expect(await shop.contents('other')).toBe(before)
 
-    await restoreLive({ ...options, mode: 'upsert' })
+    await restoreInPlace({ ...options, mode: 'upsert' })
     expect(await listKeys(shop.client, 'other')).toHaveLength(5)
-    await restoreLive({ ...options, mode: 'replace' })
+    await restoreInPlace({ ...options, mode: 'replace' })
     expect(await listKeys(shop.client, 'other')).toHaveLength(4)
     expect(await listKeys(shop.client, 'other')).toContain('photos/1/mine.jpg')
     expect(await shop.contents('other', 'photos/3/')).toBe(await shop.contents(SHOP_BUCKET, 'photos/3/'))
@@ -197,13 +197,13 @@ describe('a restore to another bucket or prefix', () => {
     await putObject(shop.client, 'backups/holdfast/v1/orders/20260101_000000_full/manifest.json', { body: '{}' }, 'other')
     const before = await shop.contents('other')
     for (const into of ['other', 'other/backups/', 'other/backups/holdfast/v1/'])
-      await expect(restoreLive({ into, mode: 'replace' })).rejects.toMatchObject({
+      await expect(restoreInPlace({ into, mode: 'replace' })).rejects.toMatchObject({
         code: 'INPUT_INVALID',
         message: expect.stringContaining('repository of Holdfast'),
       })
     expect(await shop.contents('other')).toBe(before)
     const copying = shop.driver({ copyTo: { bucket: 'other' } })
-    await expect(bench.restoreLive(copying, manifest, { into: 'other/deep/', mode: 'upsert' })).rejects.toMatchObject({
+    await expect(bench.restoreInPlace(copying, manifest, { into: 'other/deep/', mode: 'upsert' })).rejects.toMatchObject({
       code: 'INPUT_INVALID',
       message: expect.stringContaining('(copyTo)'),
     })
@@ -227,19 +227,19 @@ describe('a restore to another bucket or prefix', () => {
     const versions = await shop.removeBucket(SHOP_BUCKET)
     expect(versions).toBeGreaterThan(0)
     await expect(driver.inPlace?.fingerprint(contextFor())).resolves.toMatch(/#absent$/)
-    await expect(restoreLive({ into: 'nowhere' })).rejects.toMatchObject({
+    await expect(restoreInPlace({ into: 'nowhere' })).rejects.toMatchObject({
       code: 'NOT_FOUND',
       next: expect.stringContaining('create the bucket'),
     })
     await shop.createBucket('new-shop')
-    await restoreLive({ into: 'new-shop' })
+    await restoreInPlace({ into: 'new-shop' })
     expect(await shop.contents('new-shop')).toBe(before)
   })
 
   it('refuses a prefix that makes a key too long, and a target without a bucket name', async () => {
     const options = { into: `${SHOP_BUCKET}/${'deep/'.repeat(203)}`, parts: ['readme.txt'] }
-    await expect(restoreLive(options)).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'readme.txt' })
-    await expect(restoreLive({ into: '/restored' })).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'into' })
+    await expect(restoreInPlace(options)).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'readme.txt' })
+    await expect(restoreInPlace({ into: '/restored' })).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'into' })
   })
 })
 
@@ -278,7 +278,7 @@ describe('a diff', () => {
     ])
     expect(found).toMatchObject({ target: expect.stringContaining(`the live bucket ${SHOP_BUCKET}`), added: 1, changed: 2, removed: 1 })
     expect(await shop.contents()).toBe(before)
-    await bench.restoreLive(driver, manifest)
+    await bench.restoreInPlace(driver, manifest)
     expect(await runDiff()).toMatchObject({ lines: [], found: { same: found.same + 3 } })
   })
 
@@ -289,7 +289,7 @@ describe('a diff', () => {
     driver = shop.driver({})
     expect((await runDiff()).lines).toEqual([])
     const before = await shop.contents()
-    await bench.restoreLive(driver, manifest)
+    await bench.restoreInPlace(driver, manifest)
     expect(await shop.contents()).toEqual(before)
   })
 

@@ -71,7 +71,7 @@ it('an interrupted backup resumes after the stored packs, across three attempts'
   await expectVerified(manifest)
   for (const Key of ['photos/0/0004.jpg', 'photos/2/0018.jpg', 'readme.txt'])
     await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key }))
-  await bench.restoreLive(driver, manifest)
+  await bench.restoreInPlace(driver, manifest)
   expect(await shop.contents()).toBe(before)
 })
 
@@ -122,6 +122,6 @@ it('a retry packs objects that changed between attempts again and omits deleted 
   await expectVerified(manifest)
   const now = await shop.contents()
   await putObject(shop.client, 'photos/0/0004.jpg', { body: 'changed once more' })
-  await bench.restoreLive(driver, manifest)
+  await bench.restoreInPlace(driver, manifest)
   expect(await shop.contents()).toBe(now)
 })

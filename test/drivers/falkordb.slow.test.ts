@@ -115,7 +115,7 @@ describe.skipIf(!isInstalled)('FalkorDB', () => {
     const live = () => bindInPlace(driver, repository, place().dir)
     const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const place = (options: DriverRestoreOptions = {}) => ({ dir: join(scratchDir, 'restore-1'), options })
-    const restoreLive = async (options: DriverRestoreOptions = {}) => {
+    const restoreInPlace = async (options: DriverRestoreOptions = {}) => {
       const confirm = await live().fingerprint()
       await live().check(manifest, confirm, options)
       const { staged } = await live().stage(manifest, options)
@@ -140,14 +140,14 @@ describe.skipIf(!isInstalled)('FalkorDB', () => {
     it('are restored in place with the rest of the server', async () => {
       await ask(server.url, 'GRAPH.DELETE', 'social')
       await ask(server.url, 'GRAPH.QUERY', 'later', 'CREATE (:Goes)')
-      await restoreLive()
+      await restoreInPlace()
       expect(await graphContents(server.url)).toBe(before)
       expect(await ask(server.url, 'GRAPH.QUERY', 'later', 'CREATE (:Comes)')).toBeDefined()
       await ask(server.url, 'GRAPH.DELETE', 'later')
     })
 
     it('can be restored individually under a new name', async () => {
-      await restoreLive({ parts: ['social'], into: 'social as it was' })
+      await restoreInPlace({ parts: ['social'], into: 'social as it was' })
       expect(await graphs()).toEqual(['odd name "\'', 'social', 'social as it was'])
       expect(await graphContents(server.url, 'social as it was')).toBe(await graphContents(server.url, 'social'))
       await ask(server.url, 'GRAPH.DELETE', 'social as it was')
@@ -155,8 +155,8 @@ describe.skipIf(!isInstalled)('FalkorDB', () => {
 
     it('replace an existing graph only in mode replace, which keeps the old graph', async () => {
       await ask(server.url, 'GRAPH.QUERY', 'social', 'MATCH (n:Person) DELETE n')
-      await expect(restoreLive({ parts: ['social'] })).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
-      const { keptAs, notes } = await restoreLive({ parts: ['social'], mode: 'replace' })
+      await expect(restoreInPlace({ parts: ['social'] })).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
+      const { keptAs, notes } = await restoreInPlace({ parts: ['social'], mode: 'replace' })
       expect(keptAs).toBe('social_pre_restore_1')
       expect(notes).toContain('when nobody needs the old graph: GRAPH.DELETE social_pre_restore_1')
       expect(await graphContents(server.url, 'social')).toBe(await graphContents(server.url, 'social', before))

@@ -119,7 +119,7 @@ export async function openBench(photos?: number) {
     source,
     request,
     /** Restores in place with the same steps as the workflow: check, stage, commit. */
-    async restoreLive({ inPlace: live }: Source, manifest: Manifest, options: DriverRestoreOptions = {}) {
+    async restoreInPlace({ inPlace: live }: Source, manifest: Manifest, options: DriverRestoreOptions = {}) {
       if (!live) throw new Error('no live restore')
       const confirm = await live.fingerprint(contextFor(), options)
       await live.check(request(manifest, options), confirm)

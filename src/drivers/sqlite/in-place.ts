@@ -22,7 +22,7 @@ import { DATABASE_PART, verifyCopy } from './verify.ts'
 
 type Job = RestoreJob<SqliteConfig>
 
-/** Holds incomplete copies. It is beside the live file, because a rename is atomic only within one file system. */
+/** Holds incomplete copies. It is next to the live file, because a rename is atomic only within one file system. */
 const workDir = (path: string) => `${path}.holdfast-partial`
 
 /** The restore in place. The staged file is in `job.dir`. The previous data is kept in `<path>.before-restore-<restoreId>/`. */
@@ -68,7 +68,7 @@ export const inPlace: InPlace<SqliteConfig, { restoreId: string }> = {
   rollback: async (job) => removeMarkedDir(workDir(await resolveLivePath(job))),
 }
 
-/** Resolves symbolic links, including a link to a missing file. SQLite keeps its auxiliary files beside the link's target. */
+/** Resolves symbolic links, including a link to a missing file. SQLite keeps its auxiliary files next to the link's target. */
 async function resolveLivePath({ config, signal }: SqliteJob): Promise<string> {
   return (await run({ program: 'realpath', args: ['--canonicalize-missing', '--', config.path] }, { signal })).stdout.slice(0, -1)
 }

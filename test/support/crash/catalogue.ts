@@ -13,7 +13,7 @@ const POSTGRES = [
   ['books', 'backup'],
   ['books', 'verifyRestore'],
   ['books', 'restore'],
-  ['books', 'restore live'],
+  ['books', 'restore in-place'],
   ['books', 'copyBack'],
   ['books', 'discardInstance'],
   ['books', 'retention'],
@@ -25,7 +25,7 @@ const POSTGRES = [
   ['pair', 'evaluateReadiness'],
   ['pair', 'failover planned'],
   ['pair', 'rebuildStandby'],
-  ['pair', 'restore live physical'],
+  ['pair', 'restore in-place physical'],
   ['pair', 'failover'],
   ['pair', 'failback'],
 ] as const
@@ -37,7 +37,7 @@ const POINTS = [
   ['keeping', 'holdRecoveryPoint'],
   ['keeping', 'holdRecoveryPoint release'],
   ['keeping', 'deleteRecoveryPoint'],
-  ['keeping', 'import'],
+  ['keeping', 'importBackups'],
 ] as const
 /** Scenarios for sets of sources, migrations and projection rebuilds. */
 const SITES = [
@@ -48,29 +48,29 @@ const SITES = [
 ] as const
 /** Workflows without a scenario, and why. */
 export const WITHOUT: Readonly<Record<string, string>> = {
-  backupWhenDue: 'looks, and has a backup taken as any other run has',
-  notify: 'tells of the state, and changes none; test/workflows/notify.test.ts ends its worker while it sends',
-  resourceLock: 'runs no activity; every other scenario takes and leaves locks under its crashes',
+  backupWhenDue: 'only decides whether to start the backup workflow',
+  notify: 'changes no data; test/workflows/notify.test.ts stops its worker during a delivery',
+  resourceLock: 'runs no activity; every other scenario acquires and releases locks during its crashes',
 }
 /** Every other kind of source has its own lane. */
 const OTHERS = Object.keys(ALL_SAMPLES).flatMap((name) =>
-  ['backup', 'verifyRestore', 'restore live'].map((workflow) => [name, `${workflow} ${name}`] as const),
+  ['backup', 'verifyRestore', 'restore in-place'].map((workflow) => [name, `${workflow} ${name}`] as const),
 )
 export const SCENARIOS: readonly (readonly [lane: string, name: string])[] = [...POSTGRES, ...POINTS, ...SITES, ...OTHERS]
 
 /** Starts the servers of a lane and returns its scenarios. */
 export async function openScenarios(stage: CrashStage, lane: string): Promise<Scenario[]> {
   if (lane === 'books') {
-    const { backup, verifyRestore, restore, restoreLive, copyBack, discard, retention } = await openBooks(stage)
-    return [backup, verifyRestore, restore, restoreLive, copyBack, discard, retention]
+    const { backup, verifyRestore, restore, restoreInPlace, copyBack, discard, retention } = await openBooks(stage)
+    return [backup, verifyRestore, restore, restoreInPlace, copyBack, discard, retention]
   }
   if (lane === 'keeping') return openLifecycleLane(stage)
   if (lane === 'site') return openSite(stage)
   if (lane in ALL_SAMPLES) {
-    const { backup, verifyRestore, restoreLive } = await openSampleLane(stage, lane)
-    return [backup, verifyRestore, restoreLive]
+    const { backup, verifyRestore, restoreInPlace } = await openSampleLane(stage, lane)
+    return [backup, verifyRestore, restoreInPlace]
   }
-  const { lane: opened, readiness, failoverPlanned, failover, failback, rebuildStandby, restoreLive } = await openPair(stage)
+  const { lane: opened, readiness, failoverPlanned, failover, failback, rebuildStandby, restoreInPlace } = await openPair(stage)
   const { backup, verifyRestore, pointInTimeRecovery, walSwitch, retention } = stanzaScenarios(stage, opened)
   return [
     backup,
@@ -81,7 +81,7 @@ export async function openScenarios(stage: CrashStage, lane: string): Promise<Sc
     readiness,
     failoverPlanned,
     rebuildStandby,
-    restoreLive,
+    restoreInPlace,
     failover,
     failback,
   ]

@@ -11,7 +11,7 @@ import { playCalm, play, type Scenario } from './scenario.ts'
 import { type CrashStage, openCrashStage } from './stage.ts'
 import { type Row, table } from './table.ts'
 
-const USAGE = `npm run crash [-- --only backup,"restore live"] [--lane books,redis] [--when before,after,freeze] [--activity dump,publish]
+const USAGE = `npm run crash [-- --only backup,"restore in-place"] [--lane books,redis] [--when before,after,freeze] [--activity dump,publish]
 lanes: ${[...new Set(SCENARIOS.map(([lane]) => lane))].join(', ')}
 scenarios: ${SCENARIOS.map(([, name]) => name).join(', ')}
 times: ${CRASH_TIMES.filter((time) => time !== 'never').join(', ')}; before, after and freeze where none is named

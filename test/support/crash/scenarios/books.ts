@@ -8,7 +8,7 @@ import { instanceProblems } from '../world/instances.ts'
 import { serverProblems } from '../world/source.ts'
 import { expiry } from './expiry.ts'
 import { backup, type Subject, verifyRestore } from './points.ts'
-import { copyBack, discard, restoreToNewInstance, restoreLive } from './restores.ts'
+import { copyBack, discard, restoreToNewInstance, restoreInPlace } from './restores.ts'
 
 const CONTENT = `create table book (id int primary key, title text not null);
   insert into book select n, 'title ' || n from generate_series(1, 2000) n;
@@ -20,7 +20,7 @@ export interface Books {
   verifyRestore: Scenario
   retention: Scenario
   restore: Scenario
-  restoreLive: Scenario
+  restoreInPlace: Scenario
   copyBack: Scenario
   discard: Scenario
 }
@@ -38,7 +38,7 @@ export async function openBooks(stage: CrashStage): Promise<Books> {
     verifyRestore: verifyRestore(books),
     retention: expiry({ lane, source: 'shelf', problems }),
     restore: restoreToNewInstance(books),
-    restoreLive: restoreLive(books, cluster, 'books'),
+    restoreInPlace: restoreInPlace(books, cluster, 'books'),
     copyBack: copyBack(books, cluster, 'books'),
     discard: discard(books),
   }

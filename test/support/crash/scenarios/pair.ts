@@ -23,7 +23,7 @@ export interface PairLane {
   /** Rebuilds the standby after an unplanned failover. */
   rebuildStandby: Scenario
   /** Restores the current primary in place from its backup and archived WAL. */
-  restoreLive: Scenario
+  restoreInPlace: Scenario
 }
 
 const HOME = 'east'
@@ -49,7 +49,7 @@ export async function openPair(stage: CrashStage): Promise<PairLane> {
     failover: failover(place),
     failback: failback(place),
     rebuildStandby: rebuildStandby(place),
-    restoreLive: restoreLive(place),
+    restoreInPlace: restoreInPlace(place),
   }
 }
 
@@ -135,8 +135,8 @@ const rebuildStandby = (place: ScenarioContext): Scenario => ({
   },
 })
 
-const restoreLive = (place: ScenarioContext): Scenario => ({
-  name: 'restore live physical',
+const restoreInPlace = (place: ScenarioContext): Scenario => ({
+  name: 'restore in-place physical',
   lane: place.lane,
   async prepare() {
     const { stage, lane, folders } = place

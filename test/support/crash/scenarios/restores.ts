@@ -75,8 +75,8 @@ export const copyBack = (subject: Subject, cluster: Cluster, database: string): 
 })
 
 /** Adds a row after the backup. The restore must remove that row and take exactly one safety backup. */
-export const restoreLive = (subject: Subject, cluster: Cluster, database: string): Scenario => ({
-  name: nameOf('restore live', subject),
+export const restoreInPlace = (subject: Subject, cluster: Cluster, database: string): Scenario => ({
+  name: nameOf('restore in-place', subject),
   lane: subject.lane,
   async prepare() {
     const { lane, source } = subject

@@ -13,7 +13,7 @@ import { readTargetFingerprint, reportOf } from './restores.ts'
 export interface SampleLane {
   backup: Scenario
   verifyRestore: Scenario
-  restoreLive: Scenario
+  restoreInPlace: Scenario
 }
 
 export async function openSampleLane(stage: CrashStage, name: string): Promise<SampleLane> {
@@ -32,17 +32,17 @@ export async function openSampleLane(stage: CrashStage, name: string): Promise<S
   const lane = await stage.openLane(name, configure, sample.env)
   const problems = async () => (await sample.leftovers()).map((left) => `left on ${name}: ${left}`)
   const subject: Subject = { lane, source: name, kind: name, problems }
-  return { backup: backup(subject), verifyRestore: verifyRestore(subject), restoreLive: restoreLive(subject, sample) }
+  return { backup: backup(subject), verifyRestore: verifyRestore(subject), restoreInPlace: restoreInPlace(subject, sample) }
 }
 
 /** Extra options, by source, for a restore in place that overwrites changed data instead of replacing lost data. */
 const OVERWRITE_OPTIONS: Readonly<Record<string, Pick<RestoreInputOptions, 'mode'>>> = { temporal: { mode: 'replace' } }
 
 /** The restore must undo the changes made after the recovery point and take exactly one safety backup. */
-function restoreLive(subject: Subject, sample: SampleSource): Scenario {
+function restoreInPlace(subject: Subject, sample: SampleSource): Scenario {
   let asCaptured: string | undefined
   return {
-    name: nameOf('restore live', subject),
+    name: nameOf('restore in-place', subject),
     lane: subject.lane,
     async prepare() {
       const { lane, source } = subject

@@ -16,7 +16,7 @@ export interface Manager {
 }
 
 export const importScenario = (subject: Subject, manager: Manager): Scenario => ({
-  name: 'import',
+  name: 'importBackups',
   lane: subject.lane,
   async prepare() {
     const { lane, source } = subject
