@@ -2,9 +2,8 @@
 import { createHash } from 'node:crypto'
 import { messageOf } from '../../core/errors.ts'
 import type { Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
-import { runCheck } from '../kit/checks.ts'
+import { compareInventories, runCheck } from '../kit/checks.ts'
 import { digestOfFile } from '../kit/digest.ts'
-import { compareInventories } from '../kit/inventory.ts'
 import { requireManifestPart } from '../kit/manifest.ts'
 import { runSqlite, type SqliteJob } from './sqlite3.ts'
 
