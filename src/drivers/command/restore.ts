@@ -89,6 +89,7 @@ export const inPlace: InPlace<CommandSourceConfig, undefined> = {
   async commit(job) {
     await job.requireConfirmed()
     await runRestoreCommand(job, { target: 'live' })
+    job.onProgress({ phase: 'verify' })
     await requireVerified(job, { target: 'live', depth: 'restore' }, 'restored in place')
     return { database: job.source, notes: ['the old data is only in the safety backup'] }
   },

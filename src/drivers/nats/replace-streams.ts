@@ -74,6 +74,7 @@ export async function replaceStreams(job: CommitJob, js: JetStream, checkPrecond
     if (hasMarker(job, await findStream(js, stream.name), 'done')) continue
     notes.push(...(await replaceStream(job, js, stream, journal, restored)))
   }
+  job.onProgress({ phase: 'clean up' })
   await removeJournal(js, manifest)
   return { ...result, notes: [...notes, ...result.notes] }
 }
@@ -97,11 +98,13 @@ async function replaceStream(job: CommitJob, js: JetStream, stream: StoredStream
   await load().catch(async (error: unknown) => {
     if (!isApiError(error, API_ERRORS.exists)) throw error
     await deleteReplaced(job, js, name, journal)
+    job.onProgress({ phase: `recreate ${name}` })
     await load().catch((failure: unknown) => {
       throw withResumeHint(job, name, failure)
     })
   })
   await rm(file)
+  job.onProgress({ phase: `verify ${name}` })
   const recreated = await recreateMissingConsumers(js, config, record)
   if (recreated.length > 0)
     notes.push(

@@ -3,11 +3,12 @@
  * and subscriptions.
  */
 import { errors, messageOf } from '../../core/errors.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import { type Client, queryColumn, queryRows, withClient } from '../../postgres/client.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
 import { becomesTrue, until } from '../../process/wait.ts'
 
-interface DatabaseSwapOptions {
+interface DatabaseSwapOptions extends Pick<DriverContext, 'onProgress'> {
   /** Connection string to a database of the server other than `live` and `staging`. */
   server: string
   live: string
@@ -47,12 +48,14 @@ export async function swapDatabaseNames(swap: DatabaseSwapOptions): Promise<void
 }
 
 /** Makes one attempt. Returns the error, or undefined if the swap was committed. */
-async function trySwap({ server, live, staging, oid, kept }: DatabaseSwapOptions, terminator: Client): Promise<unknown> {
+async function trySwap({ server, live, staging, oid, kept, onProgress }: DatabaseSwapOptions, terminator: Client): Promise<unknown> {
   let hasEnded = false
   const failure = withClient(server, {}, async (client) => {
     await client.query('set lock_timeout = 10000')
     await client.query('begin')
+    onProgress({ phase: `rename ${live}` })
     await client.query(`alter database ${quoteIdentifier(live)} rename to ${quoteIdentifier(kept)}`)
+    onProgress({ phase: `rename ${staging}` })
     await client.query(`alter database ${quoteIdentifier(staging)} rename to ${quoteIdentifier(live)}`)
     // Check the OID after the rename, whose lock prevents another attempt from recreating the database.
     const { rowCount } = await client.query('select from pg_database where datname = $1 and oid::text = $2', [live, oid])

@@ -190,8 +190,9 @@ async function commitStagingDatabase(job: ConfirmedJob<LogicalSourceConfig>, oid
     if (currentOid !== oid) throw stagingReplacedError(staging)
     previousProblems = await listIncompleteObjects(job.connection)
     keptAs = appendIdentifierSuffix(live, `_pre_restore_${formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_')}`)
-    await swapDatabaseNames({ server, live, staging, oid, kept: keptAs })
+    await swapDatabaseNames({ server, live, staging, oid, kept: keptAs, onProgress: job.onProgress })
   }
+  job.onProgress({ phase: 'clean up' })
   const warnings = (await listIncompleteObjects(job.connection)).filter((problem) => !previousProblems.includes(problem))
   const notes = [
     `the old database is kept with all writes since the backup, and refuses connections. To look at it: alter database ${quoteIdentifier(keptAs)} allow_connections true; to delete it: drop database ${quoteIdentifier(keptAs)}`,

@@ -68,7 +68,9 @@ export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
       await overwriteCollection(job, nodes, planned)
       warnings.push(...(await verifyCommittedCollection(job, first, planned)))
     }
+    job.onProgress({ phase: 'switch aliases' })
     await switchAliases(first, plan)
+    job.onProgress({ phase: 'clean up' })
     const finalNames = plan.map(({ final }) => final)
     for (const name of finalNames) await deleteUploadedSnapshot(job, nodes, name)
     const markers = (await listAllAliases(first)).filter(({ alias_name }) => alias_name === stagingPrefix(job))
@@ -160,6 +162,7 @@ async function overwriteCollection(
   }
   if (isExportRestore(job)) await loadFromExport(job, first, collection, final)
   else await loadFromSnapshots(job, nodes, collection, final, requireStillStaged)
+  job.onProgress({ phase: `clean up ${final}` })
   if (staging !== undefined) await removeTemporaryCollection(first, staging)
 }
 

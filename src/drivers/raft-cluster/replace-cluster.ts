@@ -39,6 +39,7 @@ export async function replaceCluster(job: ConfirmedJob<RaftClusterConfig>, stage
   const nodes = listNodes({ config: job.config })
   const first = nodes.find(({ name }) => name === staged.node) ?? nodes[0]
   const stamp = (await findCompletedCommit(first, staged)) ?? (await commit(job, first, staged))
+  job.onProgress({ phase: 'clean up' })
   if ((await readJournal(first))?.stagedDir === staged.dir) await removeJournal(first)
   const commands = nodes.map((node) => `on ${node.name}: ${sh`rm -r ${oldDataDir(node, stamp)}`}`)
   return {
@@ -110,6 +111,7 @@ async function replaceDataAndRestart(job: RaftRestoreJob, first: RaftNode, { sta
       sh`sync -f ${oldDir}`,
     )
   }
+  job.onProgress({ phase: `move the restored data on ${first.name}` })
   await runOnNode(first, moveStateScript(stagedDir, first.dataDir), sh`rm -rf -- ${stagedDir}`)
   for (const node of nodes) if (node.name !== first.name) await requireCleared(node)
   await markRestored(job)

@@ -184,6 +184,7 @@ export function commitServer(job: ConfirmedJob<RedisSourceConfig>, replicationId
       await job.requireConfirmed(await identifyServer(client, address))
       await requireNoFailover(job, client)
       if (master.password.startsWith(RESTORE_PASSWORD_PREFIX)) await client.config('SET', 'masterauth', master.password)
+      job.onProgress({ phase: 'connect' })
       await client.call('REPLICAOF', master.address, String(master.port))
     }
     await awaitSynced(job, client, Number(master.info['sync_full']))
@@ -238,6 +239,7 @@ async function awaitSynced({ dir, signal, onProgress }: RedisRestoreJob, live: R
 /** Verifies the live server, makes it accept writes again, and returns warnings. */
 async function verifyAndPromote(job: RedisRestoreJob, live: RedisClient, address: string): Promise<string[]> {
   const skipReason = await verifyLiveServer(job, live)
+  job.onProgress({ phase: 'promote' })
   await stopReplication(live)
   if ((await readInfo(live, 'replication'))['role'] !== 'master')
     throw errors.storeConflict(`${address} has the restored data, but is still a replica and refuses writes`, {

@@ -65,8 +65,10 @@ async function commit(job: CommitJob, session: NamespaceSession): Promise<InPlac
   const contents = await readSelectedContents(job)
   await requireNoConflicts(job, session, contents, mode)
 
+  job.onProgress({ phase: 'namespace' })
   if (!(await findNamespace(session))) await registerNamespace(session, contents.namespace, signal)
   else if (mode === 'replace') await updateNamespace(session, contents.namespace)
+  job.onProgress({ phase: 'search attributes' })
   await addMissingSearchAttributes(session, contents.attributes, signal)
   const schedules = contents.schedules ?? []
   const unchanged = await restoreSchedules(job, session, schedules, { unpause: contents.unpause, replace: mode === 'replace' })

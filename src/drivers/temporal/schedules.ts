@@ -88,7 +88,7 @@ export async function restoreSchedules(
 ): Promise<string[]> {
   const unchanged: string[] = []
   for (const [index, original] of records.entries()) {
-    if (index % 50 === 0) job.onProgress({ phase: 'schedules', parts: index })
+    job.onProgress({ phase: `schedule ${original.id}`, parts: index })
     const { paused = false, notes, ...rest } = original.schedule.state ?? {}
     const description = `${paused ? 'paused' : 'running'} there${notes ? `, with the note: ${notes}` : ''}`
     const state = { ...rest, paused: paused || !unpause, notes: `${formatRestoreMarker(job.manifest)} ${description}` }
