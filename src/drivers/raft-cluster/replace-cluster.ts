@@ -31,6 +31,8 @@ const journalPath = ({ dataDir }: RaftNode): string => `${dataDir}.restore-under
 const oldDataDir = ({ dataDir }: RaftNode, stamp: string): string => `${dataDir}.pre_restore_${stamp}`
 /** Marker file in the old data directory, created after all data has been moved there. */
 const MOVED_MARKER = '.moved'
+/** Marker file in the first node's old data directory, created once the other nodes were found empty and may be started. */
+const CLEARED_MARKER = '.cleared'
 /** Marker file in the first node's old data directory, created when the commit is complete. */
 const DONE_MARKER = '.replaced-by'
 
@@ -113,7 +115,12 @@ async function replaceDataAndRestart(job: RaftRestoreJob, first: RaftNode, { sta
   }
   job.onProgress({ phase: `move the restored data on ${first.name}` })
   await runOnNode(first, moveStateScript(stagedDir, first.dataDir), sh`rm -rf -- ${stagedDir}`)
-  for (const node of nodes) if (node.name !== first.name) await requireCleared(node)
+  // If an earlier attempt has started the other nodes, they are no longer empty: they have replicated the restored data.
+  const clearedMarker = join(oldDataDir(first, stamp), CLEARED_MARKER)
+  if (!(await existsOnNode(first, clearedMarker))) {
+    for (const node of nodes) if (node.name !== first.name) await requireCleared(node)
+    await runOnNode(first, sh`: > ${clearedMarker}; sync -f ${clearedMarker}`)
+  }
   await markRestored(job)
   await startCluster(job, first)
 }
@@ -133,6 +140,7 @@ export async function rollBackCommit(config: RaftClusterConfig): Promise<void> {
   for (const first of await listReachableNodes({ config })) {
     const journal = await readJournal(first)
     if (!journal) continue
+    await runOnNode(first, sh`rm -f -- ${join(oldDataDir(first, journal.stamp), CLEARED_MARKER)}`)
     await stopAllNodes({ config })
     for (const node of listNodes({ config })) await restoreOldData(node, oldDataDir(node, journal.stamp))
     for (const node of listNodes({ config })) await controlService(node, 'start')
