@@ -40,7 +40,7 @@ export async function replaceCluster(job: ConfirmedJob<RaftClusterConfig>, stage
   // These nodes have no signal, so that a cancellation does not interrupt the bookkeeping.
   const nodes = listNodes({ config: job.config })
   const first = nodes.find(({ name }) => name === staged.node) ?? nodes[0]
-  const stamp = (await findCompletedCommit(first, staged)) ?? (await commit(job, first, staged))
+  const stamp = (await findCompletedCommit(first, staged.dir)) ?? (await commit(job, first, staged))
   job.onProgress({ phase: 'clean up' })
   if ((await readJournal(first))?.stagedDir === staged.dir) await removeJournal(first)
   const commands = nodes.map((node) => `on ${node.name}: ${sh`rm -r ${oldDataDir(node, stamp)}`}`)
@@ -52,7 +52,7 @@ export async function replaceCluster(job: ConfirmedJob<RaftClusterConfig>, stage
 }
 
 /** Returns the timestamp of a completed commit of the same staging directory, if any. */
-async function findCompletedCommit(first: RaftNode, { dir }: StagedData): Promise<string | undefined> {
+async function findCompletedCommit(first: RaftNode, dir: string): Promise<string | undefined> {
   const prefix = oldDataDir(first, '')
   const script = sh`for mark in ${prefix}*/${DONE_MARKER}; do if [ -e "$mark" ] && [ "$(cat "$mark")" = ${dir} ]; then echo "$mark"; fi; done`
   const [marker] = (await runOnNode(first, script)).split('\n')
@@ -140,6 +140,11 @@ export async function rollBackCommit(config: RaftClusterConfig): Promise<void> {
   for (const first of await listReachableNodes({ config })) {
     const journal = await readJournal(first)
     if (!journal) continue
+    // The commit is complete, and was interrupted only before it removed its journal.
+    if ((await findCompletedCommit(first, journal.stagedDir)) !== undefined) {
+      await removeJournal(first)
+      continue
+    }
     await runOnNode(first, sh`rm -f -- ${join(oldDataDir(first, journal.stamp), CLEARED_MARKER)}`)
     await stopAllNodes({ config })
     for (const node of listNodes({ config })) await restoreOldData(node, oldDataDir(node, journal.stamp))
