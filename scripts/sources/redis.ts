@@ -88,7 +88,13 @@ export const openRedis: OpenSample = async (dir) => {
     async destroy() {
       await withRedis(server, (client) => client.flushall())
     },
-    leftovers: async () => (await readdir(dir)).filter((name) => name.includes('holdfast')),
+    async leftovers() {
+      const replication = await withRedis(server, async (client) => [
+        ...((await client.config('GET', 'masterauth')) as string[]).filter((value) => value.startsWith('holdfast')),
+        ...((await client.info('replication')).match(/role:slave/) ?? []),
+      ])
+      return [...(await readdir(dir)).filter((name) => name.includes('holdfast')), ...replication]
+    },
     close: () => server.stop(),
   }
 }

@@ -172,6 +172,7 @@ export function commitServer(job: ConfirmedJob<RedisSourceConfig>, replicationId
     // A promoted server keeps its former master's ID in `master_replid2`. A match means that an earlier attempt finished the commit.
     if (info['role'] === 'master' && info['master_replid2'] === replicationId) {
       await stopReplication(client)
+      await awaitAppendOnlyRewrite(job, client)
       return { database: address, notes }
     }
     const next = 'start the restore again'
@@ -287,12 +288,11 @@ async function awaitAppendOnlyRewrite({ signal, onProgress }: RedisRestoreJob, l
   await until(isWritten, { timeoutMs: TRANSFER_TIMEOUT_MS, everyMs: 100, what: 'the rewrite of the append-only file', signal })
 }
 
-/** Promotes the live server if it still replicates from this restore. */
+/** Promotes the live server if it still replicates from this restore. Clears a generated `masterauth`, also on a master. */
 export async function rollBackServer(job: RedisRestoreJob): Promise<void> {
   const master = await readScratchMaster(job.dir).catch(() => undefined)
   await withLiveServer(job, async (client) => {
     const info = await readInfo(client, 'replication')
-    if (info['role'] !== 'slave') return
     if ((await hasRestorePassword(client)) || (master && isReplicaOf(info, master))) await stopReplication(client)
   })
 }
