@@ -127,7 +127,8 @@ export async function removeEmptyKeptDir(destination: TreeDestination, run: stri
 
 /** The file with a random token that identifies the attempt that created a staging directory. */
 const TOKEN_FILE = 'token'
-const readToken = (stagingDir: string) => readFile(join(stagingDir, TOKEN_FILE), 'utf8').catch(ifMissing(undefined))
+/** Returns undefined if the staging directory or its token is missing. */
+export const readToken = (stagingDir: string) => readFile(join(stagingDir, TOKEN_FILE), 'utf8').catch(ifMissing(undefined))
 
 /** Throws NOT_FOUND if the staging directory is missing, and STORE_CONFLICT if another attempt has recreated it. */
 export async function requireToken(dir: string, token: string): Promise<void> {

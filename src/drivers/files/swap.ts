@@ -25,6 +25,7 @@ import {
   isConfirmed,
   isKeptDirEmpty,
   openSwapJournal,
+  readToken,
   requireToken,
   type TreeDestination,
   type TreeSwapJournal,
@@ -64,6 +65,7 @@ export async function commitStagedTree(
   let journal = await openSwapJournal(dir).read()
   if (!journal) {
     const completed = await findCompletedSwap(destination, basename(job.dir), confirm)
+    if (completed && (await readToken(dir)) === token) await removeMarkedDir(dir)
     if (completed) return describeSwap(root, completed)
     requireConfirmed(manifest, confirm, identifyDestination(destination))
     await requireToken(dir, token)
@@ -77,6 +79,9 @@ export async function commitStagedTree(
   const paths = { root, tree: getTreePath(dir), kept: journal.kept }
   if (journal.how === 'rename') await swapWholeTree(job, paths, journal.confirmed)
   else await swapFileByFile(job, paths, await compare())
+  // Remove the journal first. With a journal and a partly removed staging directory, a retry would fail although the swap is complete.
+  await openSwapJournal(dir).remove()
+  job.onProgress({ phase: 'clean up' })
   await removeMarkedDir(dir)
   return describeSwap(root, journal.kept)
 }
