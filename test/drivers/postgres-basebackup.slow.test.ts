@@ -15,7 +15,7 @@ import { contextFor, failures, nextRequest, takePoint } from '../conformance/dri
 import { type BasebackupSource, createBasebackupSource } from '../support/basebackup.ts'
 import { commandOf } from '../support/format.ts'
 import { withClient } from '../support/session.ts'
-import { bindInPlaceSteps } from '../support/in-place-steps.ts'
+import { bindInPlace } from '../support/bound-in-place.ts'
 
 type InstanceCallback<T> = (copy: RestoreOutput, rows: (sql: string) => Promise<Record<string, unknown>[]>) => Promise<T>
 
@@ -162,7 +162,7 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17 with summarize_wal
   // Must run last, because it moves the cluster to a new timeline.
   it('replays to the end of the WAL in a restore in place, and accepts writes afterwards', async () => {
     await source.cluster.query('create table late as select generate_series(1, 150) as id')
-    const live = bindInPlaceSteps(source.driver, source.artifacts, source.scratch())
+    const live = bindInPlace(source.driver, source.artifacts, source.scratch())
     const confirm = await live.fingerprint()
     const choice = { to: 'latest' }
     await live.check(full, confirm, choice)
@@ -216,7 +216,7 @@ describe('a promoted server whose timeline history is missing from the archive',
   it('is restored in place although the archive has lost the first segment of the backup', async () => {
     await loseFromArchive(getPhysicalBackup(full).walStart)
     await source.cluster.query('delete from orders')
-    const live = bindInPlaceSteps(source.driver, source.artifacts, source.scratch())
+    const live = bindInPlace(source.driver, source.artifacts, source.scratch())
     const confirm = await live.fingerprint()
     const made = await live.stage(full)
     await live.commit(full, confirm, made.staged)

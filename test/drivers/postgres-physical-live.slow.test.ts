@@ -8,7 +8,7 @@ import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it, vi } 
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { createCluster, createPostgresDir } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import { bindInPlaceSteps, type InPlaceSteps } from '../support/in-place-steps.ts'
+import { type BoundInPlace, bindInPlace } from '../support/bound-in-place.ts'
 import type { StagedDirectory } from '../../src/drivers/kit/directory-swap.ts'
 import type { DriverContext } from '../../src/core/progress.ts'
 import { withClient } from '../support/session.ts'
@@ -20,7 +20,7 @@ import { callService, pgService } from '../support/pg-service.ts'
 
 let source: PhysicalSource
 let manifest: Manifest
-let live: InPlaceSteps
+let live: BoundInPlace<StagedDirectory>
 let dataDir: string
 let systemId: string
 const ID = '20260101_000000_full'
@@ -29,7 +29,11 @@ const timeline = async () => (await source.cluster.query(`select substr(pg_walfi
 const listSiblingDirs = async () =>
   (await readdir(dirname(dataDir))).filter((name) => name.startsWith('data') && !/^data(\.log)?$/.test(name)).sort()
 const liveOf = (config: object, connection = source.cluster.connection()) =>
-  bindInPlaceSteps(openPhysicalSource({ ...source.config, ...config }, connection), source.artifacts, join(source.root, 'in-place'))
+  bindInPlace<StagedDirectory>(
+    openPhysicalSource({ ...source.config, ...config }, connection),
+    source.artifacts,
+    join(source.root, 'in-place'),
+  )
 const service = () => source.config.service as { stop: string[]; start: string[] }
 const mismatchWith = (fingerprint: string) => ({
   code: 'CONFIRM_MISMATCH',
@@ -252,7 +256,7 @@ describe('restoring a cluster in place', () => {
     const { staged } = await own.stage(manifest)
     await expect(own.commit(manifest, `db1:${dataDir}:absent`, staged)).rejects.toMatchObject(mismatchWith(confirm))
     expect(await notes()).toEqual(expect.arrayContaining(['after']))
-    const swapping = withFastClock((fast) => own.commit(manifest, confirm, staged, fast))
+    const swapping = withFastClock((fast) => own.commit(manifest, confirm, staged, { context: fast }))
     await expect(swapping).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
     await own.rollback(manifest)
     expect(await listSiblingDirs()).toEqual([])
@@ -332,7 +336,7 @@ describe('restoring in place on a host that lost its cluster', () => {
     const { staged } = await live.stage(manifest, choice)
     const away = `${source.configFile}.away`
     await rename(source.configFile, away)
-    const swapping = withFastClock((fast) => live.commit(manifest, confirm, staged, fast))
+    const swapping = withFastClock((fast) => live.commit(manifest, confirm, staged, { context: fast }))
     await expect(swapping).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
     await rename(away, source.configFile)
     const done = await live.commit(manifest, confirm, staged)

@@ -5,7 +5,7 @@ import type { Manifest } from '../../src/core/records.ts'
 import { contextFor, failures } from '../conformance/driver.ts'
 import { type BasebackupSource, createBasebackupSource } from '../support/basebackup.ts'
 import { createPhysicalSource } from '../support/physical.ts'
-import { bindInPlaceSteps } from '../support/in-place-steps.ts'
+import { bindInPlace } from '../support/bound-in-place.ts'
 
 type Source = Pick<BasebackupSource, 'root' | 'cluster' | 'driver' | 'artifacts' | 'destroy'> & { backUp(): Promise<Manifest> }
 
@@ -41,7 +41,7 @@ test.for(Object.entries(SOURCES))('%s backs up a cluster, verifies the backup an
   }
 
   await cluster.query('drop table orders')
-  const live = bindInPlaceSteps(driver, artifacts, dir)
+  const live = bindInPlace(driver, artifacts, dir)
   const fingerprint = await live.fingerprint()
   await live.check(manifest, fingerprint, {})
   await live.commit(manifest, fingerprint, (await live.stage(manifest)).staged)

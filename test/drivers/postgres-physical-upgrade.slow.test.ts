@@ -13,7 +13,7 @@ import {
   createAccessibleTempDir,
 } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import { bindInPlaceSteps } from '../support/in-place-steps.ts'
+import { bindInPlace } from '../support/bound-in-place.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import {
@@ -115,7 +115,7 @@ describe.skipIf(!lookUpProgram('postgres-17') || !lookUpProgram('pgbackrest-newe
     it('the preflight check rejects restoring the old version in place of the new version', async () => {
       const service = { stop: ['true'], start: ['true'] }
       const config = { ...source.config, dataDir: upgraded.dataDir, service }
-      const live = bindInPlaceSteps(openPhysicalSource(config, upgraded.connection()), source.artifacts, source.scratch())
+      const live = bindInPlace(openPhysicalSource(config, upgraded.connection()), source.artifacts, source.scratch())
       await expect(live.check(before, await live.fingerprint())).rejects.toMatchObject({ code: 'VERSION_UNFIT', object: upgraded.dataDir })
     })
   },

@@ -2,7 +2,7 @@ import { chown, mkdir, readdir, readFile, rename, rm, stat, writeFile } from 'no
 import { basename, join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
-import { bindInPlaceSteps, type InPlaceSteps } from '../support/in-place-steps.ts'
+import { type BoundInPlace, bindInPlace } from '../support/bound-in-place.ts'
 import type { StagedDirectory } from '../../src/drivers/kit/directory-swap.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
@@ -11,10 +11,10 @@ import { holdOpen, ldb, makeStore, type Store } from '../support/rocksdb.ts'
 let repository: Repository
 let store: Store
 let manifest: Manifest
-let live: InPlaceSteps
+let live: BoundInPlace<StagedDirectory>
 let before: string
 const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-const liveOf = async (more: object = {}) => bindInPlaceSteps(store.driver(more), source(), join(repository.dir, 'in-place'))
+const liveOf = async (more: object = {}) => bindInPlace<StagedDirectory>(store.driver(more), source(), join(repository.dir, 'in-place'))
 const listSiblings = async () => (await readdir(store.dir)).filter((name) => name !== 'store').sort()
 
 beforeAll(async () => {
@@ -134,7 +134,7 @@ describe('a RocksDB restore in place', () => {
 
   it('leaves no staging directory if it is cancelled', async () => {
     const context = contextFor((_, count) => count === 3)
-    await expect(live.stage(manifest, {}, context)).rejects.toMatchObject({ code: 'CANCELLED' })
+    await expect(live.stage(manifest, {}, { context })).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await listSiblings()).toEqual([])
   })
 
