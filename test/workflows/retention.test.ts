@@ -173,7 +173,7 @@ test('prunes engine-shipped WAL after the recovery points, by the rule of each a
       { source: 'orders', archive: 'pages-1', keep: '7d', prunedIds: [] },
     ])
     expect(removed).toEqual([{ source: 'orders', archive: 'pages-2', keep: '30d', last: '21-30.wal' }])
-    expect(stage.ran.filter((name) => /deletePoints|Log|writeAuditRecord/.test(name))).toEqual([
+    expect(stage.ran.filter((name) => /deletePoints|Wal|writeAuditRecord/.test(name))).toEqual([
       ...['deletePoints', 'writeAuditRecord'],
       ...['planWalPruning', 'deleteWal', 'writeAuditRecord', 'planWalPruning'],
     ])
