@@ -127,21 +127,15 @@ export interface LostWrites {
   warnings?: string[]
 }
 
-/** The report of a completed failback. */
-export interface FailbackReport {
-  group: string
+/** The report of a completed failback, which first rebuilds the original primary as a standby. */
+export interface FailbackReport extends Pick<StandbyReport, 'group' | 'methodReason' | 'lost' | 'kept' | 'seconds'> {
   from: string
   to: string
   method: 'rewind' | 'reclone'
-  methodReason?: string
-  lost: LostWrites
-  /** The old data directory of the original primary, if it was kept because the export is incomplete. */
-  kept?: string
   switch: SwitchReport
   streaming: boolean
   slot: string
   backup?: string
-  seconds: number
   approvals: string[]
   guaranteesLost: string[]
 }

@@ -73,29 +73,33 @@ export interface VerificationResult {
   warnings?: string[]
 }
 
-/** The result of a restore to a new instance (`new-instance`) or in place (`in-place`). */
-export interface RestoreReport {
+/** The fields that the reports of a restore and of a point-in-time recovery share. */
+interface InstanceReport {
   source: string
-  id: string
-  target: 'new-instance' | 'in-place'
   instance: string
   /** The repository that the recovery point was read from, if it is not the source's own. */
   repository?: string
   /** The host that a new instance runs on. */
   host?: string
+  database: string
+  /** Information and follow-up actions for the operator. */
+  notes?: string[]
+  /** Data that was not restored exactly and, for a restore, failed verifications of this recovery point or of newer ones. */
+  warnings?: string[]
+}
+
+/** The result of a restore to a new instance (`new-instance`) or in place (`in-place`). */
+export interface RestoreReport extends InstanceReport {
+  id: string
+  target: 'new-instance' | 'in-place'
   connection?: string
   /** The command that connects to the instance, if it is not `psql` with `connection`. */
   connect?: string
-  database: string
   bytes: number
   /** Set if the restore was limited to these tables. */
   tables?: RestoredTable[]
   safetyBackup?: string
   keptAs?: string
-  /** Information and follow-up actions for the operator. */
-  notes?: string[]
-  /** Data that was not restored exactly, and failed verifications of this recovery point or of newer ones. */
-  warnings?: string[]
 }
 
 /** Where replay stopped, for engines that replay a log. */
@@ -136,24 +140,14 @@ export interface CopyBackResult {
 }
 
 /** The result of a point-in-time recovery. */
-export interface RecoveryReport {
-  source: string
-  instance: string
-  /** The host that the new instance runs on. */
-  host?: string
+export interface RecoveryReport extends InstanceReport {
   /** The recovery point from which replay started. */
   base: string
-  /** The repository that `base` was read from, if it is not the source's own. */
-  repository?: string
   target: PitrTarget
   stoppedAt: ReplayEnd
   connection: string
-  database: string
   /** The requested tables. */
   tables: RestoredTable[]
-  notes?: string[]
-  /** Describes requested data that the new instance does not contain. */
-  warnings?: string[]
   seconds: number
   /** False if the live server could not switch its WAL segment. The recovery then used only WAL that was already archived. */
   walSwitched: boolean

@@ -2,13 +2,13 @@
 import type { Inventory, Manifest } from './records.ts'
 
 /** An artifact that was added, changed or removed. */
-export interface FileChange {
+interface FileChange {
   name: string
   /** `before` and `after` are sizes in bytes, uncompressed if known. Each is absent if that recovery point lacks the artifact. */
   before?: number
   after?: number
 }
-export interface FactChange {
+interface FactChange {
   thing: string
   fact: string
   before?: string | number

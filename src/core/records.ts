@@ -4,7 +4,7 @@
  * Records keep unknown top-level fields when they are parsed, so that an older Holdfast can read a newer record.
  */
 import { z } from 'zod'
-import { POINT_KINDS, type PointKind } from './ids.ts'
+import { POINT_KINDS } from './ids.ts'
 
 const bytes = z.number().int().nonnegative()
 /** A time in ISO 8601 with `Z` or a UTC offset. */
@@ -251,25 +251,13 @@ export const auditRecordSchema = defineRecord('audit', {
 export type AuditRecord = z.infer<typeof auditRecordSchema>
 
 /** The summary of a recovery point in listings. It is cached in the index and can always be rebuilt from the records. */
-export interface PointSummary {
-  source: string
-  id: string
-  kind: PointKind
-  driver: string
-  createdAt: string
-  completedAt: string
-  sizeBytes: number
-  storedBytes: number
-  fileCount: number
-  counts?: Record<string, number>
+export interface PointSummary
+  extends Pick<Manifest, 'source' | 'id' | 'kind' | 'driver' | 'createdAt' | 'completedAt' | 'description' | 'schemaVersion' | 'tags'>,
+    Pick<Manifest, 'sizeBytes' | 'storedBytes' | 'fileCount' | 'counts' | 'parents'> {
   /** From the manifest; it may have been accepted since. Use `findUnacceptedShrink`. */
   shrink?: Shrink
   /** From the manifest, or this recovery point's `createdAt` if an acceptance is stored with it. */
   shrinkAcceptedUpTo?: string
-  tags: string[]
-  description?: string
-  schemaVersion?: string | number
-  parents: string[]
   /** Number of items that the backup left out, if any. The manifest names them. */
   omitted?: number
   /** Number of those items that could not be read, if any. */

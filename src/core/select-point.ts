@@ -110,11 +110,7 @@ function unlessSuspect(base: PointSummary | undefined, points: readonly PointSum
 }
 
 /** The depth, time and result of one verification. */
-export interface VerificationOutcome {
-  depth: VerificationDepth
-  at: string
-  ok: boolean
-}
+export type VerificationOutcome = NonNullable<PointSummary['verification']>
 
 /** Returns the rank of a verification's depth, from 0 for `list` to 3 for `full`. */
 export function getDepthRank({ depth }: { depth: VerificationDepth }): number {

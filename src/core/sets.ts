@@ -38,17 +38,12 @@ export type SetRecord = z.infer<typeof setRecordSchema>
 /** Placeholder for the fingerprint of a member that cannot be restored in place. Such a member is restored to a new instance. */
 export const NEW_INSTANCE_FINGERPRINT = 'new-instance'
 
-export interface DependentMember {
-  name: string
-  after: readonly string[]
-}
-
 /**
  * Sorts members so that each follows those in its `after`. Otherwise the given order is kept.
  *
  * @throws CONFIG_INVALID if there is a cycle, or a dependency that is not a member.
  */
-export function sortByDependencies<T extends DependentMember>(members: readonly T[]): T[] {
+export function sortByDependencies<T extends { name: string; after: readonly string[] }>(members: readonly T[]): T[] {
   const open = [...members]
   const done: T[] = []
   while (open.length > 0) {
