@@ -30,13 +30,10 @@ const KEY_FILE_HINTS = {
  * @throws KEY_MISSING if the file cannot be read.
  */
 export async function readKeyFile(what: keyof typeof KEY_FILE_HINTS, file: string): Promise<string> {
-  try {
-    return await readFile(file, 'utf8')
-  } catch (cause) {
-    const { code } = cause as NodeJS.ErrnoException
-    const reason = code === 'ENOENT' ? 'there is no such file' : code
+  return readFile(file, 'utf8').catch((cause: NodeJS.ErrnoException) => {
+    const reason = cause.code === 'ENOENT' ? 'there is no such file' : cause.code
     throw errors.keyMissing(`Cannot read the ${what} ${file}: ${reason}`, { object: file, next: KEY_FILE_HINTS[what], cause })
-  }
+  })
 }
 
 /** Returns the age recipients that new data is encrypted for, including the break-glass key. */

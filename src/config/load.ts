@@ -16,23 +16,19 @@ import { isVerbatimKey, mapFileReferences } from './secrets.ts'
  * @throws CONFIG_INVALID if the file is unreadable or invalid. The message and `details.problems` list all problems with line and key.
  */
 export async function loadConfig(path: string): Promise<Config> {
-  let text: string
-  try {
-    text = await readFile(path, 'utf8')
-  } catch (error) {
-    const code = (error as NodeJS.ErrnoException).code
-    throw errors.configInvalid(`Cannot read the configuration ${path}: ${code === 'ENOENT' ? 'there is no such file' : code}`, {
+  const text = await readFile(path, 'utf8').catch((cause: NodeJS.ErrnoException) => {
+    throw errors.configInvalid(`Cannot read the configuration ${path}: ${cause.code === 'ENOENT' ? 'there is no such file' : cause.code}`, {
       object: path,
       next: 'give its path with --config, or write a new one: holdfast init',
-      cause: error,
+      cause,
     })
-  }
+  })
   const { config, locate } = parseAndValidate(text, path)
   const folder = dirname(resolve(path))
   // Only check paths that appear in the file, because a default is not a mistake of the user.
   const misplaced = await findMisplacedPaths(config, folder, (setting) => text.includes(setting))
   if (misplaced.length > 0) throw invalidConfigError(path, locate(misplaced))
-  return resolveConfigPaths(config, folder)
+  return mapPaths(config, (setting) => resolve(folder, setting)) as Config
 }
 
 /** The configuration file that commands read if no other is given. */
@@ -80,9 +76,6 @@ function invalidConfigError(file: string, problems: LocatedProblem[]): HoldfastE
 const PATH_KEY = /(File|Dir)$|^pgbackrestConfig$/
 /** Mappings with user-defined keys. Such a key is not a path setting, even if it ends in `File` or `Dir`. */
 const USER_KEYED_MAPPINGS = ['publicKeys', 'env', 'config']
-
-/** Returns the configuration with every local path resolved against `folder`. */
-const resolveConfigPaths = (config: Config, folder: string): Config => mapPaths(config, (path) => resolve(folder, path)) as Config
 
 /** Reports relative paths that exist under the working directory, but not under the directory of the configuration file. */
 async function findMisplacedPaths(config: Config, folder: string, isWritten: (path: string) => boolean): Promise<ConfigProblem[]> {

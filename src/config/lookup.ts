@@ -1,7 +1,6 @@
 /** Lookups in the configuration: entries by name, and the repositories and WAL archives that belong to a source. */
 import { errors } from '../core/errors.ts'
 import { ENTRY_RANGE_PATTERN } from '../core/wal-entry-ranges.ts'
-import type { PointKind } from '../core/ids.ts'
 import type { Config, SourceConfig } from './schema.ts'
 
 /**
@@ -24,14 +23,7 @@ export function getConfigEntry<T>(what: string, all: Readonly<Record<string, T>>
 export const getSourceConfig = ({ sources }: Pick<Config, 'sources'>, name: string): SourceConfig => getConfigEntry('source', sources, name)
 
 /** An entry of a source's `replicas`: a replica repository, and which recovery points it receives. */
-export interface ReplicaSettings {
-  to: string
-  kinds?: PointKind[]
-  newest?: number
-  schedule?: { calendar: string; timezone: string }
-  log: boolean
-  verify: 'list' | 'read'
-}
+export type ReplicaSettings = Exclude<SourceConfig['replicas'][number], string>
 
 /** Returns the replica repositories of a source with defaults applied, in the order in which a restore falls back to them. */
 export function listReplicaTargets({ replicas = [] }: Partial<Pick<SourceConfig, 'replicas'>>): ReplicaSettings[] {
@@ -63,8 +55,6 @@ export function selectRepositories(
   })
 }
 
-type ArchiveSections = Pick<Config, 'sources' | 'archives'>
-
 /** Returns the names of the source's `holdfast wal push` archives: the current one first, then the earlier ones. */
 export function listSourceArchives(source: SourceConfig): string[] {
   const wal = 'wal' in source ? source.wal : undefined
@@ -72,21 +62,18 @@ export function listSourceArchives(source: SourceConfig): string[] {
 }
 
 /** Returns the names of the sources that use the archive. */
-export const listArchiveOwners = ({ sources }: Pick<ArchiveSections, 'sources'>, archive: string): string[] =>
+export const listArchiveOwners = ({ sources }: Pick<Config, 'sources'>, archive: string): string[] =>
   Object.keys(sources).filter((name) => listSourceArchives(sources[name] as SourceConfig).includes(archive))
 
 /** Returns the pattern of segment names if the first source of the archive numbers them by entry. */
-export function getSegmentNamePattern(config: Pick<ArchiveSections, 'sources'>, archive: string): string | undefined {
+export function getSegmentNamePattern(config: Pick<Config, 'sources'>, archive: string): string | undefined {
   const [owner] = listArchiveOwners(config, archive).map((name) => config.sources[name])
   const wal = owner && 'wal' in owner ? owner.wal : undefined
   return wal && 'earlier' in wal ? ENTRY_RANGE_PATTERN : undefined
 }
 
 /** Returns the archives of the source that have a retention period (`keep`). */
-export function listArchiveRetention(
-  { archives }: Pick<ArchiveSections, 'archives'>,
-  source: SourceConfig,
-): { archive: string; keep: string }[] {
+export function listArchiveRetention({ archives }: Pick<Config, 'archives'>, source: SourceConfig): { archive: string; keep: string }[] {
   return listSourceArchives(source).flatMap((archive) => {
     const keep = archives[archive]?.keep
     return keep === undefined ? [] : [{ archive, keep }]
@@ -94,7 +81,7 @@ export function listArchiveRetention(
 }
 
 /** Returns the archives of the source that are replicated to the repository `to`. */
-export function listReplicatedArchives({ archives }: Pick<ArchiveSections, 'archives'>, source: SourceConfig, to: string): string[] {
+export function listReplicatedArchives({ archives }: Pick<Config, 'archives'>, source: SourceConfig, to: string): string[] {
   const replicatesWal = listReplicaTargets(source).some((replica) => replica.to === to && replica.log)
   return replicatesWal ? listSourceArchives(source).filter((archive) => archives[archive]?.repository !== to) : []
 }
@@ -103,16 +90,12 @@ export function listReplicatedArchives({ archives }: Pick<ArchiveSections, 'arch
  * Returns the archive's own repository if it is also a replica repository of the source with `log` enabled, otherwise an empty list. The
  * replicas in that repository use the original archive.
  */
-export function listReplicasSharingArchive(
-  { archives }: Pick<ArchiveSections, 'archives'>,
-  source: SourceConfig,
-  archive: string,
-): string[] {
+export function listReplicasSharingArchive({ archives }: Pick<Config, 'archives'>, source: SourceConfig, archive: string): string[] {
   return listReplicaTargets(source).flatMap(({ to, log }) => (log && archives[archive]?.repository === to ? [to] : []))
 }
 
 /** Returns the repositories that store the archive: its own repository first, then its replica repositories. */
-export function listArchiveRepositories(config: ArchiveSections, archive: string): string[] {
+export function listArchiveRepositories(config: Pick<Config, 'sources' | 'archives'>, archive: string): string[] {
   const primary = config.archives[archive]?.repository
   const sources = listArchiveOwners(config, archive).map((name) => config.sources[name] as SourceConfig)
   const replicas = sources.flatMap((source) =>

@@ -5,13 +5,12 @@ import { windowsSchema } from './limits.ts'
 import { retention, scheduleRules } from './retention.ts'
 import { command, duration, name, size, taskHost } from './values.ts'
 
-const replicaSchedule = z.strictObject({
-  calendar: z.string().describe('days and time, like "Sun 04:00"'),
-  timezone: z
-    .string()
-    .default('UTC')
-    .describe('time zone of the calendar, like Europe/Berlin. A time that daylight saving skips or repeats is shifted by an hour'),
-})
+const timezone = z
+  .string()
+  .default('UTC')
+  .describe('time zone of the calendar, like Europe/Berlin. A time that daylight saving skips or repeats is shifted by an hour')
+
+const replicaSchedule = z.strictObject({ calendar: z.string().describe('days and time, like "Sun 04:00"'), timezone })
 
 const replicaTarget = z.union([
   name,
@@ -36,10 +35,7 @@ const replicaTargets = z
 
 const schedule = z.strictObject({
   calendar: z.string().describe('days and time, like "Sun 02:00", "Mon-Sat 02:00", "daily 03:30", "hourly"'),
-  timezone: z
-    .string()
-    .default('UTC')
-    .describe('time zone of the calendar, like Europe/Berlin. A time that daylight saving skips or repeats is shifted by an hour'),
+  timezone,
   ...scheduleRules,
 })
 

@@ -46,6 +46,7 @@ const limit = z
     'warn must be less than cap',
   )
   .optional()
+const limitFields = { limit, bandwidth: bandwidthSchema.optional(), concurrentBackups }
 
 /** A repository ID, which is a GUID. */
 export const repositoryId = z.guid()
@@ -70,17 +71,13 @@ const s3Repository = z.strictObject({
     .default('auto')
     .describe('how overwriting is prevented: native sends If-None-Match, emulated checks before and after each write, auto does both'),
   uploads: z.number().int().min(1).max(16).default(4).describe('number of parts to upload concurrently'),
-  limit,
-  bandwidth: bandwidthSchema.optional(),
-  concurrentBackups,
+  ...limitFields,
 })
 const folderRepository = z.strictObject({
   type: z.literal('folder'),
   id,
   path: z.string().describe('folder that all workers can reach'),
-  limit,
-  bandwidth: bandwidthSchema.optional(),
-  concurrentBackups,
+  ...limitFields,
 })
 const sshRepository = z.strictObject({
   type: z.literal('ssh'),
@@ -91,9 +88,7 @@ const sshRepository = z.strictObject({
   path: z.string().regex(/^\//, 'an absolute path').describe('folder on that host, which must exist'),
   identityFile: z.string().optional().describe('private key without a passphrase; by default as in ssh_config'),
   knownHostsFile: z.string().optional().describe('known_hosts file with the host key; by default as in ssh_config'),
-  limit,
-  bandwidth: bandwidthSchema.optional(),
-  concurrentBackups,
+  ...limitFields,
 })
 
 /** An entry of `repositories`: an S3 bucket, a local directory, or a directory on an SSH host. */
