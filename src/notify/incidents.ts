@@ -192,20 +192,16 @@ export function runIncidents(overview: Overview, reasons: RunSummaries): Inciden
 
 /** Returns an incident for each channel with undelivered messages, so that other channels report the failure. */
 export function channelIncidents(unsent: readonly { to: string; why: string }[], channels: readonly string[]): Incident[] {
-  const byChannel = Map.groupBy(unsent, ({ to }) => to)
-  return [...byChannel].flatMap(([channel, failures]) =>
-    channels.includes(channel)
-      ? {
-          id: `channel/${channel}`,
-          kind: 'channel',
-          state: 'unreachable',
-          title: `Messages do not reach ${channel}`,
-          text: {
-            what: `${plural(failures.length, 'message')} could not be sent to ${channel}: ${failures[0]?.why}`,
-            meaning: 'Recipients of this channel are not notified of incidents. Holdfast retries every minute.',
-            commands: [`holdfast notify --test --channel ${channel}`],
-          },
-        }
-      : [],
-  )
+  const failed = unsent.filter(({ to }) => channels.includes(to))
+  return [...Map.groupBy(failed, ({ to }) => to)].map(([channel, failures]) => ({
+    id: `channel/${channel}`,
+    kind: 'channel',
+    state: 'unreachable',
+    title: `Messages do not reach ${channel}`,
+    text: {
+      what: `${plural(failures.length, 'message')} could not be sent to ${channel}: ${failures[0]?.why}`,
+      meaning: 'Recipients of this channel are not notified of incidents. Holdfast retries every minute.',
+      commands: [`holdfast notify --test --channel ${channel}`],
+    },
+  }))
 }

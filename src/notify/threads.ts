@@ -1,5 +1,5 @@
 /** Tracks the message thread of each incident, and decides when and on which channels the next message is due. Performs no I/O. */
-import { createHash } from 'node:crypto'
+import { hash } from 'node:crypto'
 import type { ChannelConfig, NotificationsConfig } from '../config/schema.ts'
 import {
   INCIDENT_KINDS,
@@ -26,14 +26,12 @@ const ENDED = 'ended'
 const isEndDelivered = (delivered: IncidentThread['delivered']): boolean => Object.values(delivered).every((state) => state === ENDED)
 const ageMs = (since: string, at: string): number => Date.parse(at) - Date.parse(since)
 
-export type Threads = Pick<NotifyState, 'threads' | 'ended'>
-
 /** Opens, updates and closes threads to match the current incidents. */
 export function updateThreads(
   before: Pick<NotifyState, 'since' | 'threads' | 'ended'>,
   now: IncidentSnapshot,
   config: NotificationsConfig,
-): Threads {
+): Pick<NotifyState, 'threads' | 'ended'> {
   const { at, incidents, isUnknown } = now
   const open = new Map(before.threads.flatMap((thread) => (thread.endedAt === undefined ? [[thread.id, thread] as const] : [])))
   const activeIds = new Set(incidents.map(({ id }) => id))
@@ -48,26 +46,21 @@ export function updateThreads(
     ),
     ...incidents.flatMap((incident) => {
       const thread = open.get(incident.id)
-      if (incident.over === undefined) return thread ? updateThread(thread, incident, { at, config }) : openThread(incident, { at, config })
-      if (thread) return { ...updateThread(thread, incident, { at, config }), endedAt: at }
+      if (incident.over === undefined) return thread ? updateThread(thread, incident, at, config) : openThread(incident, at, config)
+      if (thread) return { ...updateThread(thread, incident, at, config), endedAt: at }
       const isNews = !incident.quiet && incident.over > (before.ended[incident.id] ?? before.since)
-      return isNews ? { ...openThread(incident, { at, config }), endedAt: at } : []
+      return isNews ? { ...openThread(incident, at, config), endedAt: at } : []
     }),
   ]
   return { threads, ended: Object.fromEntries(incidents.flatMap(({ id, over: end }) => (end === undefined ? [] : [[id, end]]))) }
 }
 
-interface ThreadContext {
-  at: string
-  config: NotificationsConfig
-}
-
-function openThread({ id, kind, title, text, state, customers, once }: Incident, { at, config }: ThreadContext): IncidentThread {
-  const key = createHash('sha256').update(`${id} ${at}`).digest('hex').slice(0, 12)
+function openThread({ id, kind, title, text, state, customers, once }: Incident, at: string, config: NotificationsConfig): IncidentThread {
+  const key = hash('sha256', `${id} ${at}`).slice(0, 12)
   return { id, key, severity: getSeverity(config, kind), customers, once, title, text, state, openedAt: at, since: at, delivered: {} }
 }
 
-function updateThread(thread: IncidentThread, { kind, text, state }: Incident, { at, config }: ThreadContext): IncidentThread {
+function updateThread(thread: IncidentThread, { kind, text, state }: Incident, at: string, config: NotificationsConfig): IncidentThread {
   const severity = getSeverity(config, kind)
   return { ...thread, text, state, severity, since: severity === thread.severity ? thread.since : at }
 }
@@ -97,7 +90,7 @@ export function listDueMessages(threads: readonly IncidentThread[], at: string, 
  */
 function isDue({ openedAt, endedAt, since, severity, customers }: IncidentThread, at: string, config: NotificationsConfig): boolean {
   if (endedAt !== undefined) return endedAt === openedAt
-  return customers === true || ageMs(since, at) >= delayMs(config, severity)
+  return customers === true || ageMs(since, at) >= 1000 * parseDurationSeconds(config.severities[severity].after)
 }
 
 function buildMessage(channel: string, thread: IncidentThread, state: string, config: NotificationsConfig): NotificationMessage {
@@ -124,17 +117,11 @@ const DEFAULT_CHANNEL_TYPES: Record<Severity, readonly ChannelConfig['type'][]> 
 const getSeverity = ({ incidents }: Pick<NotificationsConfig, 'incidents'>, kind: IncidentKind): Severity =>
   incidents[kind] ?? INCIDENT_KINDS[kind]
 
-const delayMs = ({ severities }: Pick<NotificationsConfig, 'severities'>, severity: Severity): number =>
-  1000 * parseDurationSeconds(severities[severity].after)
-
 /**
  * Returns the operator channels for a severity. Falls back to all operator channels if none has a default type, so that no incident is
  * lost.
  */
-function selectOperatorChannels(
-  { channels, severities }: Pick<NotificationsConfig, 'channels' | 'severities'>,
-  severity: Severity,
-): string[] {
+function selectOperatorChannels({ channels, severities }: NotificationsConfig, severity: Severity): string[] {
   const named = severities[severity].channels
   if (named) return named.filter((name) => channels[name]?.audience === 'operators')
   const all = Object.entries(channels).filter(([, { audience }]) => audience === 'operators')

@@ -66,8 +66,9 @@ export async function listRecoveryPoints(
   const repositories = settings ? listSourceRepositories(settings) : Object.keys(config.repositories)
   const listings = await Promise.all(
     repositories.map(async (repository) => {
+      if (caches && !caches.has(repository)) caches.set(repository, createListingCache())
       try {
-        return { repository, ...(await (await catalog(repository)).scan(source, getCache(repository))) }
+        return { repository, ...(await (await catalog(repository)).scan(source, caches?.get(repository))) }
       } catch (error) {
         if (!(error instanceof HoldfastError) || !isReplicated(config, repository)) throw error
         return { repository, points: [], problems: [{ key: repository, code: error.code, message: error.message }], error }
@@ -89,11 +90,6 @@ export async function listRecoveryPoints(
     repositories: answered.map(({ repository, points }) =>
       computeRepositoryUsage(repository, config.repositories[repository]?.limit ?? {}, points),
     ),
-  }
-
-  function getCache(repository: string): ListingCache | undefined {
-    if (caches && !caches.has(repository)) caches.set(repository, createListingCache())
-    return caches?.get(repository)
   }
 }
 
@@ -170,22 +166,14 @@ export async function openPoint(
     async (candidate) => {
       const opened = await catalog(candidate)
       const published = await opened.readManifest(source, id)
-      return {
-        ...published,
-        catalog: opened,
-        repository: settings && candidate,
-        others: await filterRepositoriesWithPoint(all.filter((name) => name !== candidate)),
-      }
+      const others = all.filter((name) => name !== candidate)
+      const has = await Promise.all(others.map(async (name) => (await catalog(name)).hasManifest(source, id).catch(() => false)))
+      return { ...published, catalog: opened, repository: settings && candidate, others: others.filter((_, index) => has[index]) }
     },
     () => true,
   )
   if (found) return found
   throw failures[0]?.error
-
-  async function filterRepositoriesWithPoint(names: string[]): Promise<string[]> {
-    const has = await Promise.all(names.map(async (name) => (await catalog(name)).hasManifest(source, id).catch(() => false)))
-    return names.filter((_, index) => has[index])
-  }
 }
 
 /** Reads the omissions of a recovery point from its manifest. Throws if no repository can provide the manifest. */
