@@ -52,14 +52,8 @@ function countDays(like: Date, start: number, end: number): number {
 
 const DAY_MS = 86_400_000
 
-export interface ClockChangeNote {
-  /** The schedule name, such as `orders/full`. */
-  schedule: string
-  description: string
-}
-
-/** Lists the runs of the next 365 days that a clock change moves. `now` is in epoch milliseconds. */
-export function listUpcomingClockChanges(config: Config, now: number): ClockChangeNote[] {
+/** Lists the runs of the next 365 days that a clock change moves, by schedule name (`orders/full`). `now` is in epoch milliseconds. */
+export function listUpcomingClockChanges(config: Config, now: number): { schedule: string; description: string }[] {
   return planSchedules(config).flatMap(({ id, calendar, timezone }) =>
     findMovedRuns(calendar, findClockChanges(timezone, now, now + 365 * DAY_MS)).map((run) => ({
       schedule: id.slice(SCHEDULE_PREFIX.length),

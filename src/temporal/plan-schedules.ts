@@ -1,5 +1,4 @@
 /** Derives the Temporal schedules from the configuration. Performs no I/O. */
-import { CONTROL_QUEUE } from '../contract/constants.ts'
 import type { Duration } from '@temporalio/common'
 import { listReplicaTargets } from '../config/lookup.ts'
 import type { Config, SourceConfig } from '../config/schema.ts'
@@ -14,7 +13,6 @@ export interface DesiredSchedule {
   input: Record<string, string>
   /** Temporal appends the scheduled time to this ID for each run. */
   workflowId: string
-  taskQueue: string
   /** A one-line description for the Temporal UI. */
   summary: string
   calendar: Calendar
@@ -94,15 +92,9 @@ function* draftSourceSchedules(source: string, config: SourceConfig): Generator<
 }
 
 function selectWorkflow(name: string, source: string): Pick<ScheduleDraft, 'workflowType' | 'input'> {
-  switch (name) {
-    case 'walSwitch':
-    case 'retention':
-      return { workflowType: name, input: { source } }
-    case 'verify':
-      return { workflowType: 'verifyRestore', input: { source, depth: 'full' } }
-    default:
-      return { workflowType: 'backup', input: { source, kind: kindOfSchedule(name) ?? name } }
-  }
+  if (name === 'walSwitch' || name === 'retention') return { workflowType: name, input: { source } }
+  if (name === 'verify') return { workflowType: 'verifyRestore', input: { source, depth: 'full' } }
+  return { workflowType: 'backup', input: { source, kind: kindOfSchedule(name) ?? name } }
 }
 
 function completeDraft({ subject, name, calendar, timezone = 'UTC', workflowType, input }: ScheduleDraft): DesiredSchedule {
@@ -112,7 +104,6 @@ function completeDraft({ subject, name, calendar, timezone = 'UTC', workflowType
     workflowType,
     input,
     workflowId: `${workflowType}/${fullName}`,
-    taskQueue: CONTROL_QUEUE,
     summary: `${name === undefined ? subject : `${name} of ${subject}`}, ${calendar} ${timezone}`,
     calendar: parseCalendar(calendar),
     timezone,

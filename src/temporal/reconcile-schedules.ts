@@ -1,6 +1,6 @@
 /** Creates, updates and deletes Temporal schedules to match the configuration. */
 import { CONTROL_QUEUE } from '../contract/constants.ts'
-import { createHash } from 'node:crypto'
+import { hash } from 'node:crypto'
 import type { Client, ScheduleDescription, ScheduleOptions, ScheduleOptionsStartWorkflowAction } from '@temporalio/client'
 import type { Workflow } from '@temporalio/common'
 import canonicalize from 'canonicalize'
@@ -9,12 +9,7 @@ import { clockChangeSpec } from './daylight-saving.ts'
 import { type DesiredSchedule, ignoreMissingSchedule, planSchedules, SCHEDULE_PREFIX } from './plan-schedules.ts'
 
 /** Schedule IDs by kind of change. */
-export interface ScheduleChanges {
-  create: string[]
-  update: string[]
-  delete: string[]
-  unchanged: string[]
-}
+type ScheduleChanges = Record<'create' | 'update' | 'delete' | 'unchanged', string[]>
 
 /**
  * The memo key for the hash that detects changed schedules. A hash is needed because the server normalizes the schedule that `describe`
@@ -31,12 +26,13 @@ export async function reconcileSchedules(client: Client, config: Config, { dryRu
   const desired = planSchedules(config)
   const changes: ScheduleChanges = { create: [], update: [], delete: [], unchanged: [] }
   for (const schedule of desired) {
+    const { definition, digest } = buildDefinition(schedule)
     const existing = await describeSchedule(client, schedule.id)
-    const change = !existing ? 'create' : existing.action.memo?.[HASH_MEMO_KEY] === hashSchedule(schedule) ? 'unchanged' : 'update'
+    const change = !existing ? 'create' : existing.action.memo?.[HASH_MEMO_KEY] === digest ? 'unchanged' : 'update'
     changes[change].push(schedule.id)
     if (dryRun || change === 'unchanged') continue
-    if (change === 'create') await client.schedule.create({ scheduleId: schedule.id, ...buildDefinition(schedule) })
-    else await updateSchedule(client, schedule)
+    if (change === 'create') await client.schedule.create({ scheduleId: schedule.id, ...definition })
+    else await updateSchedule(client, schedule.id, definition)
   }
   for (const id of await findObsoleteSchedules(client, desired)) {
     changes.delete.push(id)
@@ -45,12 +41,11 @@ export async function reconcileSchedules(client: Client, config: Config, { dryRu
   return changes
 }
 
-async function updateSchedule(client: Client, schedule: DesiredSchedule): Promise<void> {
-  const options = buildDefinition(schedule)
-  const note = options.state?.note
-  await client.schedule
-    .getHandle(schedule.id)
-    .update(({ state }) => ({ ...options, state: state.paused ? { paused: true, note: state.note } : { note } }))
+async function updateSchedule({ schedule }: Client, id: string, definition: ScheduleDefinition): Promise<void> {
+  const note = definition.state?.note
+  await schedule
+    .getHandle(id)
+    .update(({ state }) => ({ ...definition, state: state.paused ? { paused: true, note: state.note } : { note } }))
 }
 
 async function findObsoleteSchedules(client: Client, desired: DesiredSchedule[]): Promise<string[]> {
@@ -71,27 +66,17 @@ const describeSchedule = ({ schedule }: Client, id: string): Promise<ScheduleDes
 
 type ScheduleDefinition = Omit<ScheduleOptions<ScheduleOptionsStartWorkflowAction<Workflow>>, 'scheduleId'>
 
-function buildDefinition(schedule: DesiredSchedule): ScheduleDefinition {
-  const options = buildDefinitionWithoutHash(schedule)
-  return { ...options, action: { ...options.action, memo: { [HASH_MEMO_KEY]: hashSchedule(schedule) } } }
-}
-
-function buildDefinitionWithoutHash(schedule: DesiredSchedule): ScheduleDefinition {
-  const { workflowType, workflowId, taskQueue, input, summary, calendar, timezone, jitter, catchupWindow } = schedule
+function buildDefinition(schedule: DesiredSchedule): { definition: ScheduleDefinition; digest: string } {
+  const { workflowType, workflowId, input, summary, calendar, timezone, jitter, catchupWindow } = schedule
   const { replacements, skip } = clockChangeSpec({ calendar, timezone })
-  return {
+  const options: ScheduleDefinition = {
     spec: { calendars: [calendar, ...replacements], ...(skip.length > 0 && { skip }), timezone, jitter },
-    action: { type: 'startWorkflow', workflowType, workflowId, taskQueue, args: [input], staticSummary: summary },
+    action: { type: 'startWorkflow', workflowType, workflowId, taskQueue: CONTROL_QUEUE, args: [input], staticSummary: summary },
     // Pausing after a failure would silently stop all later backups.
     policies: { overlap: 'SKIP', catchupWindow, pauseOnFailure: false },
     state: { note: `${summary}; managed by holdfast apply` },
   }
-}
-
-// Hashes the complete definition, so that a Holdfast version with different settings also updates existing schedules.
-function hashSchedule(schedule: DesiredSchedule): string {
-  return createHash('sha256')
-    .update(canonicalize(buildDefinitionWithoutHash(schedule)) ?? '')
-    .digest('hex')
-    .slice(0, 32)
+  // Hashes the complete definition, so that a Holdfast version with different settings also updates existing schedules.
+  const digest = hash('sha256', canonicalize(options) ?? '').slice(0, 32)
+  return { definition: { ...options, action: { ...options.action, memo: { [HASH_MEMO_KEY]: digest } } }, digest }
 }

@@ -22,15 +22,11 @@ export interface RunListing {
 }
 
 /** The state of one run. Times are in ISO 8601 format. */
-export interface RunDescription {
-  workflowId: string
-  type: string
+export interface RunDescription extends Pick<RunListing, 'workflowId' | 'type' | 'startedAt' | 'endedAt'> {
   /** The Temporal status, such as RUNNING, COMPLETED or FAILED. */
   status: string
   /** The workflow input. */
   input?: Record<string, unknown>
-  startedAt: string
-  endedAt?: string
   failure?: Failure
   /** The workflow result, with the shape that src/contract/results.ts defines for the type. */
   result?: unknown
