@@ -5,7 +5,6 @@
  */
 import { PassThrough, type Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
-import { setTimeout as delay } from 'node:timers/promises'
 import { errors, type HoldfastError, messageOf } from '../core/errors.ts'
 import { type Command, describeCommand, requireProgram } from './command.ts'
 import { type Exit, launch, type LaunchedProgram, terminate } from './launch.ts'
@@ -17,6 +16,7 @@ import {
   formatStderrTail,
   keepTail,
   processFailedError,
+  waitAtMost,
 } from './output.ts'
 
 export interface ChainOptions {
@@ -66,8 +66,7 @@ export function startChain(commands: Command[], options: ChainOptions = {}): Cha
   const stop = async () => {
     await Promise.all(stages.map((stage) => terminate(stage, { graceMs: options.graceMs })))
   }
-  const { stdin, signal, accept } = options
-  const done = superviseChain({ stages, whole, stdout, stop, stdin, signal, accept })
+  const done = superviseChain({ ...options, stages, whole, stdout, stop })
   // A caller handles the error on either the stream or `done`. The other must not crash the worker as an unhandled error.
   stdout.on('error', () => {})
   done.catch(() => {})
@@ -83,9 +82,7 @@ export function startChain(commands: Command[], options: ChainOptions = {}): Cha
 function startAll(commands: Command[], hasInput: boolean): Stage[] {
   const stages: Stage[] = []
   try {
-    for (const command of commands) {
-      stages.push(startStage(command, stages.at(-1), hasInput))
-    }
+    for (const command of commands) stages.push(startStage(command, stages.at(-1), hasInput))
     return stages
   } catch (error) {
     for (const stage of stages) {
@@ -108,22 +105,19 @@ function startStage(command: Command, previous: Stage | undefined, hasInput: boo
   return stage
 }
 
-export interface Stage extends LaunchedProgram {
+interface Stage extends LaunchedProgram {
   stderr: CapturedOutput
   ended?: { exit: Exit; at: number }
   /** True if the program was still running when the chain was stopped. Its exit status is then not the cause of the failure. */
   stopped?: boolean
 }
 
-export interface SupervisedChain {
+interface SupervisedChain extends ChainOptions {
   stages: Stage[]
   /** The whole pipeline as one line, for messages. */
   whole: string
   stdout: PassThrough
   stop(): Promise<void>
-  stdin?: Readable
-  signal?: AbortSignal
-  accept?: readonly number[]
 }
 
 /** After a failure, how long to wait for other programs that fail for the same cause before stopping them. It allows for a busy machine. */
@@ -132,16 +126,12 @@ const SAME_CAUSE_MS = 500
 /** Resolves when all programs have succeeded and all input and output is transferred. Otherwise stops the programs and rejects. */
 async function superviseChain(chain: SupervisedChain): Promise<void> {
   const { stages, stdout, signal } = chain
-  let abort = () => {}
-  const aborted = new Promise<never>((_, reject) => {
-    abort = () => reject(cancelledError(chain.whole, signal))
-  })
+  const aborted = Promise.withResolvers<never>()
+  const abort = () => aborted.reject(cancelledError(chain.whole, signal))
   signal?.addEventListener('abort', abort, { once: true })
   try {
-    await Promise.race([
-      aborted,
-      Promise.all([pipeInput(chain), pipeOutput(chain), ...stages.map((stage) => requireSuccessfulExit(stage, chain))]),
-    ])
+    const work = [pipeInput(chain), pipeOutput(chain), ...stages.map((stage) => requireSuccessfulExit(stage, chain))]
+    await Promise.race([aborted.promise, Promise.all(work)])
     await drainStreams(...stages.map(({ child }) => child.stderr))
     stdout.end()
   } catch (error) {
@@ -163,22 +153,18 @@ class StageFailed extends Error {}
 
 async function stopAndDiagnose(chain: SupervisedChain, error: unknown): Promise<Error> {
   const { stages } = chain
-  if (error instanceof StageFailed || error instanceof InputRefused) await waitForOtherStages(stages)
+  const allExited = () => Promise.all(stages.map((stage) => stage.exited))
+  if (error instanceof StageFailed || error instanceof InputRefused) await waitAtMost(SAME_CAUSE_MS, allExited())
   for (const stage of stages) stage.stopped = stage.ended === undefined
   await chain.stop()
   stages.at(-1)?.child.stdout?.destroy()
-  await Promise.all(stages.map((stage) => stage.exited))
+  await allExited()
   await drainStreams(...stages.map(({ child }) => child.stderr))
   if (error instanceof StageFailed) return findRootCause(stages)
-  if (error instanceof InputRefused) return listFailedStages(stages).length > 0 ? findRootCause(stages) : error.asFailure(stages)
-  return error as Error
-}
-
-async function waitForOtherStages(stages: Stage[]): Promise<void> {
-  const waiting = new AbortController()
-  const timeout = delay(SAME_CAUSE_MS, undefined, { signal: waiting.signal }).catch(() => {})
-  await Promise.race([timeout, Promise.all(stages.map((stage) => stage.exited))])
-  waiting.abort()
+  if (!(error instanceof InputRefused)) return error as Error
+  if (listFailedStages(stages).length > 0) return findRootCause(stages)
+  const message = `${describeCommand(error.command)} stopped reading before the end of its input`
+  return errors.processFailed(message, { object: error.command.program, cause: error.cause })
 }
 
 /**
@@ -193,18 +179,16 @@ function findRootCause(stages: Stage[]): HoldfastError {
   if (!culprit) throw new Error('a chain without a failed stage has nobody to blame')
   const all = stages.map((stage) => ({
     command: describeCommand(stage.command),
-    ended: describeExit(exitOf(stage)),
+    ended: describeExit(stage.ended?.exit ?? { code: null, signal: null }),
     stderr: formatStderrTail(stage.stderr.text(), stage.command),
   }))
-  return processFailedError({ command: culprit.command, exit: culprit.ended.exit, stderr: culprit.stderr.text() }, { stages: all })
+  return processFailedError(culprit.command, culprit.ended.exit, culprit.stderr.text(), { stages: all })
 }
 
 // Node's pipes are sockets. A writer sees a connection reset if its reader died with unread bytes, and SIGPIPE or EPIPE otherwise.
 function hasBrokenPipe({ ended, stderr }: EndedStage): boolean {
   return ended.exit.signal === 'SIGPIPE' || /broken pipe|connection reset by peer/i.test(stderr.text())
 }
-
-const exitOf = (stage: Stage): Exit => stage.ended?.exit ?? { code: null, signal: null }
 
 type EndedStage = Stage & Required<Pick<Stage, 'ended'>>
 
@@ -214,13 +198,11 @@ function listFailedStages(stages: Stage[]): EndedStage[] {
 
 /** The first program closed its stdin before the input ended. This is a failure even if the program exited with 0. */
 class InputRefused extends Error {
-  asFailure(stages: Stage[]): HoldfastError {
-    const first = stages[0]
-    const name = first ? describeCommand(first.command) : 'the chain'
-    return errors.processFailed(`${name} stopped reading before the end of its input`, {
-      object: first?.command.program,
-      cause: this.cause,
-    })
+  readonly command: Command
+
+  constructor(command: Command, cause: unknown) {
+    super('', { cause })
+    this.command = command
   }
 }
 
@@ -245,7 +227,7 @@ async function pipeInput({ stages, stdin, whole }: SupervisedChain): Promise<voi
   } catch (error) {
     // Node closes the stdin of an exited program without emitting an error.
     const exited = first.child.exitCode !== null || first.child.signalCode !== null
-    if (origin === 'program' || (origin === undefined && exited)) throw new InputRefused('', { cause: error })
+    if (origin === 'program' || (origin === undefined && exited)) throw new InputRefused(first.command, error)
     throw errors.processFailed(`the input of ${whole} failed: ${messageOf(error)}`, { object: whole, cause: error })
   }
 }

@@ -103,19 +103,13 @@ export async function runAllOrStop<const T extends readonly (() => Promise<unkno
   stop: () => Promise<void>,
 ): Promise<Results<T>> {
   let failure: { error: unknown } | undefined
-  const settled = await Promise.all(
-    tasks.map(async (task) => {
-      try {
-        return await task()
-      } catch (error) {
-        if (!failure) {
-          failure = { error }
-          await stop()
-        }
-        return undefined
-      }
-    }),
-  )
+  const runTask = async (task: () => Promise<unknown>) => task()
+  const stopOnFirstFailure = async (error: unknown) => {
+    if (failure) return
+    failure = { error }
+    await stop()
+  }
+  const settled = await Promise.all(tasks.map((task) => runTask(task).catch(stopOnFirstFailure)))
   if (failure) throw failure.error
   return settled as Results<T>
 }

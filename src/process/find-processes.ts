@@ -77,17 +77,13 @@ async function findHiddenServer(root: string, denied: number[], readableUids: nu
   if (!folder) return undefined
   // If the pid file is unreadable, the folder belongs to another user, and the rule for owners applies.
   const postmaster = Number.parseInt(await readFile(join(root, 'postmaster.pid'), 'utf8').catch(() => ''), 10)
-  if (postmaster > 0 && (await isUnlisted(postmaster))) return postmaster
+  // The process may exist although /proc omits it, as with the mount option `hidepid=invisible`.
+  if (postmaster > 0 && !(await readOwner(postmaster)) && processExists(postmaster)) return postmaster
   for (const pid of denied) {
     if ((await readOwner(pid))?.uid !== folder.uid || !(await readStatus(pid))) continue
     if (pid === postmaster || !readableUids.includes(folder.uid) || (await hasArgumentIn(root, pid))) return pid
   }
   return undefined
-}
-
-/** True if the process exists although /proc omits it, as with the mount option `hidepid=invisible`. */
-async function isUnlisted(pid: number): Promise<boolean> {
-  return !(await readOwner(pid)) && processExists(pid)
 }
 
 async function hasArgumentIn(root: string, pid: number): Promise<boolean> {
@@ -107,19 +103,20 @@ export function signalAll(processes: readonly FolderProcess[], signal: NodeJS.Si
  * @throws PROCESS_TIMEOUT if a process is still running 30 s after SIGKILL.
  */
 export async function stopProcessesIn(folder: string, graceMs = 5_000): Promise<void> {
-  signalAll(await processesIn(folder), 'SIGTERM')
-  const haveExited = async () => (await processesIn(folder)).length === 0
-  try {
-    await until(haveExited, { timeoutMs: graceMs, everyMs: 50, what: `the processes in ${folder} to end` })
-  } catch {
-    await until(
-      async () => {
-        signalAll(await processesIn(folder), 'SIGKILL')
-        return haveExited()
-      },
-      { timeoutMs: 30_000, everyMs: 50, what: `the killed processes in ${folder} to end` },
-    )
+  const listTargets = async () => (await processesIn(folder)).map(({ pid }) => pid)
+  await stopProcesses(listTargets, graceMs, `the processes in ${folder} to end`, `the killed processes in ${folder} to end`)
+}
+
+/** Sends SIGTERM, and SIGKILL after `graceMs`. `what` and `whatAfterKill` complete the timeout messages of the two phases. */
+async function stopProcesses(listTargets: () => Promise<number[]>, graceMs: number, what: string, whatAfterKill = what): Promise<void> {
+  const signalTargets = async (signal: NodeJS.Signals) => {
+    for (const pid of await listTargets()) sendSignal(pid, signal)
   }
+  const haveExited = async () => (await listTargets()).length === 0
+  // Signal on every poll, because a process may fork between the scan and the signal.
+  const kill = () => signalTargets('SIGKILL').then(haveExited)
+  await signalTargets('SIGTERM')
+  await until(haveExited, { timeoutMs: graceMs, what }).catch(() => until(kill, { timeoutMs: 30_000, what: whatAfterKill }))
 }
 
 /** Returns the environment that marks a command and all its descendants, so that `stopMarked` can find them. */
@@ -131,33 +128,19 @@ export const markerEnv = (mark: string): Record<string, string> => ({ HOLDFAST_M
  * @throws PROCESS_TIMEOUT if a process is still running 30 s after SIGKILL.
  */
 export async function stopMarked(mark: string, graceMs = 5_000): Promise<void> {
-  await signalMarked(mark, 'SIGTERM')
-  const haveExited = async () => (await listMarkedPids(mark)).length === 0
-  const waiting = { timeoutMs: graceMs, everyMs: 50, what: `the processes of ${mark} to end` }
-  await until(haveExited, waiting).catch(async () => {
-    // Signal on every poll, because a process may fork between the scan and the signal.
-    const forced = async () => {
-      await signalMarked(mark, 'SIGKILL')
-      return haveExited()
-    }
-    await until(forced, { ...waiting, timeoutMs: 30_000 })
-  })
-}
-
-async function signalMarked(mark: string, signal: NodeJS.Signals): Promise<void> {
-  for (const pid of await listMarkedPids(mark)) sendSignal(pid, signal)
+  await stopProcesses(() => listMarkedPids(mark), graceMs, `the processes of ${mark} to end`)
 }
 
 /** Lists the processes with the marker of `markerEnv`. Zombies have no environment, so they are not listed. */
 export async function listMarkedPids(mark: string): Promise<number[]> {
-  const wanted = `HOLDFAST_MARK=${mark}`
+  const marker = `HOLDFAST_MARK=${mark}`
   const found: number[] = []
   const denied: number[] = []
   for (const pid of await listPids()) {
     const environment = await readProc(readFile(`/proc/${pid}/environ`, 'utf8'))
     if (environment === DENIED) denied.push(pid)
-    else if (environment?.split('\0').includes(wanted)) found.push(pid)
+    else if (environment?.split('\0').includes(marker)) found.push(pid)
   }
-  const { records } = await readAsOwners(denied, 'grep', (pids) => ['-lZzxF', '--', wanted, ...pids.map((pid) => `/proc/${pid}/environ`)])
+  const { records } = await readAsOwners(denied, 'grep', (pids) => ['-lZzxF', '--', marker, ...pids.map((pid) => `/proc/${pid}/environ`)])
   return [...found, ...records.map((path) => Number(path.split('/')[2]))]
 }

@@ -66,21 +66,19 @@ const DRAIN_MS = 2_000
  */
 export async function drainStreams(...streams: (Readable | null)[]): Promise<void> {
   const open = streams.filter((stream) => stream !== null)
-  const timeout = new AbortController()
-  const ended = Promise.allSettled(open.map((stream) => finished(stream, { writable: false })))
-  await Promise.race([ended, delay(DRAIN_MS, undefined, { signal: timeout.signal }).catch(() => {})])
-  timeout.abort()
+  await waitAtMost(DRAIN_MS, Promise.allSettled(open.map((stream) => finished(stream, { writable: false }))))
   for (const stream of open) stream.destroy()
+}
+
+/** Waits for `pending`, but no longer than `timeoutMs`. */
+export async function waitAtMost(timeoutMs: number, pending: Promise<unknown>): Promise<void> {
+  const timeout = new AbortController()
+  await Promise.race([pending, delay(timeoutMs, undefined, { signal: timeout.signal }).catch(() => {})])
+  timeout.abort()
 }
 
 const TAIL_LINES = 8
 const TAIL_CHARS = 1500
-
-export interface ExitedProgram {
-  command: Command
-  exit: Exit
-  stderr: string
-}
 
 export function describeExit({ code, signal }: Exit): string {
   if (signal) return `was ended by ${signal}`
@@ -93,8 +91,7 @@ export function formatStderrTail(stderr: string, command: Command): string {
   return tail.length > TAIL_CHARS ? `…${tail.slice(-TAIL_CHARS)}` : tail
 }
 
-export function processFailedError(ended: ExitedProgram, details: Record<string, unknown> = {}): HoldfastError {
-  const { command, exit, stderr } = ended
+export function processFailedError(command: Command, exit: Exit, stderr: string, details: Record<string, unknown> = {}): HoldfastError {
   const tail = formatStderrTail(stderr, command)
   return errors.processFailed(`${describeCommand(command)} ${describeExit(exit)}${tail ? `: ${tail}` : ''}`, {
     object: command.program,

@@ -32,13 +32,8 @@ export async function readProc<T>(read: Promise<T>): Promise<T | undefined | typ
   }
 }
 
-export interface ProcessStatus {
-  name: string
-  parent: number
-}
-
 /** Returns the name and parent of a process, undefined if it has ended or is a zombie, or DENIED. */
-export async function readStatus(pid: number): Promise<ProcessStatus | undefined | typeof DENIED> {
+export async function readStatus(pid: number): Promise<{ name: string; parent: number } | undefined | typeof DENIED> {
   const text = await readProc(readFile(`/proc/${pid}/stat`, 'utf8'))
   if (typeof text !== 'string') return text
   const [, name = '', state = 'X', parent] = /\((.*)\) (\S) (\d+)/s.exec(text) ?? []
@@ -129,8 +124,7 @@ export function createUsageProbe(kind: ProgramKind): (pid: number) => Promise<bo
 }
 
 async function readTreeUsage(root: number): Promise<Map<number, Usage>> {
-  const pids = (await readdir('/proc')).filter((entry) => /^\d+$/.test(entry)).map(Number)
-  const all = await Promise.all(pids.map(readCpuStat))
+  const all = await Promise.all((await listPids()).map(readCpuStat))
   const tree = new Set(all.filter(({ pid, group }) => pid === root || group === root))
   for (const member of tree) for (const other of all) if (other.parent === member.pid) tree.add(other)
   return new Map(await Promise.all([...tree].map(async ({ pid, cpuMs }) => [pid, { cpuMs, ...(await readIoCounters(pid)) }] as const)))

@@ -45,13 +45,16 @@ const MAX_OUTPUT = 16 * 1024 * 1024
 export async function run(command: Command, options: RunOptions = {}): Promise<RunResult> {
   if (options.signal?.aborted) throw cancelledError(describeCommand(command), options.signal)
   const startedAt = performance.now()
-  const launched = launch(command, [command.stdin === undefined ? 'ignore' : 'pipe', 'pipe', 'pipe'])
-  const output = collectOutput(launched, options.maxOutputBytes ?? MAX_OUTPUT)
+  const launched = launchWithInput(command, 'pipe')
+  const { child } = launched
+  if (!child.stdout || !child.stderr) throw new Error('a program is run with pipes for its output')
+  const { maxOutputBytes = MAX_OUTPUT } = options
+  const output = { stdout: keepHead(child.stdout, maxOutputBytes), stderr: keepTail(child.stderr, maxOutputBytes) }
   const ending = exitOrStop(launched, options, output.stderr)
   const exit = await (options.timeoutMs === undefined || options.mustProgress ? ending : allowSilence(ending))
-  await drainStreams(launched.child.stdout, launched.child.stderr)
+  await drainStreams(child.stdout, child.stderr)
   const stderr = output.stderr.text()
-  if (exit.code === null || !(options.accept ?? [0]).includes(exit.code)) throw processFailedError({ command, exit, stderr })
+  if (exit.code === null || !(options.accept ?? [0]).includes(exit.code)) throw processFailedError(command, exit, stderr)
   return {
     exitCode: exit.code,
     stdout: output.stdout.text(),
@@ -61,46 +64,34 @@ export async function run(command: Command, options: RunOptions = {}): Promise<R
   }
 }
 
-function collectOutput({ child, command }: LaunchedProgram, maxBytes: number): { stdout: CapturedOutput; stderr: CapturedOutput } {
+/** Starts the program and writes `command.stdin` to it. `output` is the destination of both stdout and stderr. */
+function launchWithInput(command: Command, output: 'pipe' | number, options?: Parameters<typeof launch>[2]): LaunchedProgram {
+  const launched = launch(command, [command.stdin === undefined ? 'ignore' : 'pipe', output, output], options)
   // Ignore write errors. If a program does not read its input, its exit code decides.
-  child.stdin?.on('error', () => {})
-  child.stdin?.end(command.stdin)
-  if (!child.stdout || !child.stderr) throw new Error('a program is run with pipes for its output')
-  return { stdout: keepHead(child.stdout, maxBytes), stderr: keepTail(child.stderr, maxBytes) }
+  launched.child.stdin?.on('error', () => {})
+  launched.child.stdin?.end(command.stdin)
+  return launched
 }
 
-async function exitOrStop(launched: LaunchedProgram, options: RunOptions, stderr: CapturedOutput): Promise<Exit> {
+async function exitOrStop(launched: LaunchedProgram, { signal, timeoutMs, graceMs }: RunOptions, stderr: CapturedOutput): Promise<Exit> {
   const { command } = launched
-  const stop = createStopTrigger(options)
+  const stopRequest = Promise.withResolvers<'aborted' | 'timeout'>()
+  const onAbort = () => stopRequest.resolve('aborted')
+  signal?.addEventListener('abort', onAbort, { once: true })
+  const timer = timeoutMs === undefined ? undefined : setTimeout(() => stopRequest.resolve('timeout'), timeoutMs)
   try {
-    const first = await Promise.race([launched.exited, stop.requested])
+    const first = await Promise.race([launched.exited, stopRequest.promise])
     if (typeof first !== 'string') return first
-    await terminate(launched, { graceMs: options.graceMs })
+    await terminate(launched, { graceMs })
     await drainStreams(launched.child.stdout, launched.child.stderr)
-    if (first === 'aborted') throw cancelledError(describeCommand(command), options.signal)
+    if (first === 'aborted') throw cancelledError(describeCommand(command), signal)
     const tail = formatStderrTail(stderr.text(), command)
-    throw errors.processTimeout(
-      `${describeCommand(command)} did not finish within ${(options.timeoutMs ?? 0) / 1000} s${tail ? `: ${tail}` : ''}`,
-      { object: command.program },
-    )
+    const message = `${describeCommand(command)} did not finish within ${(timeoutMs ?? 0) / 1000} s${tail ? `: ${tail}` : ''}`
+    throw errors.processTimeout(message, { object: command.program })
   } finally {
-    stop.forget()
-  }
-}
-
-function createStopTrigger({ signal, timeoutMs }: RunOptions): { requested: Promise<'aborted' | 'late'>; forget(): void } {
-  let timer: NodeJS.Timeout | undefined
-  let onAbort = () => {}
-  const requested = new Promise<'aborted' | 'late'>((resolve) => {
-    onAbort = () => resolve('aborted')
-    signal?.addEventListener('abort', onAbort, { once: true })
-    if (timeoutMs !== undefined) timer = setTimeout(() => resolve('late'), timeoutMs)
-  })
-  const forget = () => {
     clearTimeout(timer)
     signal?.removeEventListener('abort', onAbort)
   }
-  return { requested, forget }
 }
 
 export interface DaemonOptions {
@@ -127,13 +118,9 @@ export async function startDaemon(command: Command, { logFile, signal }: DaemonO
   const log = openSync(logFile, 'a', 0o640)
   try {
     // The parent-death signal is bound to the starting thread. A short-lived thread would end the server too early.
-    const launched = launch(command, [command.stdin === undefined ? 'ignore' : 'pipe', log, log], { tied: isMainThread, isServer: true })
-    launched.child.stdin?.on('error', () => {})
-    launched.child.stdin?.end(command.stdin)
+    const launched = launchWithInput(command, log, { tied: isMainThread, isServer: true })
     const stop = (options?: TerminateOptions) => terminate(launched, options)
-    const onAbort = () => {
-      stop().catch(() => {})
-    }
+    const onAbort = () => void stop().catch(() => {})
     signal?.addEventListener('abort', onAbort, { once: true })
     const exited = launched.exited.then(({ code }) => {
       signal?.removeEventListener('abort', onAbort)

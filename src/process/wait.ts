@@ -23,19 +23,26 @@ export interface UntilOptions {
  * @throws CANCELLED if the signal is aborted.
  */
 export async function until<T>(check: () => Promise<T | undefined | false> | T | undefined | false, options: UntilOptions): Promise<T> {
+  const { timeoutMs, everyMs = 50, what, signal } = options
   const ended = new AbortController()
-  const late = rejectOnTimeoutOrAbort(options, ended.signal)
+  const { promise: interrupted, reject } = Promise.withResolvers<never>()
+  const timer = setTimeout(() => reject(errors.processTimeout(`waited ${timeoutMs / 1000} s for ${what}`, { object: what })), timeoutMs)
+  const cancel = () => reject(errors.cancelled(`cancelled while waiting for ${what}`, { object: what, cause: signal?.reason }))
+  if (signal?.aborted) cancel()
+  signal?.addEventListener('abort', cancel, { once: true })
   try {
     for (;;) {
-      if (options.signal?.aborted) await late
-      const found = await Promise.race([asPolling(check), late])
+      if (signal?.aborted) await interrupted
+      const found = await Promise.race([asPolling(check), interrupted])
       if (found !== undefined && found !== false) return found
-      await Promise.race([delay(options.everyMs ?? 50, undefined, { signal: ended.signal }), late])
+      await Promise.race([delay(everyMs, undefined, { signal: ended.signal }), interrupted])
     }
   } finally {
     ended.abort()
+    clearTimeout(timer)
+    signal?.removeEventListener('abort', cancel)
     // Avoid an unhandled rejection from the promise that lost the race.
-    late.catch(() => {})
+    interrupted.catch(() => {})
   }
 }
 
@@ -44,19 +51,6 @@ export async function becomesTrue(check: () => Promise<boolean>, options: UntilO
   return until(check, options).catch((error: unknown) => {
     if (hasErrorCode(error, 'PROCESS_TIMEOUT')) return false
     throw error
-  })
-}
-
-function rejectOnTimeoutOrAbort({ timeoutMs, what, signal }: UntilOptions, ended: AbortSignal): Promise<never> {
-  return new Promise((_, reject) => {
-    const timer = setTimeout(() => reject(errors.processTimeout(`waited ${timeoutMs / 1000} s for ${what}`, { object: what })), timeoutMs)
-    const cancel = () => reject(errors.cancelled(`cancelled while waiting for ${what}`, { object: what, cause: signal?.reason }))
-    if (signal?.aborted) cancel()
-    signal?.addEventListener('abort', cancel, { once: true })
-    ended.addEventListener('abort', () => {
-      clearTimeout(timer)
-      signal?.removeEventListener('abort', cancel)
-    })
   })
 }
 
