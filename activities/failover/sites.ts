@@ -4,7 +4,7 @@ import type { Config, FailoverGroupConfig } from '../../src/config/schema.ts'
 import { resolveSecret } from '../../src/config/secrets.ts'
 import { parseDurationSeconds } from '../../src/core/format.ts'
 import { errors } from '../../src/core/errors.ts'
-import { changeOwner, resolvePostgresUser } from '../../src/postgres/instance.ts'
+import { giveToPostgres, resolvePostgresUser } from '../../src/postgres/instance.ts'
 import { withControlFileDir } from '../../src/failover/control-data.ts'
 import type { ArchivePush } from '../../src/failover/archive-status.ts'
 import { getRebuildPaths } from '../../src/failover/rebuild/state.ts'
@@ -120,7 +120,7 @@ export function createWalCommands(config: Config, group: FailoverGroupConfig, si
   return {
     push: ({ path, pgPath }) => command([`--pg1-path=${pgPath}`, 'archive-push', path]),
     async get(segment, into) {
-      if (user) await changeOwner(user, dirname(into))
+      await giveToPostgres(dirname(into), site.osUser)
       // pgBackRest exits with 1 if the archive lacks the segment. It also needs the control file, which a fenced site does not have in the
       // usual location.
       const { exitCode } = await withControlFileDir(site, (pgPath) =>

@@ -113,10 +113,7 @@ export async function closeSession(client: Client): Promise<void> {
   clearTimeout(timer)
 }
 
-async function buildClientConfig(
-  params: ConnectionParams,
-  options: ConnectOptions,
-): Promise<pg.ClientConfig & { connectionTimeoutMillis: number }> {
+async function buildClientConfig(params: ConnectionParams, options: ConnectOptions) {
   const seconds = Number(params['connect_timeout'] ?? '15')
   const password =
     params['password'] ?? (params['passfile'] ? await readPasswordFile(params['passfile'], params, options.database) : undefined)
@@ -130,7 +127,7 @@ async function buildClientConfig(
     password,
     database: options.database ?? params['dbname'],
     options: startupOptions(params),
-  }
+  } satisfies pg.ClientConfig
 }
 
 type TlsOptions = Exclude<pg.ClientConfig['ssl'], undefined>

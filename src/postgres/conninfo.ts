@@ -77,16 +77,11 @@ export function pgEnvironment(connection: string): Record<string, string> {
 function parseUrl(connection: string): Record<string, string> {
   const url = URL.parse(connection)
   if (!url) throw invalidConnectionError('the connection URL is not valid', 'write it as postgresql://user:password@host:port/database')
+  const host = url.hostname.replace(/^\[(.*)\]$/, '$1')
+  const parts = { host, port: url.port, dbname: url.pathname.slice(1), user: url.username, password: url.password }
   const params: Record<string, string> = {}
-  const put = (word: string, value: string) => {
-    if (value) params[word] = decodeURIComponent(value)
-  }
-  put('host', url.hostname.replace(/^\[(.*)\]$/, '$1'))
-  put('port', url.port)
-  put('dbname', url.pathname.slice(1))
-  put('user', url.username)
-  put('password', url.password)
-  for (const [word, value] of url.searchParams) params[word] = value
+  for (const [keyword, value] of Object.entries(parts)) if (value) params[keyword] = decodeURIComponent(value)
+  for (const [keyword, value] of url.searchParams) params[keyword] = value
   return params
 }
 

@@ -54,8 +54,8 @@ export function digestSettingsSql(): string {
  * @param clients - Sessions that are each inside a transaction. For a consistent result they must share a snapshot (see `withReaders`).
  */
 export async function measureContent(clients: Client | readonly Client[], options: ContentOptions = {}): Promise<DatabaseContent> {
-  const readers = Array.isArray(clients) ? (clients as readonly Client[]) : [clients as Client]
-  const [first] = readers as readonly [Client, ...Client[]]
+  const readers = [clients].flat()
+  const [first] = readers as [Client, ...Client[]]
   // Resolve the selection first, because unqualified names refer to the user's search path.
   const selectedRelations = await listRelations(first, options.selection)
   const sequences = options.sequences === false ? [] : await listSequences(first, options.selection)

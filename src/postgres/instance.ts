@@ -9,8 +9,8 @@ import { dirname, join } from 'node:path'
 import { errors, hasErrorCode, messageOf } from '../core/errors.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { createMarkedDir, linkShortPath, removeMarkedDir, requireMarkedDir, shortPath } from '../drivers/kit/scratch-dir.ts'
-import { type FolderProcess, processesIn, signalAll, stopProcessesIn } from '../process/find-processes.ts'
-import { createUsageProbe } from '../process/proc.ts'
+import { processesIn, stopProcessesIn } from '../process/find-processes.ts'
+import { createUsageProbe, sendSignal } from '../process/proc.ts'
 import { run } from '../process/run.ts'
 import { until } from '../process/wait.ts'
 import { currentWatchdog } from '../process/watchdog.ts'
@@ -32,13 +32,6 @@ export interface InstanceOptions {
   signal?: AbortSignal
 }
 
-export interface PostgresInstance {
-  pid: number
-  port: number
-  socketDir: string
-  logFile: string
-}
-
 /** The contents of `postmaster.pid` for a running instance. */
 export interface RunningPostmaster {
   pid: number
@@ -46,6 +39,8 @@ export interface RunningPostmaster {
   socketDir: string
   status: string
 }
+
+export type PostgresInstance = Omit<RunningPostmaster, 'status'> & { logFile: string }
 
 const ISOLATION_SETTINGS = {
   listen_addresses: '',
@@ -157,23 +152,16 @@ export async function findRunningInstance(dataDir: string): Promise<RunningPostm
   return alive ? { pid, port: Number(lines[3]), socketDir: lines[4] ?? '', status: (lines[7] ?? '').trim() } : undefined
 }
 
-/** Returns the last lines of a log file, or an empty string if it cannot be read. */
-export async function readLogTail(logFile: string, lines = 12): Promise<string> {
-  const text = await readFile(logFile, 'utf8').catch(() => '')
-  return text.trimEnd().split('\n').slice(-lines).join('\n')
-}
-
 async function stopPostmaster(dataDir: string, graceMs: number): Promise<void> {
   const pidFile = await readPidFile(dataDir)
   const running = await findRunningInstance(dataDir)
   if (running) {
-    const postmaster: FolderProcess = { pid: running.pid, cwd: dataDir, name: 'postgres' }
     const gone = async () => (await findRunningInstance(dataDir)) === undefined
     const timeoutsBySignal = { SIGINT: graceMs, SIGQUIT: 10_000 }
     for (const signal of ['SIGINT', 'SIGQUIT'] as const) {
       const timeoutMs = timeoutsBySignal[signal]
-      signalAll([postmaster], signal)
-      const stopped = await until(gone, { timeoutMs, everyMs: 50, what: `PostgreSQL in ${dataDir} to stop` }).catch(() => false)
+      sendSignal(running.pid, signal)
+      const stopped = await until(gone, { timeoutMs, what: `PostgreSQL in ${dataDir} to stop` }).catch(() => false)
       if (stopped) break
     }
   }
@@ -226,8 +214,7 @@ async function writeConfigFiles(dataDir: string, osUser: string | undefined): Pr
   for (const [setting, [name, text]] of Object.entries(files)) {
     const path = join(dataDir, name)
     await writeFile(path, text)
-    const user = resolvePostgresUser(osUser)
-    if (user) await changeOwner(user, path)
+    await giveToPostgres(path, osUser)
     paths[setting] = path
   }
   return paths
@@ -235,12 +222,12 @@ async function writeConfigFiles(dataDir: string, osUser: string | undefined): Pr
 
 async function startError(dataDir: string, logFile: string, cause: unknown): Promise<Error> {
   if (hasErrorCode(cause, 'CANCELLED', 'TOOL_MISSING')) return cause
-  const log = await readLogTail(logFile)
-  const reason = log.split('\n').findLast((line) => /(FATAL|PANIC|ERROR): /.test(line)) ?? messageOf(cause)
+  const lastLines = (await readFile(logFile, 'utf8').catch(() => '')).trimEnd().split('\n').slice(-12)
+  const reason = lastLines.findLast((line) => /(FATAL|PANIC|ERROR): /.test(line)) ?? messageOf(cause)
   return errors.processFailed(`Cannot start PostgreSQL in ${dataDir}: ${reason}`, {
     object: dataDir,
     cause,
-    details: { log },
+    details: { log: lastLines.join('\n') },
     next: `read the end of ${logFile}`,
   })
 }
@@ -277,15 +264,10 @@ export async function makePostgresFolder(path: string, osUser?: string): Promise
   await giveToPostgres(path, osUser)
 }
 
-/** Makes the PostgreSQL OS user the owner of `path`. Does nothing unless the worker is root. */
+/** Makes the PostgreSQL OS user the owner of `path`, without recursing or following links. Does nothing unless the worker is root. */
 export async function giveToPostgres(path: string, osUser?: string): Promise<void> {
   const user = resolvePostgresUser(osUser)
-  if (user) await changeOwner(user, path)
-}
-
-/** Changes the owner of `path`, without recursing or following symbolic links. Requires root. */
-export async function changeOwner(user: string, path: string): Promise<void> {
-  await run({ program: 'chown', args: ['--no-dereference', user, path] })
+  if (user) await run({ program: 'chown', args: ['--no-dereference', user, path] })
 }
 
 /** Libraries that only observe the server. Any other library could affect systems outside the restored instance. */

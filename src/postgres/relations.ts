@@ -1,7 +1,7 @@
 /** Determines which tables a selection includes, and which table data a backup omits. */
 import { createOmissions, excludedBy, type OmissionCollector } from '../core/omissions.ts'
 import type { Omission } from '../core/records.ts'
-import { type Client, withClient } from './client.ts'
+import { type Client, queryColumn, withClient } from './client.ts'
 import { USER_SEARCH_PATH } from './session.ts'
 
 /** A user table or materialized view. `bytes` is its size without indexes. */
@@ -116,14 +116,14 @@ function parsePattern(pattern: string): string[] {
   return parts
 }
 
-async function listTableNames(client: Client, condition: string, values: string[] = []): Promise<string[]> {
-  const { rows } = await client.query<{ name: string }>(
+function listTableNames(client: Client, condition: string, values: string[] = []): Promise<string[]> {
+  return queryColumn(
+    client,
     `select format('%I.%I', n.nspname, c.relname) as name
      from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
      where n.nspname !~ '^pg_' and n.nspname <> 'information_schema' and ${condition} order by 1`,
-    values,
+    ...values,
   )
-  return rows.map(({ name }) => name)
 }
 
 const UNLOGGED = `c.relkind = 'r' and c.relpersistence = 'u'`
@@ -160,10 +160,8 @@ export async function listPhysicalOmissions(connection: string, signal: AbortSig
   const omissions = createOmissions()
   const reason = 'a physical backup has no rows of unlogged tables'
   const next = 'To back them up, add a postgres-logical source'
-  const { rows } = await withClient(connection, { signal }, (client) =>
-    client.query<{ database: string }>('select datname as database from pg_database where datallowconn and not datistemplate order by 1'),
-  )
-  for (const { database } of rows) {
+  const sql = 'select datname as database from pg_database where datallowconn and not datistemplate order by 1'
+  for (const database of await withClient(connection, { signal }, (client) => queryColumn(client, sql))) {
     // A backup role may lack access to a database. That must not fail a backup that is otherwise complete.
     const names = await withClient(connection, { database, signal }, (client) => listTableNames(client, UNLOGGED)).then(
       (tables) => tables.map((table) => `${database}.${table}`),

@@ -1,6 +1,6 @@
 /** Checks free disk space on a PostgreSQL server. The server runs `df` itself, because it may be on another machine. */
 import { errors } from '../core/errors.ts'
-import { type Client, queryRow } from './client.ts'
+import { type Client, queryColumn, queryRow } from './client.ts'
 import { NO_EVENT_TRIGGERS } from './session.ts'
 
 interface SpaceRequirement {
@@ -71,12 +71,11 @@ async function groupByDisk(client: Client, requirements: readonly SpaceRequireme
   await client.query(`${NO_EVENT_TRIGGERS}; begin read write`)
   try {
     await client.query('create temporary table holdfast_space (line text) on commit drop')
-    await client.query(
-      `copy holdfast_space from program 'LC_ALL=C df -Pk ${requirements.map(({ folder }) => folder).join(' ')} | tail -n +2'`,
-    )
-    const { rows } = await client.query<{ line: string }>('select line from holdfast_space')
+    const folders = requirements.map(({ folder }) => folder).join(' ')
+    await client.query(`copy holdfast_space from program 'LC_ALL=C df -Pk ${folders} | tail -n +2'`)
+    const lines = await queryColumn(client, 'select line from holdfast_space')
     const found = requirements.map((requirement, index) => {
-      const [, , , free, , ...disk] = rows[index]?.line.trim().split(/\s+/) ?? []
+      const [, , , free, , ...disk] = lines[index]?.trim().split(/\s+/) ?? []
       return { ...requirement, free: Number(free) * 1024, disk: disk.join(' ') }
     })
     return [...Map.groupBy(found, ({ disk }) => disk).values()]

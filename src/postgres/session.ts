@@ -169,10 +169,10 @@ const NAME_LENGTH = 54
  * session's activity and terminate it after a stall.
  */
 export function sessionName(connection: string, options: { applicationName?: string; database?: string } = {}): string {
-  const wanted = options.applicationName ?? parseConnection(connection)['application_name'] ?? 'holdfast'
+  const requested = options.applicationName ?? parseConnection(connection)['application_name'] ?? 'holdfast'
   const watchdog = currentWatchdog()
-  if (!watchdog) return wanted
-  const name = UNIQUE_NAME.test(wanted) ? wanted : `${wanted.replace(/[^ -~]/g, '?').slice(0, NAME_LENGTH)} ${watchdog.id}`
+  if (!watchdog) return requested
+  const name = UNIQUE_NAME.test(requested) ? requested : `${requested.replace(/[^ -~]/g, '?').slice(0, NAME_LENGTH)} ${watchdog.id}`
   if (!progressWatchdog()) return name
   // Override `application_name`, so that the probe does not match its own session.
   const server = formatConnection({
