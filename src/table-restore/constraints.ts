@@ -74,9 +74,9 @@ const FOREIGN_KEYS_SQL = `select k.conrelid::regclass::text as table, quote_iden
  * @returns A warning for each failure, with the statement to retry.
  */
 export async function addForeignKeys({ restored, live }: TableRestoreSessions, { tree }: TableInfo): Promise<string[]> {
-  const present = (await live.query<ForeignKey>(FOREIGN_KEYS_SQL, [tree])).rows
+  const present = await queryRows<ForeignKey>(live, FOREIGN_KEYS_SQL, tree)
   const warnings: string[] = []
-  for (const { table, name, definition, comment, isPartitioned } of (await restored.query<ForeignKey>(FOREIGN_KEYS_SQL, [tree])).rows) {
+  for (const { table, name, definition, comment, isPartitioned } of await queryRows<ForeignKey>(restored, FOREIGN_KEYS_SQL, tree)) {
     const add = `alter table ${table} add constraint ${name} ${definition}`
     const validate = `alter table ${table} validate constraint ${name}`
     let isAdded = present.some((key) => key.table === table && key.name === name)

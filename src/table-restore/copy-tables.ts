@@ -46,9 +46,8 @@ export async function copyTablesBack(given: CopyTablesOptions): Promise<CopiedTa
 async function copyTables(sessions: TableRestoreSessions, options: CopyTablesOptions): Promise<CopiedTables> {
   const { restored, live } = sessions
   const tables = await resolveTables(restored, options)
-  const copied =
-    (await findCommittedResult(live, options.receipt)) ??
-    (await planAndWrite(sessions, tables, options).catch(rethrowDatabaseError(options)))
+  const committed = await findCommittedResult(live, options.receipt)
+  const copied = committed ?? (await planAndWrite(sessions, tables, options).catch((error) => rethrowDatabaseError(error, options.tables)))
   const recreated = tables.filter(({ name }) => copied.tables.some((result) => result.name === name && result.way === 'recreate'))
   for (const table of recreated)
     copied.warnings.push(...(await addForeignKeys(sessions, table)), ...(await validateCheckConstraints(live, table)))
@@ -122,17 +121,15 @@ const HINTS_BY_SQLSTATE: Record<string, string> = {
   '42501': `grant that right to the table's owner. If it needs a superuser, make one the connection of the source, and restart the worker`,
 }
 
-const rethrowDatabaseError =
-  ({ tables }: CopyTablesOptions) =>
-  (error: unknown): never => {
-    // After a lost connection, the commit may have succeeded. The next attempt checks the receipt.
-    if (!(error instanceof pg.DatabaseError) || /^(?:08|57P)/.test(error.code ?? '')) throw error
-    const { code = '' } = error
-    const object = tables.join(', ')
-    const message = `Cannot copy ${object} back, and no row was written: ${messageOf(error)}`
-    if (['55P03', '40P01'].includes(code)) throw errors.sourceLocked(message, { object })
-    throw errors.sourceUnfit(message, { object, next: HINTS_BY_SQLSTATE[code] ?? `correct that in the live database. ${INTO_HINT}` })
-  }
+function rethrowDatabaseError(error: unknown, tables: readonly string[]): never {
+  // After a lost connection, the commit may have succeeded. The next attempt checks the receipt.
+  if (!(error instanceof pg.DatabaseError) || /^(?:08|57P)/.test(error.code ?? '')) throw error
+  const { code = '' } = error
+  const object = tables.join(', ')
+  const message = `Cannot copy ${object} back, and no row was written: ${messageOf(error)}`
+  if (['55P03', '40P01'].includes(code)) throw errors.sourceLocked(message, { object })
+  throw errors.sourceUnfit(message, { object, next: HINTS_BY_SQLSTATE[code] ?? `correct that in the live database. ${INTO_HINT}` })
+}
 
 export interface TableRestoreDatabases {
   /** Connection string of the restored instance. `live()` resolves to the connection string of the live database. */
@@ -141,12 +138,6 @@ export interface TableRestoreDatabases {
   /** Suffix for generated table names. */
   suffix: string
   signal: AbortSignal
-}
-
-interface TablePreview {
-  name: string
-  rows: number
-  changes: string[]
 }
 
 /**
@@ -158,7 +149,7 @@ interface TablePreview {
 export async function previewTables(given: TableRestoreDatabases, names: readonly string[]) {
   const databases = { ...given, restored: await toSuperuserConnection(given.restored) }
   return withRestoredSession(databases.restored, given.signal, async (restored) => {
-    const tables: TablePreview[] = []
+    const tables: { name: string; rows: number; changes: string[] }[] = []
     const unknown: string[] = []
     if (names.length === 0)
       for (const name of await listUserTables(restored)) tables.push({ name, rows: await countRows(restored, name), changes: [] })

@@ -47,10 +47,7 @@ export async function buildTableDdl(sessions: TableRestoreSessions, plan: TableR
   const { table, target } = plan
   const [hasSchema] = await queryColumn<boolean>(live, 'select to_regnamespace($1) is not null', table.schema)
   const schema = hasSchema || !target.startsWith(`${table.schema}.`) ? [] : await buildSchemaSql(restored, table.schema)
-  const own =
-    plan.way === 'recreate'
-      ? await buildRecreateDdl(sessions, table, await dumpSchemaEntries(table, dumper))
-      : await buildNewTableDdl(sessions, plan)
+  const own = plan.way === 'recreate' ? await buildRecreateDdl(sessions, table, dumper) : await buildNewTableDdl(sessions, plan)
   return { ...EMPTY_DDL, schema, ...own }
 }
 
@@ -72,11 +69,8 @@ async function buildNewTableDdl(
   return { ...created, grants: [`grant all on ${target} to ${quoteIdentifier(bareOwner)}`] }
 }
 
-async function buildRecreateDdl(
-  sessions: TableRestoreSessions,
-  table: TableInfo,
-  entries: readonly TocEntry[],
-): Promise<Partial<TableDdl>> {
+async function buildRecreateDdl(sessions: TableRestoreSessions, table: TableInfo, dumper: SchemaDumpOptions): Promise<Partial<TableDdl>> {
+  const entries = await dumpSchemaEntries(table, dumper)
   const { restored } = sessions
   const queryTree = (sql: string) => queryColumn(restored, sql, table.tree)
   const indexes = await queryTree('select indexrelid::regclass::text from pg_index where indrelid = any($1::regclass[])')
@@ -113,9 +107,8 @@ async function dumpSchemaEntries({ tree }: TableInfo, { restored, binDir, signal
   const env = programEnvironment(restored, { role: 'none' })
   const head = createTocParser(blankAttverOptions)
   head.take(await buffer(startChain([{ program: join(folder, 'pg_dump'), args: [...args, ...tables], env }], { signal }).stdout))
-  const omitted = new Set(
-    head.entries.filter(({ kind }) => UNRELATED_KINDS.test(kind) || ['FK CONSTRAINT', 'STATISTICS'].includes(kind)).map(({ id }) => id),
-  )
+  const isOmitted = ({ kind }: TocEntry) => UNRELATED_KINDS.test(kind) || ['FK CONSTRAINT', 'STATISTICS'].includes(kind)
+  const omitted = new Set(head.entries.filter(isOmitted).map(({ id }) => id))
   // Also omit entries that depend on an omitted entry, such as comments.
   return head.entries.filter(({ id, needs }) => ![id, ...needs].some((needed) => omitted.has(needed)))
 }

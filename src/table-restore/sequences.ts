@@ -1,7 +1,7 @@
 /** Handles live sequences that were restarted since the backup and would otherwise generate the keys of the restored rows again. */
 import { errors } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
-import { type Client, queryColumn } from '../postgres/client.ts'
+import { queryColumn, queryRows } from '../postgres/client.ts'
 import type { TableRestorePlan } from './plan.ts'
 import { countRows, type TableRestoreSessions } from './sessions.ts'
 import type { TableInfo } from './table-info.ts'
@@ -17,12 +17,12 @@ const COLUMN_SEQUENCES_SQL = `with tables (oid) as (
       where adrelid in (table tables) and refclassid = 'pg_class'::regclass
   ) used (relid, number, seqid) join pg_sequence on seqrelid = seqid join pg_attribute on (attrelid, attnum) = (relid, number) order by 3`
 
+type ColumnSequence = Record<'table' | 'column' | 'name', string>
+
 /** Pairs each restored sequence with the live sequences that have the same name or serve the same column. */
 async function pairSequences({ restored, live }: TableRestoreSessions, { tree }: TableInfo): Promise<{ old: string; name: string }[]> {
-  const sequencesOf = async (client: Client, tables: readonly string[]) =>
-    (await client.query<{ table: string; column: string; name: string }>(COLUMN_SEQUENCES_SQL, [tables])).rows
-  const before = await sequencesOf(restored, tree)
-  const now = await sequencesOf(live, [...new Set(before.map(({ table }) => table))])
+  const before = await queryRows<ColumnSequence>(restored, COLUMN_SEQUENCES_SQL, tree)
+  const now = await queryRows<ColumnSequence>(live, COLUMN_SEQUENCES_SQL, [...new Set(before.map(({ table }) => table))])
   return before.flatMap(({ table, column, name: old }) => {
     const ofColumn = now.filter((current) => current.table === table && current.column === column).map(({ name }) => name)
     return [...new Set([old, ...ofColumn])].map((name) => ({ old, name }))

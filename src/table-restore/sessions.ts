@@ -31,19 +31,14 @@ export async function toSuperuserConnection(connection: string): Promise<string>
 }
 
 export async function withRestoredSession<T>(connection: string, signal: AbortSignal, use: (restored: Client) => Promise<T>): Promise<T> {
-  return withClient(connection, { signal }, async (client) => {
-    await client.query(`${SESSION_SETTINGS_SQL}; set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
-    return use(client)
-  })
+  const settings = `${SESSION_SETTINGS_SQL}; set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`
+  return withClient(connection, { signal }, (client) => client.query(settings).then(() => use(client)))
 }
 
 export async function withLiveSession<T>(connection: string, signal: AbortSignal, use: (live: Client) => Promise<T>): Promise<T> {
-  return withClient(connection, { signal, applicationName: 'holdfast copy-back', timeoutMs: 5_000 }, async (client) => {
-    await client.query(
-      `${SESSION_SETTINGS_SQL}; set lock_timeout = '${LIVE_LOCK_TIMEOUT}'; set idle_in_transaction_session_timeout = '30s'`,
-    )
-    return use(client)
-  })
+  const settings = `${SESSION_SETTINGS_SQL}; set lock_timeout = '${LIVE_LOCK_TIMEOUT}'; set idle_in_transaction_session_timeout = '30s'`
+  const options = { signal, applicationName: 'holdfast copy-back', timeoutMs: 5_000 }
+  return withClient(connection, options, (client) => client.query(settings).then(() => use(client)))
 }
 
 /** Streams a query result into a table of the other session and returns the row count. After a failure, both sessions are unusable. */

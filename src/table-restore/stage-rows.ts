@@ -53,9 +53,10 @@ export async function stageRows({ restored, live }: TableRestoreSessions, { from
     create type ${lines}_row as (${columns.map((column) => `${column.name} ${column.type}`).join(', ')})`)
   const count = await transferRows(restored, `select ${buildRowTextSql(names)} from ${from}`, live, lines)
   const values = `select (r).* from (select line::${lines}_row as r from ${lines} offset 0) parsed`
+  const columnList = names.length > 0 ? `(${names.join(', ')})` : ''
   return {
     count,
-    insert: `insert into ${name} ${names.length > 0 ? `(${names.join(', ')})` : ''} overriding system value ${values}${isMerged ? ' on conflict do nothing' : ''}`,
+    insert: `insert into ${name} ${columnList} overriding system value ${values}${isMerged ? ' on conflict do nothing' : ''}`,
   }
 }
 
