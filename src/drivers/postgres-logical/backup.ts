@@ -133,6 +133,8 @@ async function backUpSnapshot(
     if (hasSkippedSubscriptions) omissions.add({ cause: 'unavailable', reason: 'only a superuser may dump them' }, ['subscriptions'])
     const artifacts = [extras, ...dumped].flatMap((result) => result.artifacts)
     const stats = dumped.map((result) => result.stats)
+    const { schemas, tables, excludeTables } = config
+    const source: RecordedSource = { database: toRecordedDatabase(info), selection: { schemas, tables, excludeTables } }
     return {
       artifacts,
       sizeBytes: Math.max(0, ...stats.map(({ bytes }) => bytes)),
@@ -142,7 +144,7 @@ async function backUpSnapshot(
       omissions: omissions.list(),
       content: mergeDumpStats(stats),
       inventory: extras.inventory,
-      consistency: { time, lsn, snapshot, ...describeSource(job) },
+      consistency: { time, lsn, snapshot, ...source, systemId: info.systemId ?? undefined, timeline: info.timeline ?? undefined },
     }
   })
 }
@@ -193,11 +195,6 @@ async function storeExtraParts(job: DumpJob, reader: Client, omissions: Omission
   }
   const added = await extend?.({ read, store, omissions, signal, onWarning })
   return { artifacts: [...globals, ...(added?.artifacts ?? [])], inventory: added?.inventory }
-}
-
-function describeSource({ config: { schemas, tables, excludeTables }, info }: DumpJob) {
-  const source: RecordedSource = { database: toRecordedDatabase(info), selection: { schemas, tables, excludeTables } }
-  return { ...source, systemId: info.systemId ?? undefined, timeline: info.timeline ?? undefined }
 }
 
 /**

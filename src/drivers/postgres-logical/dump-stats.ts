@@ -1,7 +1,7 @@
 /** Runs measure-program.ts on pg_dump's output, so that a backup gets its content statistics without reading the source twice. */
 import { link, readFile, writeFile } from 'node:fs/promises'
 import { extname } from 'node:path'
-import { text } from 'node:stream/consumers'
+import { json } from 'node:stream/consumers'
 import { fileURLToPath } from 'node:url'
 import { ignoreErrno } from '../../core/errors.ts'
 import type { DatabaseContent } from '../../core/records.ts'
@@ -10,25 +10,16 @@ import type { Command } from '../../process/command.ts'
 import { nodeCommand } from '../../process/compile-cache.ts'
 import { until } from '../../process/wait.ts'
 import { pathExists } from '../../repository/stores/missing-files.ts'
-import type { SplitSizes } from './config.ts'
 import type { DumpStats } from './dump/archive-reader.ts'
-import { DEFAULT_SPLIT_SIZES } from './dump/split-archive.ts'
 
 /** Identifies the digest method in the manifest. Digests from different methods cannot be compared. */
 const DIGEST_METHOD = 'copy-1'
 
 const PROGRAM = fileURLToPath(new URL(`./measure-program${extname(fileURLToPath(import.meta.url))}`, import.meta.url))
-const measureCommand = (...args: string[]): Command => nodeCommand(PROGRAM, args)
 
-/** Returns a pipeline stage that passes an archive through and writes its statistics to `file`. */
-export const measureStage = (file: string): Command => measureCommand('pass', file)
-
-/** Like `measureStage`, but splits the archive into pieces in `folder` and prints one JSON line per piece. */
-export const splitStage = (file: string, folder: string, sizes: SplitSizes = DEFAULT_SPLIT_SIZES): Command =>
-  measureCommand('cut', file, folder, String(sizes.own), String(sizes.object))
-
-/** Returns a command that measures a directory-format dump. */
-export const measureDirectoryCommand = (folder: string, file: string): Command => measureCommand('folder', file, folder)
+/** Returns the command that runs measure-program.ts, which describes the modes and their arguments. */
+export const measureCommand = (mode: 'pass' | 'cut' | 'only' | 'folder' | 'rows', ...args: string[]): Command =>
+  nodeCommand(PROGRAM, [mode, ...args])
 
 /** Waits until pg_dump has written its TOC, by which time it holds all table locks. Returns the OIDs of the dumped tables. */
 export async function waitForToc(file: string, signal: AbortSignal): Promise<number[]> {
@@ -58,13 +49,7 @@ export const measureRows = (copy: Command, signal: AbortSignal) =>
 
 async function runForJson<T>(programs: Command[], signal: AbortSignal): Promise<T> {
   const chain = startChain(programs, { signal })
-  try {
-    const printed = await text(chain.stdout)
-    await chain.done
-    return JSON.parse(printed) as T
-  } finally {
-    await chain.stop()
-  }
+  return (await json(chain.stdout).finally(() => chain.stop())) as T
 }
 
 /** Merges the statistics of all archives from one snapshot, since definitions and rows may be in different archives. */

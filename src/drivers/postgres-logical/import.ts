@@ -218,14 +218,9 @@ async function inspectArchiveFile({ config, signal }: ImportJob, file: string) {
   const pgRestore = (...args: string[]): Command => ({ program, args: [...args, file], env: { TZ: 'UTC', LC_ALL: 'C' } })
   const { stdout } = await run(pgRestore('--list'), { signal })
   const chain = startChain([pgRestore('--create', '--file=-')], { signal })
-  try {
-    const script = await summarizeScript(chain.stdout)
-    await chain.done
-    requireImportable({ ...script, createDatabase: undefined, command: undefined, begins: true, complete: true })
-    return { script, database: /^; {5}dbname: (.*)$/m.exec(stdout)?.[1] ?? '', recorded: /^; Archive created at (.*)$/m.exec(stdout)?.[1] }
-  } finally {
-    await chain.stop()
-  }
+  const script = await summarizeScript(chain.stdout).finally(() => chain.stop())
+  requireImportable({ ...script, createDatabase: undefined, command: undefined, begins: true, complete: true })
+  return { script, database: /^; {5}dbname: (.*)$/m.exec(stdout)?.[1] ?? '', recorded: /^; Archive created at (.*)$/m.exec(stdout)?.[1] }
 }
 
 /** Accepts only a complete dump that fills one empty database. A script with `\connect` could write to another database. */

@@ -8,7 +8,15 @@ import { RowDigest } from '../../../postgres/row-digest.ts'
 import { normaliseArrayCasts } from '../../../postgres/schema-hash.ts'
 import { blankAttverOptions } from '../../../postgres/sql.ts'
 
-export interface DumpStats extends SchemaStats {
+export interface DumpStats {
+  /** SHA-256 of the definitions, stable across a dump and restore. Empty for a data-only archive. */
+  schema: string
+  /** Sequence state by SQL name. */
+  sequences: Record<string, { last: string; called: boolean }>
+  /** Sequence increments by SQL name. They come from the definitions, not from the data. */
+  increments: Record<string, string>
+  /** SQL names of the tables that use INHERITS. A restore may move the inherited columns to the front. */
+  heirs: string[]
   /** Keyed by SQL name. `columns` is the SQL column list in the order of the dumped rows. */
   tables: Record<string, { rows: number; digest: string; columns: string }>
   largeObjects: { count: number; digest: string }
@@ -194,8 +202,7 @@ export function* readChunksSync(descriptor: number, buffer: Buffer): Generator<B
 export function measureDirectoryDump(folder: string, onContents: (entries: readonly TocEntry[]) => void): DumpStats {
   const head = createTocParser(() => {})
   if (!head.take(readFileSync(join(folder, 'toc.dat'))).rest) throw new Error(`the table of contents in ${folder} is cut off`)
-  const contents = head.entries
-  onContents(contents)
+  onContents(head.entries)
   const buffer = Buffer.alloc(1024 * 1024)
   const tables = new Map<number, RowDigest>()
   const objects = createLargeObjectDigest()
@@ -211,7 +218,7 @@ export function measureDirectoryDump(folder: string, onContents: (entries: reado
       closeSync(file)
     }
   }
-  for (const { id, kind, file } of contents) {
+  for (const { id, kind, file } of head.entries) {
     if (kind === 'TABLE DATA') {
       const digest = new RowDigest()
       tables.set(id, digest)
@@ -226,21 +233,10 @@ export function measureDirectoryDump(folder: string, onContents: (entries: reado
       objects.end()
     }
   }
-  return { ...measureSchema(contents), tables: groupDigestsByTable(contents, tables), largeObjects: objects.all(), bytes }
+  return { ...measureSchema(head.entries), tables: groupDigestsByTable(head.entries, tables), largeObjects: objects.all(), bytes }
 }
 
-interface SchemaStats {
-  /** SHA-256 of the definitions, stable across a dump and restore. Empty for a data-only archive. */
-  schema: string
-  /** Sequence state by SQL name. */
-  sequences: Record<string, { last: string; called: boolean }>
-  /** Sequence increments by SQL name. They come from the definitions, not from the data. */
-  increments: Record<string, string>
-  /** SQL names of the tables that use INHERITS. A restore may move the inherited columns to the front. */
-  heirs: string[]
-}
-
-function measureSchema(entries: readonly TocEntry[]): SchemaStats {
+function measureSchema(entries: readonly TocEntry[]) {
   return {
     schema: hashDefinitions(entries.filter(isDefinition).flatMap(splitCheckConstraints)),
     sequences: parseSequenceValues(entries),
@@ -310,8 +306,8 @@ function normaliseDefinition(sql: string, anyOrder: boolean): string {
   return kept.join('\n')
 }
 
-function parseSequenceValues(entries: readonly TocEntry[]): SchemaStats['sequences'] {
-  const found = entries.flatMap(({ kind, sql }): [string, SchemaStats['sequences'][string]][] => {
+function parseSequenceValues(entries: readonly TocEntry[]): DumpStats['sequences'] {
+  const found = entries.flatMap(({ kind, sql }): [string, DumpStats['sequences'][string]][] => {
     if (kind !== 'SEQUENCE SET') return []
     const [, name, last = '', called] = SETVAL.exec(sql) ?? []
     if (name === undefined) throw new Error(`the archive sets a sequence in an unknown way: ${sql}`)
@@ -322,7 +318,7 @@ function parseSequenceValues(entries: readonly TocEntry[]): SchemaStats['sequenc
 
 const SETVAL = /setval\('((?:[^']|'')+)', (-?\d+), (true|false)\)/
 
-function parseSequenceIncrements(entries: readonly TocEntry[]): SchemaStats['increments'] {
+function parseSequenceIncrements(entries: readonly TocEntry[]): DumpStats['increments'] {
   const matches = entries.filter(({ kind }) => kind === 'SEQUENCE').map(({ sql }) => SEQUENCE_DEFINITION.exec(sql))
   return Object.fromEntries(matches.flatMap((match) => (match ? [match.slice(1, 3)] : [])))
 }

@@ -1,6 +1,7 @@
 /** Builds and runs the pg_dump commands of a backup, storing and measuring the output of each. */
 import { readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
+import { Readable } from 'node:stream'
 import type { Artifact } from '../../../core/records.ts'
 import { type Client, queryRows } from '../../../postgres/client.ts'
 import { databaseArgument } from '../../../postgres/conninfo.ts'
@@ -9,16 +10,16 @@ import { selectionArguments, type TableSelection } from '../../../postgres/relat
 import { programEnvironment, psqlEnvironment } from '../../../postgres/session.ts'
 import { blankAttverOptions } from '../../../postgres/sql.ts'
 import type { Command } from '../../../process/command.ts'
-import { runAllOrStop } from '../../../process/concurrency.ts'
+import { forEachConcurrently } from '../../../process/concurrency.ts'
 import { run } from '../../../process/run.ts'
 import { until } from '../../../process/wait.ts'
 import type { BackupJob, Job } from '../../job.ts'
 import { requireFreeSpace } from '../../kit/free-space.ts'
 import type { LogicalSourceConfig } from '../config.ts'
 import type { DatabaseInfo } from '../database-info.ts'
-import { measureDirectoryCommand, measureStage, readDumpStats, sendAnswer, splitStage, TOC_TIMEOUT_MS, waitForToc } from '../dump-stats.ts'
+import { measureCommand, readDumpStats, sendAnswer, TOC_TIMEOUT_MS, waitForToc } from '../dump-stats.ts'
 import type { DumpStats } from './archive-reader.ts'
-import { type ReusablePieces, storePieces } from './split-archive.ts'
+import { DEFAULT_SPLIT_SIZES, type ReusablePieces, storePieces } from './split-archive.ts'
 
 /** The settings that all dumps of one snapshot share. */
 export interface PgDumpOptions extends Pick<Job<LogicalSourceConfig>, 'config' | 'connection'> {
@@ -70,10 +71,14 @@ export function startDump(job: DumpJob, { contents, selection, script, ...part }
   const store = async () => {
     if (contents === 'database') {
       const folder = join(job.folder, 'pieces')
-      return storePieces({ ...job, folder, stages: [dump, splitStage(file, folder, job.config.splitSizes)], onStderr })
+      const { own, object } = job.config.splitSizes ?? DEFAULT_SPLIT_SIZES
+      const split = measureCommand('cut', file, folder, String(own), String(object))
+      const { artifacts, stderr } = await storePieces(job, [dump, split], folder, job.reusable)
+      onStderr(stderr)
+      return artifacts
     }
     const toScript = script ? [{ program: join(job.binDir, 'pg_restore'), args: ['--file=-'] }] : []
-    return [await job.sink.store({ ...part, stages: [dump, measureStage(file), ...toScript], onStderr })]
+    return [await job.sink.store({ ...part, stages: [dump, measureCommand('pass', file), ...toScript], onStderr })]
   }
   return {
     finished: store().then(async (artifacts) => ({ artifacts, stats: await readDumpStats(file) })),
@@ -101,7 +106,7 @@ export function startDirectoryDump(job: DumpJob): RunningDump {
     hasEnded = true
     reportWarnings(job, stderr)
     await patchArchiveFile(join(folder, 'toc.dat'), blankAttverOptions)
-    await run(measureDirectoryCommand(folder, file), { signal })
+    await run(measureCommand('folder', file, folder), { signal })
     await released.promise
     return { artifacts: await storeFiles(job, folder), stats: await readDumpStats(file) }
   }
@@ -133,15 +138,11 @@ export const listLockedTables = (on: Client | string, applicationName: string, {
 async function storeFiles({ config, sink }: DumpJob, folder: string): Promise<Artifact[]> {
   const names = (await readdir(folder)).sort()
   const artifacts: Artifact[] = []
-  const store = async (): Promise<void> => {
-    for (let name = names.shift(); name !== undefined; name = names.shift()) {
-      const file = join(folder, name)
-      artifacts.push(await sink.storeFile({ part: `directory/${name}`, role: 'directory-entry', required: true, file }))
-      await rm(file)
-    }
-  }
-  const uploaders = Array.from({ length: Math.min(config.jobs, 4) }, () => store)
-  await runAllOrStop(uploaders, async () => void names.splice(0))
+  await forEachConcurrently<string>(Readable.from(names), Math.min(config.jobs, 4), async (name) => {
+    const file = join(folder, name)
+    artifacts.push(await sink.storeFile({ part: `directory/${name}`, role: 'directory-entry', required: true, file }))
+    await rm(file)
+  })
   return artifacts.sort((a, b) => (a.part < b.part ? -1 : 1))
 }
 

@@ -16,8 +16,8 @@ import { startChain } from '../../../process/chain.ts'
 import type { Command } from '../../../process/command.ts'
 import { mapConcurrently, mapOrdered } from '../../../process/concurrency.ts'
 import { parsePointKey } from '../../../repository/catalog/layout.ts'
-import type { ArtifactSink } from '../../../repository/stream/artifact-sink.ts'
 import type { ArtifactSource } from '../../../repository/stream/artifact-source.ts'
+import type { BackupJob } from '../../job.ts'
 import { parseLines } from '../../kit/sorted-index.ts'
 import type { SplitSizes } from '../config.ts'
 import type { ArchiveVisitor } from './archive-reader.ts'
@@ -178,18 +178,11 @@ export function findReusablePieces(base: Manifest | undefined, now: Date): Reusa
   return new Map(young.flatMap((artifact) => (artifact.contentBlake3 === undefined ? [] : [[artifact.contentBlake3, artifact]])))
 }
 
-interface StorePiecesOptions {
-  /** The pipeline, whose last stage splits the archive. */
-  stages: Command[]
-  /** The folder that the last stage writes its pieces to. */
-  folder: string
-  sink: ArtifactSink
-  reusable: ReusablePieces
-  signal: AbortSignal
-  onStderr(text: string): void
-}
-
-export async function storePieces({ stages, folder, sink, reusable, signal, onStderr }: StorePiecesOptions): Promise<Artifact[]> {
+/**
+ * Runs `stages`, whose last stage splits an archive into `folder`, and stores each piece that is not reusable. Returns the artifacts and
+ * the stderr of the first stage.
+ */
+export async function storePieces({ sink, signal }: BackupJob<unknown>, stages: Command[], folder: string, reusable: ReusablePieces) {
   await mkdir(folder)
   const chain = startChain(stages, { signal })
   const store = async ({ file, holds, bytes, blake3, blocks }: ArchivePiece): Promise<Artifact> => {
@@ -207,8 +200,7 @@ export async function storePieces({ stages, folder, sink, reusable, signal, onSt
     const order = { concurrency: TRANSFER_CONCURRENCY, weight: () => 1, maxWeight: TRANSFER_CONCURRENCY }
     const artifacts = await Array.fromAsync(mapOrdered(pieces, order, store))
     await chain.done
-    onStderr(chain.ended()[0]?.stderr ?? '')
-    return artifacts
+    return { artifacts, stderr: chain.ended()[0]?.stderr ?? '' }
   } finally {
     await chain.stop()
   }

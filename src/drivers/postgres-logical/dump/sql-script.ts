@@ -155,20 +155,15 @@ export class ScriptCursor {
     this.#lines = readLinePrefixes(chunks, () => (this.#within === 'rows' ? 3 : Infinity))
   }
 
-  /** Reads one line, or a COPY statement with all its rows, which psql would otherwise run as SQL. Returns false at the end of the file. */
-  async next(): Promise<boolean> {
-    do {
+  /** Reads lines until `isDone` or the end of the file. Never stops within the rows of a COPY, which psql would then run as SQL. */
+  async moveUntil(isDone: () => boolean): Promise<void> {
+    while (this.#within === 'rows' || !isDone()) {
       const { done, value } = await this.#lines.next()
-      if (done) return false
+      if (done) return
       this.#read(value.line.toString('utf8'))
       this.line += 1
       this.offset += value.bytes
-    } while (this.#within === 'rows')
-    return true
-  }
-
-  async moveUntil(isDone: () => boolean): Promise<void> {
-    while (!isDone()) if (!(await this.next())) return
+    }
   }
 
   /** Returns the lines that restore the session state at the current position. */
