@@ -14,7 +14,6 @@ import {
   type TocEntry,
 } from '../../../postgres/dump-toc.ts'
 import { unquoteIdentifier } from '../../../postgres/sql.ts'
-import type { Command } from '../../../process/command.ts'
 import type { RestoreJob } from '../../job.ts'
 import { findSplitArchive, readTocEntries, sizesByEntry } from '../dump/split-archive.ts'
 import { loadTableInParallel, selectLargeTables, selectTablesToSplit, withFreeze } from './large-tables.ts'
@@ -48,8 +47,7 @@ interface RestorePass {
  */
 export async function runRestorePass(load: LoadJob, archive: LocalArchive, pass: RestorePass): Promise<string[]> {
   const { section, creates, withoutTriggers, frozen = [] } = pass
-  const restore = async (run: RestoreRun) =>
-    runPgRestore(await restoreCommand(load, archive, { creates, withoutTriggers, ...run }), load.signal)
+  const restore = (run: RestoreRun) => restoreEntries(load, archive, { creates, withoutTriggers, ...run })
   if (archive.entries.length === 0) return formatMissingWarnings((await restore({ args: section ? [`--section=${section}`] : [] })).refused)
 
   const selected = (pass.entries ?? archive.entries).filter((entry) => (!section || entry.section === section) && !load.leaveOut?.(entry))
@@ -71,7 +69,7 @@ export async function runRestorePass(load: LoadJob, archive: LocalArchive, pass:
 
 type RestoreRun = Pick<RestorePass, 'entries' | 'creates' | 'withoutTriggers'> & { args?: string[] }
 
-async function restoreCommand(load: LoadJob, { path }: LocalArchive, run: RestoreRun): Promise<Command> {
+async function restoreEntries(load: LoadJob, { path }: LocalArchive, run: RestoreRun) {
   const { binDir, database, dir, quarantined } = load
   const args = [...(run.args ?? []), ...(run.creates ? ['--create', '--dbname=template1'] : [`--dbname=${databaseArgument(database)}`])]
   if (quarantined) args.push('--no-tablespaces')
@@ -80,7 +78,8 @@ async function restoreCommand(load: LoadJob, { path }: LocalArchive, run: Restor
     await writeFile(list, run.entries.map(({ id }) => `${id};\n`).join(''))
     args.push(`--use-list=${list}`)
   }
-  return { program: join(binDir, 'pg_restore'), args: ['--no-password', ...args, path], env: loadEnvironment(load, run) }
+  const env = loadEnvironment(load, run)
+  return runPgRestore({ program: join(binDir, 'pg_restore'), args: ['--no-password', ...args, path], env }, load.signal)
 }
 
 /** Patches the archive while `restore` runs, so that it uses the database's search path instead of an empty one. */

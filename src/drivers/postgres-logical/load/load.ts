@@ -156,17 +156,14 @@ async function restoreGlobals(load: LoadJob, keep: ReadonlySet<string>): Promise
 }
 
 const GRANTED_BY = / GRANTED BY (?:"(?:[^"]|"")+"|[^\s;"]+);$/
-/** 42710 is duplicate_object. */
-const PSQL_ERROR = /^psql:<stdin>:(?<at>\d+): ERROR: +(?!42710: role )\w{5}: (?<error>.*)$/gm
+/** Captures the line number and the message. 42710 is duplicate_object. */
+const PSQL_ERROR = /^psql:<stdin>:(\d+): ERROR: +(?!42710: role )\w{5}: (.*)$/gm
 
 async function runGlobals({ connection, binDir, signal }: LoadJob, lines: readonly string[]): Promise<{ line: string; error: string }[]> {
   const env = psqlEnvironment(connection, { role: 'none', lc_messages: 'C', default_transaction_read_only: 'off' })
   const args = ['-X', '-q', '-w', '-v', 'VERBOSITY=verbose', '-v', 'ON_ERROR_STOP=0', '-f', '-']
   const { stderr } = await run({ program: join(binDir, 'psql'), args, env, stdin: lines.join('\n') }, { signal })
-  return [...stderr.matchAll(PSQL_ERROR)].map(({ groups }) => ({
-    line: lines[Number(groups?.['at']) - 1] ?? '',
-    error: groups?.['error'] ?? '',
-  }))
+  return [...stderr.matchAll(PSQL_ERROR)].map(([, at, error = '']) => ({ line: lines[Number(at) - 1] ?? '', error }))
 }
 
 const ROLE = '("(?:[^"]|"")+"|[^\\s;"]+)'

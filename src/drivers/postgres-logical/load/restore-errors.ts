@@ -13,14 +13,6 @@ import { run } from '../../../process/run.ts'
 import { type LoadTarget, withLoadSession } from './load-job.ts'
 import { deleteLoadedRows, hasNoLoadedRows, type MissingObject, queryByName, type RejectedDefinition } from './retry-failed.ts'
 
-interface RestoreRejection {
-  error: string
-  /** The rejected statement. Undefined if table data was rejected. */
-  statement?: string
-  /** Unqualified name of the table whose data was rejected. */
-  table?: string
-}
-
 const MESSAGE = /^pg_restore: (?!detail: )/m
 const ERROR = /^error: (?:(?:could not execute query|COPY failed for table "(?<table>[\s\S]*?)"): ERROR: +)?(?<error>.*)/
 /** Matches the last "Command was", because the real one follows any quoted rows. */
@@ -40,7 +32,7 @@ const PERMANENT_ERROR =
  *
  * @throws PROCESS_FAILED if pg_restore stops early or hits a transient error.
  */
-export async function runPgRestore(command: Command, signal: AbortSignal): Promise<{ isClean: boolean; refused: RestoreRejection[] }> {
+export async function runPgRestore(command: Command, signal: AbortSignal): Promise<{ isClean: boolean; refused: MissingObject[] }> {
   const { exitCode, stderr, truncated } = await run(command, { signal, accept: [0, 1] })
   if (exitCode === 0) return { isClean: true, refused: [] }
   const refused = stderr.split(MESSAGE).flatMap(parseRejections)
@@ -55,7 +47,7 @@ export async function runPgRestore(command: Command, signal: AbortSignal): Promi
   })
 }
 
-function parseRejections(message: string): RestoreRejection[] {
+function parseRejections(message: string): MissingObject[] {
   const { error = 'the server refused it', table } = ERROR.exec(message)?.groups ?? {}
   const statement = COMMAND.exec(message)?.[1]?.trim()
   const ofRows = table === undefined ? [] : [{ error, table }]
@@ -72,7 +64,7 @@ function parseRejections(message: string): RestoreRejection[] {
  */
 export function matchRejectedDefinitions(
   entries: readonly TocEntry[],
-  refused: readonly RestoreRejection[],
+  refused: readonly MissingObject[],
 ): { again: RejectedDefinition[]; unknown: MissingObject[] } {
   const bySql = new Map(entries.map((entry) => [entry.sql.trim(), entry]))
   const again = new Map<TocEntry, RejectedDefinition>()
@@ -106,7 +98,7 @@ function statementWithOwner({ sql, drop = '', owner }: TocEntry): string {
 export async function prepareReload(
   target: LoadTarget,
   entries: readonly TocEntry[],
-  refused: readonly RestoreRejection[],
+  refused: readonly MissingObject[],
 ): Promise<{ again: TocEntry[]; unknown: MissingObject[] }> {
   const { TABLE: tables = [], 'TABLE DATA': data = [] } = Object.groupBy(entries, ({ kind }) => kind)
   // A missing table has already been reported.

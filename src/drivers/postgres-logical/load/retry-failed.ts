@@ -101,10 +101,12 @@ async function trySql(client: Client, sql: string): Promise<string | undefined> 
   }
 }
 
+/** A definition or table data that the server rejected. */
 export interface MissingObject {
   entry?: TocEntry | undefined
+  /** The rejected statement. Undefined if table data was rejected. */
   statement?: string
-  /** Table name, for rejected rows that match no entry. */
+  /** Unqualified name of the table whose data was rejected. */
   table?: string
   error: string
 }
