@@ -14,21 +14,13 @@ interface EventGap {
   to: bigint
 }
 
-interface EventLogState {
-  events: number
-  max: bigint
-  /** Every event up to this number is in the snapshot or will never be committed. */
-  settled: bigint
-  settledEvents: number
-  /** Gaps below `max` that transactions may fill after the snapshot. */
-  inFlight: EventGap[]
-}
-
-export async function readEventLog(client: Client, events: EventsConfig, boundary: SettledSequence): Promise<EventLogState> {
+/**
+ * Reads the state of the log. Every event up to `settled` is in the snapshot or will never be committed. `inFlight` has the gaps below
+ * `max` that transactions may fill after the snapshot.
+ */
+export async function readEventLog(client: Client, events: EventsConfig, boundary: SettledSequence) {
   const { count, max } = await readLogSize(client, events)
-  // Gaps up to the settled number are permanent, so only later gaps count as in flight.
-  const from = boundary.unsure === undefined ? boundary.upTo + 1n : boundary.start
-  const inFlight = await listGaps(client, events, from)
+  const inFlight = await listGaps(client, events, boundary.firstOpen)
   const settled = inFlight[0] ? inFlight[0].from - 1n : max
   return { events: count, max, settled, settledEvents: await countEventsUpTo(client, events, settled), inFlight }
 }
@@ -61,7 +53,7 @@ const LOG_INVENTORY_KEY = 'event log'
 const MAX_LISTED_GAPS = 50
 
 /** Returns the manifest entry for the log. It lists only the first gaps, since the lowest gap determines the settled number. */
-export function describeLog({ events, max, settled, settledEvents, inFlight }: EventLogState): Inventory {
+export function describeLog({ events, max, settled, settledEvents, inFlight }: Awaited<ReturnType<typeof readEventLog>>): Inventory {
   const shown = inFlight.slice(0, MAX_LISTED_GAPS).map(({ from, to }) => (from === to ? `${from}` : `${from}-${to}`))
   return {
     [LOG_INVENTORY_KEY]: {
@@ -100,10 +92,8 @@ export function readRecordedLog(manifest: Manifest) {
  * boundary.
  */
 export interface SettledSequence {
-  /** Every number up to this value is committed or permanently unused. Zero if `unsure` is set. */
-  upTo: bigint
-  /** Start value of the sequence. */
-  start: bigint
+  /** Every lower number is committed or permanently unused, so only gaps from here on are in flight. */
+  firstOpen: bigint
   /** The reason why no boundary could be determined. If set, any gap in the log may still be filled. */
   unsure?: string
 }
@@ -140,8 +130,7 @@ export async function waitForSettledSequence({ connection, config, signal }: Job
   const { events, settleMs = 5_000 } = config
   return withClient(connection, {}, async (client) => {
     const sequence = await findEventSequence(client, events)
-    const start = BigInt(sequence?.start ?? 1)
-    const unsettled = (unsure: string): SettledSequence => ({ upTo: 0n, start, unsure })
+    const unsettled = (unsure: string): SettledSequence => ({ firstOpen: BigInt(sequence?.start ?? 1), unsure })
     if (!sequence) return unsettled(`${events.table}.${events.sequence} has no sequence`)
     if (sequence.cache !== '1' || sequence.increment !== '1')
       return unsettled('its sequence has a cache or an increment other than 1, so sessions can use numbers later')
@@ -156,13 +145,13 @@ export async function waitForSettledSequence({ connection, config, signal }: Job
       const open = new Set((await listEventWriters(client, sequence.oid, events)).map(({ id }) => id))
       writers = writers.filter(({ id }) => open.has(id))
     }
-    if (writers.length === 0) return { upTo: BigInt(last ?? 0), start }
+    if (writers.length === 0) return { firstOpen: BigInt(last ?? 0) + 1n }
     return unsettled(`${writers.map(({ label }) => label).join(', ')} may have an uncommitted event`)
   })
 }
 
 /** Lists the transactions that use the sequence or write to the log. The latter may insert an explicit number. */
-async function listEventWriters(client: Client, sequence: string, { table }: EventsConfig): Promise<{ id: string; label: string }[]> {
+function listEventWriters(client: Client, sequence: string, { table }: EventsConfig): Promise<{ id: string; label: string }[]> {
   return queryRows(
     client,
     `select distinct l.virtualtransaction as id,
