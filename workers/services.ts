@@ -33,13 +33,11 @@ export interface WiredServices extends Services {
   close(): Promise<void>
 }
 
-/** Creates the services without a Temporal client, for commands that read a repository directly. */
-export const openServices = (config: Config): Omit<WiredServices, 'client'> => buildServices(config)
-
 /** Creates the services of a worker. Stores are opened on first use and stay open until `close`. */
-export const createServices = (config: Config, client: Client): WiredServices => ({ ...buildServices(config), client })
+export const createServices = (config: Config, client: Client): WiredServices => ({ ...openServices(config), client })
 
-function buildServices(config: Config): Omit<WiredServices, 'client'> {
+/** Creates the services without a Temporal client, for commands that read a repository directly. */
+export function openServices(config: Config): Omit<WiredServices, 'client'> {
   const stores = new Map<string, Promise<Store>>()
   const signers = new Map<string, Promise<Signer | undefined>>()
   const memoize = <T>(cache: Map<string, Promise<T>>, key: string, make: () => Promise<T>): Promise<T> => {
@@ -83,12 +81,8 @@ function buildServices(config: Config): Omit<WiredServices, 'client'> {
 async function createDriver(config: Config, name: string, host: string | undefined): Promise<Source> {
   const site = findSiteOnHost(config, name, host)
   const source = getSourceConfigOnHost(config, name, site?.host ?? (await resolveLiveHost(config, name)))
-  return openConfiguredSource(
-    config,
-    name,
-    source,
-    await (site ? resolveSiteConnection(site, source) : resolveLiveConnection(config, name)),
-  )
+  const connection = await (site ? resolveSiteConnection(site, source) : resolveLiveConnection(config, name))
+  return openConfiguredSource(config, name, source, connection)
 }
 
 /** Uses the configured connection only for its role and database name. The server at that address may be down or replaced. */

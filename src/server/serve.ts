@@ -2,7 +2,6 @@
 import { readFile } from 'node:fs/promises'
 import { isIP } from 'node:net'
 import { readTokens } from './auth.ts'
-import type { Config } from '../config/schema.ts'
 import { errors } from '../core/errors.ts'
 import { createOverviewCollector } from '../status/collect.ts'
 import { assessHealth, type Overview } from '../status/health.ts'
@@ -14,9 +13,7 @@ import { createWebServer, type TlsCredentials } from './server.ts'
 const REFRESH_INTERVAL_MS = 10_000
 const LOOPBACK = '127.0.0.1'
 
-export interface WebServerOptions {
-  services: WebContext['services']
-  config: Config
+export interface WebServerOptions extends Pick<WebContext, 'services' | 'config'> {
   host?: string
   port: number
   /** Paths of the PEM files with the certificate chain and the private key. */
@@ -54,7 +51,9 @@ export async function startWebServer({ services, config, host = LOOPBACK, port, 
     return { url: await server.listen({ host, port }), canAct, stop }
   } catch (error) {
     await stop()
-    throw toListenError(error as NodeJS.ErrnoException, host, port)
+    if ((error as NodeJS.ErrnoException).code !== 'EADDRINUSE') throw error
+    const next = `stop the program that listens there, or choose another: holdfast serve --port ${port + 1}`
+    throw errors.busy(`Cannot listen on ${host}:${port}: the port is in use`, { object: String(port), next, cause: error })
   }
 }
 
@@ -96,10 +95,4 @@ async function readTls({ cert, key }: { cert: string; key: string }): Promise<Tl
       throw errors.inputInvalid(`Cannot read ${file}`, { object: file, next: 'name a PEM file that this user can read', cause })
     })
   return { cert: await read(cert), key: await read(key) }
-}
-
-function toListenError(error: NodeJS.ErrnoException, host: string, port: number): unknown {
-  if (error.code !== 'EADDRINUSE') return error
-  const next = `stop the program that listens there, or choose another: holdfast serve --port ${port + 1}`
-  return errors.busy(`Cannot listen on ${host}:${port}: the port is in use`, { object: String(port), next, cause: error })
 }

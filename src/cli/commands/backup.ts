@@ -123,10 +123,8 @@ export async function verifyUnverifiedPoints(
   const { source, depth } = options
   const { points, problems } = await listPointsToVerify(context, options)
   const unverified = points.filter((point) => !isVerifiedAtDepth(point, depth as VerificationDepth)).sort(newestFirst)
-  const archived =
-    options.retrieve || depth === 'list'
-      ? []
-      : unverified.filter((point) => findArchiveClass(point, points) !== undefined).map(({ id }) => id)
+  const skipsArchived = !options.retrieve && depth !== 'list'
+  const archived = unverified.filter((point) => skipsArchived && findArchiveClass(point, points) !== undefined).map(({ id }) => id)
   const verified: VerifiedPoint[] = []
   const failed: { id: string; code: string; message: string; next: string }[] = []
   let exitCode: number = EXIT.ok

@@ -114,12 +114,8 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, { recoveryP
       'and --offline cannot be combined',
       'use --offline to restore into a folder, or --in-place to replace live data',
     )
-  if (table)
-    refuseCombination(
-      '--table',
-      [...DRIVER_FLAGS, '--in-place'],
-      ': the restore prints the command that copies the table into the live database',
-    )
+  const copyBackHint = ': the restore prints the command that copies the table into the live database'
+  if (table) refuseCombination('--table', [...DRIVER_FLAGS, '--in-place'], copyBackHint)
   if (used.has('--offline'))
     refuseCombination('--offline, which restores the whole recovery point', [...DRIVER_FLAGS, '--table', ...TARGET_FLAGS])
   else if (repository?.includes(':'))

@@ -110,9 +110,6 @@ function fileExistsError(file: string): HoldfastError {
   })
 }
 
-/** The template uses this name for the source that backs up the configuration. */
-const RESERVED_SOURCE_NAMES = ['holdfast-config']
-
 export interface NamedDatabase extends DiscoveredDatabase {
   /** The name of the database's source. */
   source: string
@@ -120,7 +117,8 @@ export interface NamedDatabase extends DiscoveredDatabase {
 
 /** Assigns a valid, unique source name to each database that is backed up. */
 export function nameSources(databases: readonly DiscoveredDatabase[]): NamedDatabase[] {
-  const taken = new Set(RESERVED_SOURCE_NAMES)
+  // The template uses this name for the source that backs up the configuration.
+  const taken = new Set(['holdfast-config'])
   return databases
     .filter(({ leftOut }) => leftOut === undefined)
     .map((database) => {

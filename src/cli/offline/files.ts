@@ -9,16 +9,13 @@ import type { Progress } from '../../core/progress.ts'
 import { findSplitArchive, assembleArchive } from '../../drivers/postgres-logical/dump/split-archive.ts'
 
 export interface OfflineTarget {
+  /** The target directory, which the restore creates. */
   into: string
   onProgress(progress: Progress): void
 }
 
 /** Decrypts the artifacts into a directory. Returns the paths and the commands to run next. */
-export async function restoreFiles(
-  manifest: Manifest,
-  source: ArtifactSource,
-  { into, onProgress }: OfflineTarget,
-): Promise<{ files: string[]; next: string[] }> {
+export async function restoreFiles(manifest: Manifest, source: ArtifactSource, { into, onProgress }: OfflineTarget) {
   const files: string[] = []
   const pieces = findSplitArchive(manifest)
   if (pieces) {

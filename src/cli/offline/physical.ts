@@ -25,11 +25,7 @@ export interface OfflineClusterOptions extends OfflineTarget {
 }
 
 /** Prepares a data directory without starting it. Once started, the cluster replays all archived WAL and then accepts writes. */
-export async function restoreCluster(
-  manifest: Manifest,
-  source: ArtifactSource,
-  options: OfflineClusterOptions,
-): Promise<{ files: string[]; next: string[] }> {
+export async function restoreCluster(manifest: Manifest, source: ArtifactSource, options: OfflineClusterOptions) {
   const reference = getBackupReference(manifest)
   const { into } = options
   await giveToPostgres(into)
@@ -92,13 +88,10 @@ export async function listStartCommands(dataDir: string, into: string): Promise<
   const program = (name: string) => quoteShellArg(join(found ?? `/usr/lib/postgresql/${major}/bin`, name))
   const socket = scratchSocketDir(into)
   const link = shortPath(into)
+  const linkNote = `# That path is a link, because the folder is too long for a socket. If a reboot removes it: ln -sT ${quoteShellArg(into)} ${link}`
   return [
     `# PostgreSQL ${major}. It accepts only connections through the socket in ${socket}; to change that, set listen_addresses in ${join(dataDir, 'postgresql.auto.conf')}`,
-    ...(link === into
-      ? []
-      : [
-          `# That path is a link, because the folder is too long for a socket. If a reboot removes it: ln -sT ${quoteShellArg(into)} ${link}`,
-        ]),
+    ...(link === into ? [] : [linkNote]),
     `# To stop before a mistake, first add recovery_target_time = '2026-01-15 12:00:00+00' and recovery_target_action = 'promote' to that file`,
     ...(found ? [] : [`# PostgreSQL ${major} is not installed on this machine: install it, then restore again`]),
     `${runAs}${program('pg_ctl')} -D ${quoteShellArg(dataDir)} -l ${quoteShellArg(join(into, 'log'))} -t 3600 -w start`,

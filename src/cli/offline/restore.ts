@@ -9,45 +9,34 @@ import type { RepositoryConfig } from '../../config/schema.ts'
 import { chooseForRestore } from '../../core/shrink.ts'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { Progress } from '../../core/progress.ts'
 import { createArtifactSource } from '../../repository/stream/artifact-source.ts'
 import { openStore } from '../../repository/stores/open.ts'
-import { restoreFiles } from './files.ts'
+import { type OfflineTarget, restoreFiles } from './files.ts'
 import { restoreCluster } from './physical.ts'
 
-export interface OfflineRequest {
+export interface OfflineRequest extends OfflineTarget {
   source: string
   /** A recovery point ID, or `latest`. */
   point: string
   repository: string
   identityFile: string
-  /** The target directory, which must not exist. */
-  into: string
   /** Trusted signing keys, each as `id=base64`. */
   publicKeys: string[]
   /** pgBackRest options, each as `name=value`, that override those stored with a physical recovery point. */
   engineSettings: string[]
   signal: AbortSignal
-  onProgress(progress: Progress): void
-}
-
-export interface OfflineResult {
-  id: string
-  files: string[]
-  warnings: string[]
-  /** The commands to run next, in order. */
-  next: string[]
 }
 
 /**
  * Restores a recovery point into a new directory. Removes the directory if the restore fails.
  *
+ * @returns The ID of the recovery point, the restored files, warnings, and in `next` the commands to run, in order.
  * @throws INPUT_INVALID if an argument is malformed or the directory cannot be created.
  * @throws NOT_FOUND if the recovery point does not exist.
  * @throws SIGNATURE_INVALID if the given keys signed no recovery point of the source.
  * @throws INTEGRITY if an artifact is missing or damaged.
  */
-export async function restoreOffline(request: OfflineRequest): Promise<OfflineResult> {
+export async function restoreOffline(request: OfflineRequest) {
   const { source, repository, identityFile, signal } = request
   const into = resolve(request.into)
   const settings = parseNameValuePairs(request.engineSettings, '--engine-setting', 'repo1-path=/mnt/backups')

@@ -1,6 +1,5 @@
 /** Helpers that the MCP tools share: structured results, actionable errors, and runs that outlast a request. */
 import type { McpServer, ToolAnnotations } from '@modelcontextprotocol/server'
-import type { Client } from '@temporalio/client'
 import { z } from 'zod'
 import type { Config } from '../../config/schema.ts'
 import type { WorkflowInput, WorkflowType } from '../../contract/inputs.ts'
@@ -9,13 +8,10 @@ import { errors, HoldfastError } from '../../core/errors.ts'
 import { type Failure, failureOf } from '../../temporal/runs/failure.ts'
 import { startRun } from '../../temporal/runs/control.ts'
 import { requireRole, type Principal } from '../auth.ts'
-import type { CollectorOptions } from '../../status/collect.ts'
+import type { WebContext } from '../api.ts'
 import type { Overview } from '../../status/health.ts'
 
-export interface McpContext {
-  config: Config
-  services: CollectorOptions['services']
-  client(): Promise<Client>
+export interface McpContext extends Omit<WebContext, 'state'> {
   overview(): Promise<Overview>
   /** The user on whose behalf the agent acts. */
   person: Principal

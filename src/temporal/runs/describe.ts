@@ -51,23 +51,15 @@ export async function describeRun(client: Client, run: string): Promise<RunDescr
   const description = await handle.describe()
   const { status, type, startTime, closeTime } = description
   requireHoldfastRun(type, run)
-  const progress = readActivityProgress(description)
+  const pending = readActivityProgress(description)
+  const progress = pending.length > 0 ? pending : undefined
   const [end, view, input] = await Promise.all([
     status.name === 'RUNNING' ? {} : readOutcome(handle),
     queryView(client, handle),
     readInput(client, run),
   ])
   const times = { startedAt: startTime.toISOString(), endedAt: closeTime?.toISOString() }
-  return {
-    workflowId: run,
-    type,
-    status: status.name,
-    input,
-    ...times,
-    ...end,
-    progress: progress.length > 0 ? progress : undefined,
-    ...view,
-  }
+  return { workflowId: run, type, status: status.name, input, ...times, ...end, progress, ...view }
 }
 
 async function readInput({ connection, options }: Client, workflowId: string): Promise<Record<string, unknown> | undefined> {

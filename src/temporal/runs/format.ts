@@ -152,14 +152,12 @@ export function runName({ type, subject }: { type: string; subject?: string | un
   return name.endsWith(' set') ? `${name} ${subject}` : `${name} of ${subject}`
 }
 
-function formatRtoObjective({ rtoObjective: objective }: FailoverReport): string {
-  return objective ? `, ${objective.met ? 'within' : 'OVER'} the objective of ${objective.seconds} s` : ''
-}
-
 function formatFailoverReport(report: FailoverReport): string[] {
+  const { rtoObjective: objective } = report
+  const objectiveNote = objective ? `, ${objective.met ? 'within' : 'OVER'} the objective of ${objective.seconds} s` : ''
   const phases = Object.entries(report.phases).map(([name, seconds]) => `${name} ${seconds.toFixed(1)} s`)
   return [
-    `${report.to} is the primary of ${report.group}; RTO ${report.rtoSeconds.toFixed(1)} s${formatRtoObjective(report)} (${phases.join(', ')})`,
+    `${report.to} is the primary of ${report.group}; RTO ${report.rtoSeconds.toFixed(1)} s${objectiveNote} (${phases.join(', ')})`,
     report.fenceVerified
       ? 'The old primary is fenced'
       : `The old primary is fenced according to ${report.fence.attestedBy}; Holdfast could not check it`,
