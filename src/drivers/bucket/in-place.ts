@@ -180,14 +180,12 @@ async function deleteSurplus(bucket: BucketClient, file: string): Promise<void> 
 /** Lists the destination again, and throws VERIFY_FAILED if keys or sizes differ from the index. */
 async function requireRestored(job: InPlaceJob, bucket: BucketClient, deletesSurplus: boolean): Promise<void> {
   for await (const { key, entry, listed } of joinIndexWithListing(job, bucket)) {
+    const object = bucket.keyPrefix + key
     const mismatch = (problem: string) =>
-      errors.verifyFailed(
-        `${JSON.stringify(bucket.keyPrefix + key)} ${problem} after the restore: another program writes to ${bucket.title}`,
-        {
-          object: bucket.keyPrefix + key,
-          next: 'stop that program, add it to applications in holdfast.yaml, and start the restore again',
-        },
-      )
+      errors.verifyFailed(`${JSON.stringify(object)} ${problem} after the restore: another program writes to ${bucket.title}`, {
+        object,
+        next: 'stop that program, add it to applications in holdfast.yaml, and start the restore again',
+      })
     if (!listed) throw mismatch('is missing')
     if (!entry && deletesSurplus) throw mismatch('exists again')
     if (entry && entry.size !== listed.size) throw mismatch(`has ${listed.size} bytes instead of ${entry.size}`)

@@ -36,7 +36,7 @@ export async function extractFromPacks(
     for (const pack of job.manifest.artifacts) {
       const listFile = join(listsDir, pack.part)
       if (pack.role !== 'pack' || !(await pathExists(listFile))) continue
-      await unpack(job, pack, readIndexFile<PackedEntry>(listFile), consume)
+      await unpack(job, pack, listFile, consume)
       await rm(listFile)
     }
   } finally {
@@ -69,19 +69,14 @@ async function splitByPack(manifest: Manifest, entries: AsyncIterable<ObjectInde
 }
 
 /** Small objects are buffered and consumed concurrently. Large objects are streamed one at a time. */
-async function unpack(
-  job: RestoreJob<unknown>,
-  pack: Artifact,
-  entries: AsyncIterable<PackedEntry>,
-  consume: ObjectConsumer,
-): Promise<void> {
+async function unpack(job: RestoreJob<unknown>, pack: Artifact, listFile: string, consume: ObjectConsumer): Promise<void> {
   const { part } = pack
   const stream = await job.artifacts.read(pack)
   const reader = new ByteReader(stream, () => errors.integrity(`${part} is shorter than its index says`, { object: part }))
   async function* smallObjects() {
     let parts = 0
     let bytes = 0
-    for await (const entry of entries) {
+    for await (const entry of readIndexFile<PackedEntry>(listFile)) {
       job.signal.throwIfAborted()
       if (entry.offset < reader.position)
         throw errors.integrity(`the index lists two objects at the same position of ${part}`, { object: part })

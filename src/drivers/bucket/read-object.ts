@@ -41,20 +41,16 @@ function getObject({ name, keyPrefix, send }: BucketClient, key: string, conditi
 /** Returns the size, ETag and attributes of a version without reading its body, or undefined if it does not exist. */
 export async function headObject(bucket: BucketClient, key: string, version?: string): Promise<BucketObjectInfo | undefined> {
   const Key = bucket.keyPrefix + key
-  const answer = await ignoreMissingObject(
-    bucket.send('check', Key, new HeadObjectCommand({ Bucket: bucket.name, Key, VersionId: version })),
-  )
+  const command = new HeadObjectCommand({ Bucket: bucket.name, Key, VersionId: version })
+  const answer = await ignoreMissingObject(bucket.send('check', Key, command))
   return answer && { ...toObjectInfo(key, answer), tags: bucket.config.tags ? await getObjectTags(bucket, key, version) : {} }
 }
 
 /** Returns no tags if the object does not exist. */
-export async function getObjectTags(
-  { name, keyPrefix, send }: BucketClient,
-  key: string,
-  version?: string,
-): Promise<Record<string, string>> {
-  const command = new GetObjectTaggingCommand({ Bucket: name, Key: keyPrefix + key, VersionId: version })
-  const answer = await ignoreMissingObject(send('read the tags of', keyPrefix + key, command))
+export async function getObjectTags(bucket: BucketClient, key: string, version?: string): Promise<Record<string, string>> {
+  const Key = bucket.keyPrefix + key
+  const command = new GetObjectTaggingCommand({ Bucket: bucket.name, Key, VersionId: version })
+  const answer = await ignoreMissingObject(bucket.send('read the tags of', Key, command))
   return Object.fromEntries((answer?.TagSet ?? []).map(({ Key = '', Value = '' }) => [Key, Value]))
 }
 

@@ -2,10 +2,9 @@
 import { lstat, opendir, readFile } from 'node:fs/promises'
 import { buffer } from 'node:stream/consumers'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { hasErrorCode } from '../../core/errors.ts'
 import type { VerificationCheck } from '../../core/records.ts'
 import type { UserDefinedCheck, VerifyJob } from '../job.ts'
-import { equalCheck, runCheck } from '../kit/checks.ts'
+import { describeCorruption, equalCheck, runCheck } from '../kit/checks.ts'
 import { digestOfFile } from '../kit/digest.ts'
 import { type BucketClient, withBucket } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
@@ -106,8 +105,7 @@ async function findReadProblem(bucket: BucketClient, entry: VersionedEntry): Pro
   try {
     for await (const chunk of await readVersion(bucket, entry)) hasher.update(chunk)
   } catch (error) {
-    if (hasErrorCode(error, 'INTEGRITY')) return error.message
-    throw error
+    return describeCorruption(error)
   }
   return entry.blake3 === undefined || entry.blake3 === hasher.digest('hex') ? undefined : 'it has other bytes than were copied'
 }
@@ -131,10 +129,7 @@ async function runUserCheck(job: BucketVerifyJob, bucket: BucketClient | undefin
   // Compare sizes first, so that a large object is not loaded into memory.
   if (object.size !== Buffer.byteLength(text)) return { name, ok: false, expected: text, actual }
   // Only missing or damaged data fails the check. Other errors, such as an unreachable store, say nothing about the recovery point.
-  const content = await object.read().catch((error: unknown) => {
-    if (hasErrorCode(error, 'INTEGRITY')) return error.message
-    throw error
-  })
+  const content = await object.read().catch(describeCorruption)
   return equalCheck(name, text, content.toString())
 }
 

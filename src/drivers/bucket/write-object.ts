@@ -100,11 +100,8 @@ export async function copyObject(
   }
   // `CopyObject` copies the tags by default.
   const request = { ...toRequest(to, { ...info, tags: {} }), ...source }
-  const { CopyObjectResult, VersionId } = await to.send(
-    'copy',
-    request.Key,
-    new CopyObjectCommand({ ...request, MetadataDirective: 'REPLACE' }),
-  )
+  const command = new CopyObjectCommand({ ...request, MetadataDirective: 'REPLACE' })
+  const { CopyObjectResult, VersionId } = await to.send('copy', request.Key, command)
   return toWrittenObject({ ETag: CopyObjectResult?.ETag, VersionId })
 }
 

@@ -21,9 +21,8 @@ type FilesVerifyJob = VerifyJob<FilesSourceConfig>
 const NOT_RECORDED = 'recorded in the manifest'
 
 export async function verify(job: FilesVerifyJob): Promise<VerificationCheck[]> {
-  const index = await runCheck(job, 'index', getRecordedIndexDigest(job.manifest) ?? NOT_RECORDED, () =>
-    digestOfFile(getIndexPath(job.dir)),
-  )
+  const digest = getRecordedIndexDigest(job.manifest) ?? NOT_RECORDED
+  const index = await runCheck(job, 'index', digest, () => digestOfFile(getIndexPath(job.dir)))
   const checks = [index]
   try {
     if (index.ok) checks.push(...(await checkTree(job)))

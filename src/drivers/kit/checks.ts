@@ -1,5 +1,5 @@
 /** Builds the checks of a preflight and of a verification, including the comparison of inventories. */
-import { errors, messageOf } from '../../core/errors.ts'
+import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import type { Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
 import type { SourcePreflightCheck } from '../job.ts'
 
@@ -34,6 +34,12 @@ export async function runCheck(
   }
 }
 
+/** Returns the message of an INTEGRITY error, to report it as a failed check. Rethrows other errors, including a cancellation. */
+export function describeCorruption(error: unknown): string {
+  if (!hasErrorCode(error, 'INTEGRITY')) throw error
+  return error.message
+}
+
 /**
  * Checks the verification of staged data.
  *
@@ -56,13 +62,8 @@ export type Facts = Inventory[string]
  * @param ignored - Names of the facts to leave out, such as `digest` if the verification did not read the contents.
  */
 export function compareFacts(name: string, expected?: Facts, actual?: Facts, ignored: readonly string[] = []): VerificationCheck {
-  const [recorded, observed] = [expected, actual].map(
-    (facts) =>
-      facts &&
-      Object.entries(facts)
-        .filter(([fact]) => !ignored.includes(fact))
-        .sort(([a], [b]) => (a < b ? -1 : 1)),
-  )
+  const select = (facts: Facts) => Object.entries(facts).filter(([fact]) => !ignored.includes(fact))
+  const [recorded, observed] = [expected, actual].map((facts) => facts && select(facts).sort(([a], [b]) => (a < b ? -1 : 1)))
   const format = (facts: typeof recorded) => (facts ? facts.map((fact) => fact.join(' ')).join(', ') || 'present' : 'missing')
   const ok = recorded !== undefined && JSON.stringify(recorded) === JSON.stringify(observed)
   return { name, ok, expected: format(recorded), actual: format(observed) }

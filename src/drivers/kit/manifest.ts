@@ -1,4 +1,5 @@
 /** Helpers for drivers that read a recovery point: its parts and its inventory totals. */
+import { buffer } from 'node:stream/consumers'
 import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
 import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
@@ -33,9 +34,7 @@ export function requireArtifactByRole(manifest: Manifest, role: string): Artifac
  * @throws INTEGRITY if the part is missing or corrupt.
  */
 export async function readPart(manifest: Manifest, source: ArtifactSource, part: string): Promise<string> {
-  const chunks: Buffer[] = []
-  for await (const chunk of await source.read(requireManifestPart(manifest, part))) chunks.push(chunk as Buffer)
-  return Buffer.concat(chunks).toString('utf8')
+  return (await buffer(await source.read(requireManifestPart(manifest, part)))).toString('utf8')
 }
 
 /** Sums a numeric fact over the entries whose name starts with `prefix`. Each entry contributes the first of `facts` that it has. */

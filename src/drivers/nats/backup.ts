@@ -43,11 +43,9 @@ export function backup(job: NatsBackupJob): Promise<BackupOutput> {
     const all = await listStreams(js)
     const selected = selectStreams(job.config, all)
     const omissions = createOmissions()
-    const excluded = all.filter((info) => !selected.includes(info) && !info.config.name.startsWith(JOURNAL_STREAM_PREFIX))
-    omissions.add(
-      excludedBy('streams'),
-      excluded.map((info) => info.config.name),
-    )
+    const excluded = all.filter((info) => !selected.includes(info)).map((info) => info.config.name)
+    const userStreams = excluded.filter((name) => !name.startsWith(JOURNAL_STREAM_PREFIX))
+    omissions.add(excludedBy('streams'), userStreams)
     const streams: StreamBackup[] = []
     // Back up mirrors before their origins, so that no mirror in the recovery point is ahead of its origin.
     for (const { name } of sortOriginsFirst(selected.map((info) => info.config)).reverse()) {

@@ -73,22 +73,14 @@ export async function createNotes(server: QdrantServer, collection_name: string,
   })
   return async (note, key = crypto.randomUUID()) => {
     const points = [{ id: key, vector: {}, payload: { ...note, attempt } }]
-    await server.request(
-      `the notes ${collection_name}`,
-      'upsertPoints',
-      { collection_name, wait: true, points },
-      { ignoresCancellation: true },
-    )
+    const body = { collection_name, wait: true, points }
+    await server.request(`the notes ${collection_name}`, 'upsertPoints', body, { ignoresCancellation: true })
     return key
   }
 }
 
 /** Reads the notes of all attempts. Returns undefined if the notes collection does not exist. */
 export async function readNotes(server: QdrantServer, collection: string): Promise<StoredNote[] | undefined> {
-  const readAll = async () => {
-    const notes: StoredNote[] = []
-    for await (const { payload } of scrollPoints(server, { collection, batchSize: 50 })) notes.push(payload as unknown as StoredNote)
-    return notes
-  }
-  return ignoreNotFound(readAll())
+  const points = await ignoreNotFound(Array.fromAsync(scrollPoints(server, { collection, batchSize: 50 })))
+  return points?.map(({ payload }) => payload as unknown as StoredNote)
 }

@@ -52,14 +52,13 @@ export async function backup(job: BackupJob<QdrantSourceConfig>): Promise<Backup
     await job.sink.storeBytes({ part: ALIASES, role: ALIASES, required: true, bytes: Buffer.from(canonicalJson(aliases)) }),
   ]
   const inventory: Inventory = { aliases: { count: aliases.length, digest: digestJson(aliases) } }
+  const upload: Upload = { ...job, nodes, artifacts, inventory, warnings, omissions }
   for (const note of collections) {
     const ownSnapshots = snapshots.filter(({ collection }) => collection === note.collection)
-    await storeCollection({ ...job, nodes, artifacts, inventory, warnings, omissions }, note, ownSnapshots).catch(
-      async (error: unknown) => {
-        if (getHttpStatus(error) !== 404 || (await hasCollection(nodes[0], note.collection))) throw error
-        omissions.add(VANISHED, [note.collection])
-      },
-    )
+    await storeCollection(upload, note, ownSnapshots).catch(async (error: unknown) => {
+      if (getHttpStatus(error) !== 404 || (await hasCollection(nodes[0], note.collection))) throw error
+      omissions.add(VANISHED, [note.collection])
+    })
   }
   const times = snapshots.map(({ sentAt }) => sentAt).sort()
   return {

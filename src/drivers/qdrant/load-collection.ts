@@ -88,12 +88,8 @@ export async function loadFromExport(
 }
 
 /** Creates an empty collection with the recorded vectors, settings and payload indexes. */
-async function createCollection(
-  server: QdrantServer,
-  collection_name: string,
-  { config, payload_schema }: CollectionSettings,
-): Promise<void> {
-  const { params, hnsw_config, optimizer_config, wal_config, quantization_config, metadata } = config
+async function createCollection(server: QdrantServer, collection_name: string, recorded: CollectionSettings): Promise<void> {
+  const { params, hnsw_config, optimizer_config, wal_config, quantization_config, metadata } = recorded.config
   if (params.sharding_method === 'custom')
     throw errors.inputInvalid(`Cannot restore ${collection_name} from its export: it has named shards`, {
       object: collection_name,
@@ -109,14 +105,10 @@ async function createCollection(
     metadata: metadata ?? undefined,
   } as unknown as Schemas['CreateCollection']
   await server.request(`the collection ${collection_name}`, 'createCollection', { collection_name, ...settings }, SLOW)
-  for (const [field_name, index] of Object.entries(payload_schema)) {
+  for (const [field_name, index] of Object.entries(recorded.payload_schema)) {
     const field_schema = (index?.params ?? index?.data_type) as Schemas['PayloadFieldSchema']
-    await server.request(`the index ${field_name} of ${collection_name}`, 'createFieldIndex', {
-      collection_name,
-      wait: true,
-      field_name,
-      field_schema,
-    })
+    const body = { collection_name, wait: true, field_name, field_schema }
+    await server.request(`the index ${field_name} of ${collection_name}`, 'createFieldIndex', body)
   }
 }
 
@@ -152,11 +144,8 @@ export function requireCompatibleVersion(manifest: Manifest, server: string, url
   if (major !== 0 || minor !== 0 || patch < 0) throw versionError(manifest, server, url)
 }
 
-const versionError = (manifest: Manifest, server: string, url: string) =>
-  errors.versionUnfit(
-    `Cannot restore ${manifest.id} to ${url}: its snapshots are from Qdrant ${getBackupVersion(manifest)}, and the server is ${server}`,
-    {
-      object: url,
-      next: 'restore the export with --mode upsert, or use a server of the same minor version with the same patch or later',
-    },
-  )
+function versionError(manifest: Manifest, server: string, url: string) {
+  const reason = `its snapshots are from Qdrant ${getBackupVersion(manifest)}, and the server is ${server}`
+  const next = 'restore the export with --mode upsert, or use a server of the same minor version with the same patch or later'
+  return errors.versionUnfit(`Cannot restore ${manifest.id} to ${url}: ${reason}`, { object: url, next })
+}

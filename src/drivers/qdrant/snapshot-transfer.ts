@@ -86,10 +86,8 @@ export async function uploadSnapshot(server: QdrantServer, { collection, file, b
   }
   // The idle timeout is `timeouts.snapshot`, because the server sends nothing while it recovers the collection.
   const request = { method: 'POST', headers, body, ca, signal, action, idleMs: timeouts.snapshot, timeoutKey: 'timeouts.snapshot' }
-  const sending = requestText(
-    `${snapshotsUrl(url, collection)}/upload?priority=snapshot&wait=true${sha256 ? `&checksum=${sha256}` : ''}`,
-    request,
-  )
+  const query = `priority=snapshot&wait=true${sha256 ? `&checksum=${sha256}` : ''}`
+  const sending = requestText(`${snapshotsUrl(url, collection)}/upload?${query}`, request)
   const recovery = { isWorking: () => body.readableEnded && server.isWorking() }
   const { status, text } = await watchRequest(recovery, sending).finally(() => stream.destroy())
   if (status === 200) return

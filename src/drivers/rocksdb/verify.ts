@@ -1,12 +1,12 @@
 /** Verifies a restored RocksDB store: its files match the manifest, it opens, and all keys can be read. */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { hasErrorCode, messageOf } from '../../core/errors.ts'
+import { messageOf } from '../../core/errors.ts'
 import type { Manifest, VerificationCheck } from '../../core/records.ts'
 import { describeCommand } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
 import type { UserDefinedCheck, VerifyJob } from '../job.ts'
-import { equalCheck } from '../kit/checks.ts'
+import { describeCorruption, equalCheck } from '../kit/checks.ts'
 import { digestOfFile } from '../kit/digest.ts'
 import type { RocksdbJob, RocksdbSourceConfig } from './config.ts'
 import { estimateKeyCount, getValueHex, listColumnFamilies, scanAllKeys } from './ldb.ts'
@@ -50,10 +50,8 @@ async function checkFiles({ manifest, depth, signal, onProgress }: StoreCheckJob
   const expected = `${manifest.fileCount} files, ${manifest.sizeBytes} bytes, as in the backup`
   const listing = equalCheck('files', expected, differences.join('; ') || expected)
   if (depth === 'restore') return [listing]
-  return [
-    listing,
-    equalCheck('checksum', String(manifest.inventory?.['folder']?.['checksum'] ?? 'not recorded'), computeDirectoryDigest(files)),
-  ]
+  const checksum = String(manifest.inventory?.['folder']?.['checksum'] ?? 'not recorded')
+  return [listing, equalCheck('checksum', checksum, computeDirectoryDigest(files))]
 }
 
 function listFileDifferences({ artifacts }: Manifest, files: readonly RocksdbFile[]): string[] {
@@ -90,21 +88,11 @@ async function checkColumnFamily(job: StoreCheckJob, folder: string, family: str
   const describe = (count: unknown) => `about ${count ?? 'an unknown number of'} keys by the engine's count`
   const { keys, problem } = await scanAllKeys(job, folder, family)
   const estimate = await estimateKeyCount(job, folder, family).then(describe, describeCorruption)
+  const actual = problem ?? `${keys} keys read`
   return [
     equalCheck(name, describe(job.manifest.inventory?.[name]?.['estimated keys']), estimate),
-    {
-      name: `all of ${family}`,
-      ok: problem === undefined,
-      expected: 'every key and value can be read',
-      actual: problem ?? `${keys} keys read`,
-    },
+    { name: `all of ${family}`, ok: problem === undefined, expected: 'every key and value can be read', actual },
   ]
-}
-
-/** Returns the message of an INTEGRITY error, to report it as a failed check. Rethrows other errors, including a cancellation. */
-function describeCorruption(error: unknown): string {
-  if (!hasErrorCode(error, 'INTEGRITY')) throw error
-  return error.message
 }
 
 async function runUserCheck(job: RocksdbJob, folder: string, check: UserDefinedCheck): Promise<VerificationCheck> {
@@ -126,12 +114,7 @@ const formatValue = (hex: string, expected: string): string =>
   (expected.startsWith('0x') ? `0x${hex}` : Buffer.from(hex, 'hex').toString()).slice(0, 300)
 
 /** Runs a check command on a temporary clone of the store, which the command may modify. */
-async function runCheckCommand(
-  { signal }: RocksdbJob,
-  folder: string,
-  name: string,
-  command: readonly string[],
-): Promise<VerificationCheck> {
+async function runCheckCommand({ signal }: RocksdbJob, folder: string, name: string, command: string[]): Promise<VerificationCheck> {
   const cloneDir = `${folder}-check`
   const [program = '', ...args] = command.map((word) => word.replaceAll('{path}', cloneDir))
   const expected = 'ends with 0'

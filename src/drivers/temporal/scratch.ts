@@ -25,26 +25,16 @@ export function ensureScratch(job: TemporalScratchJob): Promise<void> {
     const options = { ip: '127.0.0.1', port, 'http-port': httpPort, 'metrics-port': metricsPort, 'db-filename': join(dir, 'temporal.db') }
     const flags = Object.entries(options).flatMap(([name, value]) => [`--${name}`, String(value)])
     await writeFile(addressPath(dir), `127.0.0.1:${port}`)
-    await startDetached(job, config.programs.temporal, [
-      'server',
-      'start-dev',
-      '--headless',
-      '--log-level',
-      'error',
-      '--namespace',
-      namespace,
-      ...flags,
-    ])
+    const args = ['server', 'start-dev', '--headless', '--log-level', 'error', '--namespace', namespace, ...flags]
+    await startDetached(job, config.programs.temporal, args)
   }
   const isReady = (session: NamespaceSession) => readSearchAttributes({ ...session, namespace }).then(() => true)
   return ensureServer(job, { engine: 'Temporal', attempts: 3, start, probe: () => withScratch(job, isReady).catch(() => undefined) })
 }
 
 /** Runs `use` on the scratch namespace, `<namespace>-restored`. The server must be running. */
-export async function withScratch<T>(
-  { config, dir, signal }: TemporalScratchJob,
-  use: (session: NamespaceSession) => Promise<T>,
-): Promise<T> {
+export async function withScratch<T>(job: TemporalScratchJob, use: (session: NamespaceSession) => Promise<T>): Promise<T> {
+  const { config, dir, signal } = job
   const address = await readFile(addressPath(dir), 'utf8')
   return withNamespaceSession({ address, namespace: `${config.namespace}-restored`, options: async () => ({ address }) }, signal, use)
 }

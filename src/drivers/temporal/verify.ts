@@ -74,11 +74,10 @@ async function checkSchedules({ manifest }: TemporalVerifyJob, session: Namespac
   ]
 }
 
-const formatIds = (records: readonly { id: string }[]): string =>
-  records
-    .map(({ id }) => id)
-    .sort()
-    .join(', ') || 'none'
+function formatIds(records: readonly { id: string }[]): string {
+  const ids = records.map(({ id }) => id)
+  return ids.sort().join(', ') || 'none'
+}
 
 /** Runs a check from the source's configuration. An error counts as a failed check, unless the activity was cancelled. */
 async function runUserCheck(job: TemporalVerifyJob, session: NamespaceSession, given: UserDefinedCheck): Promise<VerificationCheck> {
