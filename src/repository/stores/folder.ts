@@ -8,7 +8,7 @@ import { randomBytes } from 'node:crypto'
 import { createReadStream } from 'node:fs'
 import { link, mkdir, open, readdir, readFile, rename, rm, rmdir, stat, writeFile } from 'node:fs/promises'
 import { dirname, join, resolve } from 'node:path'
-import { type ErrorCode, hasErrnoCode, HoldfastError, messageOf } from '../../core/errors.ts'
+import { type ErrorCode, hasErrnoCode, HoldfastError, ignoreErrno, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { syncFolder, writeSynced } from './durable-files.ts'
 import {
@@ -223,10 +223,7 @@ async function abortUpload(root: string, id: string): Promise<void> {
 /** Also removes staging files older than a day, which crashed writers left behind. */
 async function* listPendingUploads(root: string, prefix: string): AsyncIterable<PendingUpload> {
   const stagingDir = join(root, STAGING_DIR)
-  const names = await readdir(stagingDir).catch((error: unknown) => {
-    if (hasErrnoCode(error, 'ENOENT')) return []
-    throw toFolderStoreError(error, 'list uploads of', prefix)
-  })
+  const names = (await readdir(stagingDir).catch(ignoreErrno('ENOENT')).catch(failedTo('list uploads of', prefix))) ?? []
   for (const name of names.filter((entry) => entry.startsWith(STAGING_FILE_PREFIX))) {
     const stats = await stat(join(stagingDir, name)).catch(() => undefined)
     if (stats && Date.now() - stats.mtimeMs > STALE_MS) await rm(join(stagingDir, name), { force: true })

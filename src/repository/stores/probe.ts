@@ -113,17 +113,19 @@ export async function probeStore(store: Store): Promise<HealthCheckResult[]> {
   const folder = `holdfast/probe/${Date.now()}-${randomBytes(4).toString('hex')}`
   const checks: HealthCheckResult[] = []
   for (const [number, { name, next, run }] of PROBES.entries()) {
-    const outcome = await run(store, `${folder}/${number}`).catch(errorToOutcome)
+    const outcome = await run(store, `${folder}/${number}`).catch((error: unknown) => ({
+      ...fail(messageOf(error)),
+      next: hasErrorCode(error, 'STORE_UNSUPPORTED') ? error.next : undefined,
+    }))
     checks.push({ name: `store: ${name}`, ...outcome, next: outcome.ok ? undefined : (outcome.next ?? next) })
   }
-  await deleteProbeObjects(store, folder).catch((error: unknown) =>
-    checks.push({ name: 'store: tidy up', ok: false, detail: messageOf(error), next: `delete what is below ${folder}` }),
-  )
+  try {
+    for await (const { key } of store.list(`${folder}/`)) await store.delete(key)
+    await abortPendingUploads(store, `${folder}/`)
+  } catch (error) {
+    checks.push({ name: 'store: tidy up', ok: false, detail: messageOf(error), next: `delete what is below ${folder}` })
+  }
   return checks
-}
-
-function errorToOutcome(error: unknown): ProbeOutcome {
-  return { ...fail(messageOf(error)), next: hasErrorCode(error, 'STORE_UNSUPPORTED') ? error.next : undefined }
 }
 
 /** Returns true if `work` fails with the given code and false if it succeeds. Rethrows other errors. */
@@ -144,9 +146,4 @@ async function uploadTwoParts(store: Store, key: string, crc32?: string): Promis
     await pending.abort()
     throw error
   }
-}
-
-async function deleteProbeObjects(store: Store, folder: string): Promise<void> {
-  for await (const { key } of store.list(`${folder}/`)) await store.delete(key)
-  await abortPendingUploads(store, `${folder}/`)
 }

@@ -97,19 +97,12 @@ function readCa(file: string): Buffer {
   }
 }
 
-interface S3ErrorDetails {
-  name: string
-  message: string
-  status: number | undefined
-  network: string | undefined
-}
-
 const TRANSIENT_STATUSES = new Set([408, 429, 500, 502, 503, 504])
 const TLS_ERROR_CODE = /CERT|SELF_SIGNED|UNABLE_TO|ERR_SSL|EPROTO/
 const CLOCK_SKEW_ERRORS = new Set(['RequestTimeTooSkewed', 'RequestExpired'])
 
 /** Extracts the name, message, HTTP status and socket error code from an SDK error. */
-export function parseS3Error(error: unknown): S3ErrorDetails {
+export function parseS3Error(error: unknown) {
   const { name = 'Error', code, $metadata } = (error ?? {}) as { name?: string; code?: unknown; $metadata?: { httpStatusCode?: number } }
   return { name, message: messageOf(error), status: $metadata?.httpStatusCode, network: typeof code === 'string' ? code : undefined }
 }
@@ -145,12 +138,9 @@ export function toS3StoreError(error: unknown, store: string, action: string, ke
       retryable: false,
       next: 'set caFile to the certificate of the authority that signed the one of the endpoint',
     })
-  return errors.storeUnreachable(what, { ...options, retryable: isTransient(status) })
-}
-
-/** Returns true if no response arrived, a 200 response failed midway, or the status asks for a retry. */
-function isTransient(status: number | undefined): boolean {
-  return status === undefined || status === 200 || TRANSIENT_STATUSES.has(status)
+  // Retry if no response arrived, a 200 response failed midway, or the status asks for a retry.
+  const retryable = status === undefined || status === 200 || TRANSIENT_STATUSES.has(status)
+  return errors.storeUnreachable(what, { ...options, retryable })
 }
 
 /** An optional S3 feature that compatible stores may lack. */
@@ -251,7 +241,8 @@ export async function headS3Object(
 }
 
 export function toObjectInfo(key: string, found: HeadObjectCommandOutput): ObjectInfo {
-  const crc32 = getFullObjectCrc32(found)
+  // A composite checksum (such as "…-3") is computed from the part checksums and not from the whole object.
+  const crc32 = found.ChecksumType === 'COMPOSITE' || found.ChecksumCRC32?.includes('-') ? undefined : found.ChecksumCRC32
   return {
     key,
     size: found.ContentLength ?? 0,
@@ -266,11 +257,6 @@ export function toObjectInfo(key: string, found: HeadObjectCommandOutput): Objec
 /** Omits the STANDARD class, because S3 reports it in listings but not in HEAD responses. */
 export const toStorageClassField = (storageClass: string | undefined): Pick<ObjectInfo, 'storageClass'> =>
   storageClass && storageClass !== 'STANDARD' ? { storageClass } : {}
-
-/** Ignores composite checksums (such as "…-3"), which are computed from the part checksums and not from the whole object. */
-function getFullObjectCrc32({ ChecksumType, ChecksumCRC32 }: HeadObjectCommandOutput): string | undefined {
-  return ChecksumType === 'COMPOSITE' || ChecksumCRC32?.includes('-') ? undefined : ChecksumCRC32
-}
 
 const parseRetrievalState = (restoreHeader: string | undefined): NonNullable<ObjectInfo['retrieve']> =>
   restoreHeader === undefined ? 'none' : restoreHeader.includes('ongoing-request="false"') ? 'readable' : 'asked'

@@ -15,7 +15,7 @@ import {
 import { errors } from '../../core/errors.ts'
 import { copyInParts, formatCopySource } from './s3-copy.ts'
 import { parseS3Error, headS3Object, toObjectInfo, isLocked, type S3Context } from './s3-client.ts'
-import type { StorageClassOperations } from './store.ts'
+import type { ObjectInfo, StorageClassOperations } from './store.ts'
 
 /** S3 can copy 5 GB in one request, but smaller parts keep each request from reaching the idle timeout. */
 const PART_BYTES = 512 * 1024 * 1024
@@ -46,7 +46,7 @@ export function createS3StorageClasses(context: S3Context, partBytes = PART_BYTE
         throw signal?.aborted ? signal.reason : problem(error, `move to ${storageClass}`, key)
       })
       const now = await headS3Object(context, key)
-      requireUnchangedContent(context, key, found, now)
+      requireUnchangedContent(context, toObjectInfo(key, found), now && toObjectInfo(key, now))
       if (now) await deleteReplacedVersions(context, key, now, found.VersionId)
       return 'moved'
     },
@@ -106,16 +106,11 @@ async function abortStaleUploads({ client, bucket, full }: S3Context, key: strin
 }
 
 /** Throws INTEGRITY if the copy differs from the original. Call it before deleting the previous version. */
-function requireUnchangedContent(
-  { name }: S3Context,
-  key: string,
-  before: HeadObjectCommandOutput,
-  now: HeadObjectCommandOutput | undefined,
-): void {
-  const [was, is] = [toObjectInfo(key, before), now && toObjectInfo(key, now)]
+function requireUnchangedContent({ name }: S3Context, was: ObjectInfo, is: ObjectInfo | undefined): void {
+  const { key } = was
   const canCompareCrc = was.crc32 !== undefined && is?.crc32 !== undefined
   if (is && is.size === was.size && (!canCompareCrc || is.crc32 === was.crc32)) return
-  const describe = (one: typeof is) => (one ? `${one.size} bytes${canCompareCrc ? `, crc32 ${one.crc32}` : ''}` : 'no object')
+  const describe = (info?: ObjectInfo) => (info ? `${info.size} bytes${canCompareCrc ? `, crc32 ${info.crc32}` : ''}` : 'no object')
   throw errors.integrity(
     `${key} in ${name} changed when its storage class was changed: it had ${describe(was)}, and now has ${describe(is)}`,
     { object: key },
@@ -126,12 +121,7 @@ function requireUnchangedContent(
  * In a versioned bucket, deletes the older versions that a class change replaced. A version is deleted only if this attempt copied it or
  * its checksum matches, because an older version may be the intact original of an overwritten object.
  */
-async function deleteReplacedVersions(
-  context: S3Context,
-  key: string,
-  now: HeadObjectCommandOutput,
-  copied?: HeadObjectCommandOutput['VersionId'],
-): Promise<void> {
+async function deleteReplacedVersions(context: S3Context, key: string, now: HeadObjectCommandOutput, copied?: string): Promise<void> {
   if (now.VersionId === undefined) return
   const { client, full, problem } = context
   const object = { Bucket: context.bucket, Key: full(key) }
@@ -143,20 +133,13 @@ async function deleteReplacedVersions(
     for (const { VersionId, Size } of current < 0 ? [] : own.slice(current + 1)) {
       if (Size !== now.ContentLength || VersionId === undefined) continue
       const version = { ...object, VersionId }
-      if (VersionId === copied || (await hasSameChecksum(context, key, version, now))) await client.send(new DeleteObjectCommand(version))
+      if (VersionId !== copied) {
+        const { crc32 } = toObjectInfo(key, await client.send(new HeadObjectCommand({ ...version, ChecksumMode: 'ENABLED' })))
+        if (crc32 === undefined || crc32 !== toObjectInfo(key, now).crc32) continue
+      }
+      await client.send(new DeleteObjectCommand(version))
     }
   } catch (error) {
     throw problem(error, 'remove the version that was replaced of', key)
   }
-}
-
-/** Returns true only if both versions have a CRC32 and the values are equal. */
-async function hasSameChecksum(
-  { client }: S3Context,
-  key: string,
-  version: { Bucket: string; Key: string; VersionId: string },
-  now: HeadObjectCommandOutput,
-): Promise<boolean> {
-  const { crc32 } = toObjectInfo(key, await client.send(new HeadObjectCommand({ ...version, ChecksumMode: 'ENABLED' })))
-  return crc32 !== undefined && crc32 === toObjectInfo(key, now).crc32
 }

@@ -2,6 +2,7 @@
 import {
   AbortMultipartUploadCommand,
   CompleteMultipartUploadCommand,
+  type CompletedPart,
   CreateMultipartUploadCommand,
   ListMultipartUploadsCommand,
   ListPartsCommand,
@@ -22,11 +23,6 @@ import { parseS3Error, type S3Context } from './s3-client.ts'
 
 const MAX_ABORT_ATTEMPTS = 5
 const ABORT_RECHECK_MS = 100
-
-interface UploadedPart {
-  ETag: string | undefined
-  ChecksumCRC32: string
-}
 
 export async function startS3Upload(context: S3Context, key: string): Promise<MultipartUpload> {
   validateObjectKey(key)
@@ -50,7 +46,7 @@ export async function startS3Upload(context: S3Context, key: string): Promise<Mu
 
 function createS3Upload(context: S3Context, key: string, id: string): MultipartUpload {
   const { client, bucket, full, hasUnsignedParts } = context
-  const parts = new Map<number, UploadedPart>()
+  const parts = new Map<number, CompletedPart>()
   const at = { Bucket: bucket, Key: full(key), UploadId: id }
   /**
    * For an unknown upload, a server may close the connection mid-part, and its response is lost. A request without a body reveals the
@@ -69,16 +65,9 @@ function createS3Upload(context: S3Context, key: string, id: string): MultipartU
     async part(number, body, signal) {
       const crc = computeCrc32(body)
       try {
-        const { ETag } = await client.send(
-          new UploadPartCommand({
-            ...at,
-            PartNumber: number,
-            Body: hasUnsignedParts ? Readable.from(splitIntoSlices(body), { objectMode: false }) : body,
-            ContentLength: body.length,
-            ChecksumCRC32: crc,
-          }),
-          { abortSignal: signal },
-        )
+        const Body = hasUnsignedParts ? Readable.from(splitIntoSlices(body), { objectMode: false }) : body
+        const command = new UploadPartCommand({ ...at, PartNumber: number, Body, ContentLength: body.length, ChecksumCRC32: crc })
+        const { ETag } = await client.send(command, { abortSignal: signal })
         parts.set(number, { ETag, ChecksumCRC32: crc })
       } catch (error) {
         if (isUploadMissing(error) || (await isDisconnectFromMissingUpload(error))) throw uploadNotFoundError(context.name, key, error)
@@ -89,17 +78,9 @@ function createS3Upload(context: S3Context, key: string, id: string): MultipartU
     async complete(whole) {
       if (context.checksCreateOnly && (await context.head(key))) throw objectExistsError(key)
       const Parts = [...parts].sort(([a], [b]) => a - b).map(([PartNumber, part]) => ({ PartNumber, ...part }))
+      const expected = { ChecksumType: 'FULL_OBJECT', ChecksumCRC32: whole.crc32, MpuObjectSize: whole.size } as const
       try {
-        await client.send(
-          new CompleteMultipartUploadCommand({
-            ...at,
-            IfNoneMatch: '*',
-            ChecksumType: 'FULL_OBJECT',
-            ChecksumCRC32: whole.crc32,
-            MpuObjectSize: whole.size,
-            MultipartUpload: { Parts },
-          }),
-        )
+        await client.send(new CompleteMultipartUploadCommand({ ...at, ...expected, IfNoneMatch: '*', MultipartUpload: { Parts } }))
       } catch (error) {
         throw toCompletionError(context, key, error)
       }
@@ -128,21 +109,18 @@ function isUploadMissing(error: unknown): boolean {
 /** Translates an error from CompleteMultipartUpload. A 409 means a concurrent write to the key, after which the parts are unusable. */
 function toCompletionError(context: S3Context, key: string, error: unknown): unknown {
   const { name, status } = parseS3Error(error)
+  const retryable = { object: key, cause: error, retryable: true }
   if (status === 412) return objectExistsError(key, error)
   if (status === 409) {
     return errors.storeConflict(`Cannot finish the upload of ${key}: ${context.name} reports another write to it at the same time`, {
-      object: key,
-      cause: error,
-      retryable: true,
+      ...retryable,
       next: 'start the run again',
     })
   }
   if (isUploadMissing(error) && name !== 'NoSuchBucket') return uploadNotFoundError(context.name, key, error)
   if (status === 400) {
     return errors.integrity(`${context.name} rejected ${key} after the upload: ${name}: ${messageOf(error)}`, {
-      object: key,
-      cause: error,
-      retryable: true,
+      ...retryable,
       next: 'nothing was published; start the backup again',
     })
   }

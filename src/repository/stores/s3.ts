@@ -4,7 +4,6 @@ import {
   DeleteObjectCommand,
   GetObjectCommand,
   HeadObjectCommand,
-  type HeadObjectCommandOutput,
   ListMultipartUploadsCommand,
   type ListMultipartUploadsCommandOutput,
   ListObjectsV2Command,
@@ -71,18 +70,14 @@ export function createS3Store(options: S3Options): Store {
 
     async put(key, body, { ifAbsent }) {
       validateObjectKey(key)
+      // The checks before and after the write emulate create-only writes on stores that ignore `If-None-Match`, such as Garage 2.2. Two
+      // writers that pass the first check at the same moment can still both succeed.
+      const isEmulated = ifAbsent && context.checksCreateOnly
       try {
-        if (ifAbsent && (await isKeyTaken(context, key))) return 'exists'
-        const { ETag } = await client.send(
-          new PutObjectCommand({
-            ...at(key),
-            Body: body,
-            ContentLength: body.length,
-            ChecksumCRC32: computeCrc32(body),
-            ...(ifAbsent ? { IfNoneMatch: '*' } : {}),
-          }),
-        )
-        return ifAbsent && (await isOverwritten(context, key, body, ETag)) ? 'exists' : 'created'
+        if (isEmulated && (await headWithoutChecksum(context, key))) return 'exists'
+        const content = { Body: body, ContentLength: body.length, ChecksumCRC32: computeCrc32(body) }
+        const { ETag } = await client.send(new PutObjectCommand({ ...at(key), ...content, ...(ifAbsent && { IfNoneMatch: '*' }) }))
+        return isEmulated && (await isOverwritten(context, key, body, ETag)) ? 'exists' : 'created'
       } catch (error) {
         if (ifAbsent && parseS3Error(error).status === 412) return 'exists'
         throw problem(error, 'write', key)
@@ -164,19 +159,8 @@ async function deleteCurrentVersion(context: S3Context, key: string): Promise<'d
   }
 }
 
-/**
- * Returns true if an object exists at the key. Returns false without a request if the store is trusted to refuse the write.
- *
- * With `isOverwritten`, this emulates create-only writes on stores that ignore `If-None-Match`, such as Garage 2.2. Two writers that pass
- * this check at the same moment can still both succeed.
- */
-async function isKeyTaken(context: S3Context, key: string): Promise<boolean> {
-  return context.checksCreateOnly && (await headWithoutChecksum(context, key)) !== undefined
-}
-
 /** Returns true if another writer has replaced the object that was just written with `body`, for which the store returned `etag`. */
 async function isOverwritten(context: S3Context, key: string, body: Buffer, etag: string | undefined): Promise<boolean> {
-  if (!context.checksCreateOnly) return false
   const found = await headWithoutChecksum(context, key)
   if (!found || (etag !== undefined && found.ETag === etag)) return false
   // Proxies can change the form of an ETag, so compare the content to be sure.
@@ -185,10 +169,7 @@ async function isOverwritten(context: S3Context, key: string, body: Buffer, etag
 }
 
 /** Sends HEAD without requesting a checksum. A HEAD response has no body, so a store could not explain that it rejects the header. */
-async function headWithoutChecksum(
-  { client, bucket, full, problem }: S3Context,
-  key: string,
-): Promise<HeadObjectCommandOutput | undefined> {
+function headWithoutChecksum({ client, bucket, full, problem }: S3Context, key: string) {
   return client.send(new HeadObjectCommand({ Bucket: bucket, Key: full(key) })).catch((error: unknown) => {
     if (parseS3Error(error).status === 404) return undefined
     throw problem(error, 'write', key)

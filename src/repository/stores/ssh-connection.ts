@@ -34,16 +34,15 @@ export function createSshConnection(config: SshRepositoryConfig, name: string) {
   const forgetMaster = () => {
     master = undefined
   }
-  const connected = (): Promise<ControlMaster> => {
-    if (master) return master
+  const connect = (): Promise<ControlMaster> => {
     const opening = withoutWatchdog(() => openMaster(config, name, forgetMaster))
     opening.catch(forgetMaster)
-    master = opening
     return opening
   }
 
   const command = async (script: string, args: readonly string[], stdin?: Buffer): Promise<Command> => {
-    const { socket } = await connected()
+    master ??= connect()
+    const { socket } = await master
     const remoteCommand = ['sh', '-c', script, 'holdfast', config.path, ...args].map(quoteShellArg).join(' ')
     return { program: 'ssh', args: [...buildSshArgs(config), '-S', socket, '--', config.host, remoteCommand], stdin }
   }

@@ -85,40 +85,34 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
     store,
     storeFile: (part) => store({ ...part, stages: [] }),
     async storeStream({ stream, ...part }) {
-      const content: ContentStats = { bytes: 0, hasher: new Blake3Hasher() }
-      const stdin = Readable.from(measureContent(stream, content), { objectMode: false })
+      const hasher = new Blake3Hasher()
+      let plainBytes = 0
+      let inputError: unknown
+      async function* measure(): AsyncGenerator<Buffer> {
+        const watchdog = progressWatchdog()
+        try {
+          for await (const chunk of stream as AsyncIterable<Buffer>) {
+            watchdog?.noteProgress()
+            plainBytes += chunk.length
+            hasher.update(chunk)
+            yield chunk
+          }
+        } catch (error) {
+          inputError = error
+          throw error
+        }
+      }
+      const stdin = Readable.from(measure(), { objectMode: false })
       const artifact = await store({ ...part, stages: [], stdin }).catch((error: unknown) => {
         // If the input stream failed, its error is the root cause of the programs' errors.
-        throw content.broken instanceof HoldfastError ? content.broken : error
+        throw inputError instanceof HoldfastError ? inputError : error
       })
-      return { ...artifact, plainBytes: content.bytes, contentBlake3: content.hasher.digest('hex') }
+      return { ...artifact, plainBytes, contentBlake3: hasher.digest('hex') }
     },
     async storeBytes({ bytes, ...part }) {
       const artifact = await store({ ...part, stages: [{ program: 'cat', args: [], stdin: bytes }] })
       return { ...artifact, plainBytes: bytes.length, contentBlake3: blake3(bytes).toString('hex') }
     },
-  }
-}
-
-interface ContentStats {
-  bytes: number
-  hasher: Blake3Hasher
-  /** The error that ended the input stream early. */
-  broken?: unknown
-}
-
-async function* measureContent(stream: Readable, content: ContentStats): AsyncGenerator<Buffer> {
-  const watchdog = progressWatchdog()
-  try {
-    for await (const chunk of stream as AsyncIterable<Buffer>) {
-      watchdog?.noteProgress()
-      content.bytes += chunk.length
-      content.hasher.update(chunk)
-      yield chunk
-    }
-  } catch (error) {
-    content.broken = error
-    throw error
   }
 }
 

@@ -7,7 +7,7 @@ import type { Artifact } from '../../core/records.ts'
 import { type Chain, startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
 import type { StoreReader } from '../stores/store.ts'
-import { type ArtifactDownload, downloadArtifact, requireStoredObject, type DownloadOptions } from './download.ts'
+import { downloadArtifact, requireStoredObject, type DownloadOptions } from './download.ts'
 import { type RotatedHeaderLookup, substituteDecryptableHeader, WRONG_KEY_PATTERN } from './rotated-header.ts'
 
 /** Downloads, decrypts and decompresses artifacts. A read fails at its end if the BLAKE3 does not match. */
@@ -47,57 +47,46 @@ export function createArtifactSource(options: ArtifactSourceOptions): ArtifactSo
         await rm(partial, { force: true })
       }
     },
-    async read(artifact) {
-      const opened = await startReadPipeline(options, artifact, [])
-      return Readable.from(readPipelineOutput(options, artifact, opened), { objectMode: false })
-    },
+    read: async (artifact) => Readable.from(await startReadPipeline(options, artifact, []), { objectMode: false }),
   }
 }
 
 /** Pipes the plaintext through the commands and returns the first 64 chunks of the last command's output. */
 async function pipeToCommands(options: ArtifactSourceOptions, artifact: Artifact, into: Command[]): Promise<string> {
-  const opened = await startReadPipeline(options, artifact, into)
   const printed: Buffer[] = []
-  for await (const chunk of readPipelineOutput(options, artifact, opened)) if (printed.length < 64) printed.push(chunk)
+  for await (const chunk of await startReadPipeline(options, artifact, into)) if (printed.length < 64) printed.push(chunk)
   return Buffer.concat(printed).toString('utf8')
 }
 
-interface ReadPipeline {
-  source: ArtifactDownload
-  chain: Chain | undefined
-}
-
-async function startReadPipeline(options: ArtifactSourceOptions, artifact: Artifact, into: Command[]): Promise<ReadPipeline> {
+/** Starts the download and the programs, and returns the output of the last program. */
+async function startReadPipeline(options: ArtifactSourceOptions, artifact: Artifact, into: Command[]): Promise<AsyncIterable<Buffer>> {
   const stages = [...(await buildDecodeCommands(options, artifact)), ...into]
   await requireStoredObject(options.store, artifact)
   const source = downloadArtifact(options.store, artifact, options)
-  if (stages.length === 0) return { source, chain: undefined }
+
+  async function* readOutput(chain?: Chain): AsyncGenerator<Buffer> {
+    try {
+      yield* (chain?.stdout ?? source.stream) as AsyncIterable<Buffer>
+      await chain?.done
+    } catch (error) {
+      throw source.problem() ?? (await diagnoseFailure(options, artifact, error))
+    } finally {
+      source.stream.destroy()
+      await chain?.stop()
+    }
+  }
+
+  if (stages.length === 0) return readOutput()
   try {
     const { identityFile, headersOf, signal } = options
     const stdin =
       artifact.encryption === 'age' && identityFile && headersOf
         ? await substituteDecryptableHeader(source.stream, await headersOf(artifact), { identityFile, signal })
         : source.stream
-    return { source, chain: startChain(stages, { stdin, signal }) }
+    return readOutput(startChain(stages, { stdin, signal }))
   } catch (error) {
     source.stream.destroy()
     throw error
-  }
-}
-
-async function* readPipelineOutput(
-  options: ArtifactSourceOptions,
-  artifact: Artifact,
-  { source, chain }: ReadPipeline,
-): AsyncGenerator<Buffer> {
-  try {
-    yield* (chain?.stdout ?? source.stream) as AsyncIterable<Buffer>
-    await chain?.done
-  } catch (error) {
-    throw await diagnoseFailure(options, artifact, source, error)
-  } finally {
-    source.stream.destroy()
-    await chain?.stop()
   }
 }
 
@@ -118,13 +107,7 @@ const MAX_RECHECK_BYTES = 256 * 1024 * 1024
  * Returns the root cause of a pipeline failure. Checks for corruption first, because corruption can also appear as a wrong key or a bad
  * dump.
  */
-async function diagnoseFailure(
-  options: ArtifactSourceOptions,
-  artifact: Artifact,
-  source: ArtifactDownload,
-  error: unknown,
-): Promise<unknown> {
-  if (source.problem()) return source.problem()
+async function diagnoseFailure(options: ArtifactSourceOptions, artifact: Artifact, error: unknown): Promise<unknown> {
   if (!hasErrorCode(error, 'PROCESS_FAILED')) return error
   if (error.cause instanceof HoldfastError) return error.cause
   const damage = artifact.storedBytes <= MAX_RECHECK_BYTES ? await findCorruption(options, artifact) : undefined
