@@ -55,8 +55,7 @@ const EVERY_HOUR: StepRange = { start: 0, end: 23, step: 1 }
  * @throws CONFIG_INVALID with examples if the text is not a valid calendar.
  */
 export function parseCalendar(text: string): Calendar {
-  const words = text.trim().toLowerCase().split(/\s+/)
-  const [first = '', ...rest] = words
+  const [first = '', ...rest] = text.trim().toLowerCase().split(/\s+/)
   if (first === 'hourly') return { ...parseHourly(rest, text), comment: text }
   if (first === 'every') return { ...parseEvery(rest, text), comment: text }
   if (first === 'monthly') return { ...parseMonthly(rest, text), comment: text }
@@ -199,13 +198,8 @@ export function findMovedRuns(calendar: Calendar, changes: readonly ClockChange[
       .filter((local) => matchesCalendar(calendar, local) && !matchesCalendar(calendar, local + length))
       .map((local) => {
         const first = at + local - from
-        return {
-          change,
-          local,
-          movedTo: local + length,
-          skipped: repeated ? [first - length, first] : [],
-          at: repeated ? first + length : first,
-        }
+        const skipped = repeated ? [first - length, first] : []
+        return { change, local, movedTo: local + length, skipped, at: repeated ? first + length : first }
       })
   })
 }

@@ -130,8 +130,11 @@ export function choosePitrBase(
   const bases = filterBySystemId(all, options.systemId)
   const timelines = target.timeline === undefined ? listBranchTimelines(archive) : [target.timeline]
   const candidates = timelines.flatMap((timeline) => findCandidates(goal, timeline, archive, bases))
-  const [only, ...others] = dropEquivalentTimelines(candidates, goal, archive)
-  if (!only) throw outOfRangeError(target, computePitrWindows(archive, bases), archive, timelines)
+  // A timeline that has not diverged from an earlier candidate at the target yields the same state.
+  const [only, ...others] = candidates.filter(
+    (branch, index) => !candidates.slice(0, index).some((earlier) => isBeforeFork(goal, earlier, branch, archive)),
+  )
+  if (!only) throw outOfRangeError(target, bases, archive, timelines)
   if (others.length > 0) throw ambiguousTargetError(target, [only, ...others])
   return { ...only, label: only.base.label }
 }
@@ -208,11 +211,6 @@ function selectBaseInRange(
     case 'name':
       return usable.findLast((base) => base.restorePoint?.name === goal.name)
   }
-}
-
-/** Removes timelines that have not diverged from an earlier candidate at the target, because they yield the same state. */
-function dropEquivalentTimelines(candidates: TimelineCandidate[], goal: ParsedTarget, archive: WalArchiveListing): TimelineCandidate[] {
-  return candidates.filter((branch, index) => !candidates.slice(0, index).some((earlier) => isBeforeFork(goal, earlier, branch, archive)))
 }
 
 function isBeforeFork(goal: ParsedTarget, one: TimelineCandidate, other: TimelineCandidate, archive: WalArchiveListing): boolean {
@@ -292,12 +290,8 @@ function filterBySystemId(all: readonly PitrBase[], systemId: string | undefined
   })
 }
 
-function outOfRangeError(
-  target: RecoveryTargetSpec,
-  { windows, gaps }: RecoveryWindows,
-  archive: WalArchiveListing,
-  timelines: number[],
-): HoldfastError {
+function outOfRangeError(target: RecoveryTargetSpec, bases: PitrBase[], archive: WalArchiveListing, timelines: number[]): HoldfastError {
+  const { windows, gaps } = computePitrWindows(archive, bases)
   const shown = windows.filter((window) => timelines.includes(window.timeline) && !window.alone)
   const [first, last] = [shown[0]?.from, shown.at(-1)?.to]
   const range =

@@ -106,22 +106,25 @@ export type WalExpiry =
 export function planWalExpiry(archive: WalArchiveListing, backups: readonly ArchivedBackup[], windowStart: number): WalExpiry {
   if (new Set(backups.map(({ systemId }) => systemId)).size > 1)
     return { skipReason: 'the backups belong to more than one database system' }
-  const timelines = listBranchTimelines(archive).filter((timeline) => isTimelineInWindow(timeline, archive, windowStart))
-  if (timelines.length === 0) return { skipReason: 'nothing was archived within the window' }
-  const needed: RequiredWal[] = []
-  for (const timeline of timelines) {
-    const base = findBaseBeforeWindow(windowStart, timeline, archive, backups)
-    if (!base) return { skipReason: `no recovery point on timeline ${timeline} is older than the window` }
-    const from = toSegmentNumber(base.walStart, archive)
+  const needed: { timeline: number; from: number; base: ArchivedBackup }[] = []
+  for (const timeline of listBranchTimelines(archive)) {
     const range = listContiguousRanges(timeline, archive).at(-1)
-    if (!range || range.first.number > from)
-      return { skipReason: `WAL is missing on timeline ${timeline} after ${base.walStart}`, unhealthy: true }
+    if (!range || !isRangeInWindow(range, windowStart)) continue
+    // Find the newest base backup in the timeline's history that certainly ended before the window.
+    const base = backups
+      .filter((backup) => backup.base && isInTimelineHistory(backup, timeline, archive) && endedBefore(backup, windowStart))
+      .sort((a, b) => (parseLsn(a.lsnStop) < parseLsn(b.lsnStop) ? -1 : 1))
+      .at(-1)
+    if (!base) return { skipReason: `no recovery point on timeline ${timeline} is older than the window` }
+    const from = parseSegmentName(base.walStart, archive.segmentBytes)?.number ?? 0
+    if (range.first.number > from) return { skipReason: `WAL is missing on timeline ${timeline} after ${base.walStart}`, unhealthy: true }
     needed.push({ timeline, from, base })
   }
+  if (needed.length === 0) return { skipReason: 'nothing was archived within the window' }
   const root = Math.min(...needed.map(({ base }) => backups.findIndex(({ label }) => label === (base.needs[0] ?? base.label))))
   if (root < 0) return { skipReason: 'pgBackRest does not list the full backup that a recovery point needs', unhealthy: true }
   const segments = listExpiredSegments(backups, root, archive)
-  const lost = segments.find((wal) => needed.some((need) => isNeeded(wal, need, archive)))
+  const lost = segments.find((wal) => needed.some((need) => isNeeded(wal, need.timeline, need.from, archive)))
   if (lost !== undefined)
     return { skipReason: `${lost} is needed to recover to a moment of the window, but is older than a backup on another timeline` }
   return {
@@ -150,36 +153,9 @@ export function listWindowBaseLabels(archive: WalArchiveListing, backups: readon
   return [...new Set(needed.flatMap(({ label, needs }) => [...needs, label]))]
 }
 
-interface RequiredWal {
-  timeline: number
-  from: number
-  base: ArchivedBackup
-}
-
-const toSegmentNumber = (wal: string, { segmentBytes }: WalArchiveListing) => parseSegmentName(wal, segmentBytes)?.number ?? 0
-
-/** True if the WAL of the timeline extends into the recovery window. */
-function isTimelineInWindow(timeline: number, archive: WalArchiveListing, windowStart: number): boolean {
-  const last = listContiguousRanges(timeline, archive).at(-1)
-  return last !== undefined && isRangeInWindow(last, windowStart)
-}
-
 // Archive and backup times are truncated to whole seconds.
 const isRangeInWindow = ({ lastStoredAt }: SegmentRange, windowStart: number) => Date.parse(lastStoredAt) + 1000 > windowStart
 const endedBefore = ({ stoppedAt }: PitrBase, windowStart: number) => Date.parse(stoppedAt) + 1000 <= windowStart
-
-/** Returns the newest base backup in the timeline's history that certainly ended before the window. */
-function findBaseBeforeWindow(
-  windowStart: number,
-  timeline: number,
-  archive: WalArchiveListing,
-  backups: readonly ArchivedBackup[],
-): ArchivedBackup | undefined {
-  return backups
-    .filter((backup) => backup.base && isInTimelineHistory(backup, timeline, archive) && endedBefore(backup, windowStart))
-    .sort((a, b) => (parseLsn(a.lsnStop) < parseLsn(b.lsnStop) ? -1 : 1))
-    .at(-1)
-}
 
 /** Lists the segments that pgBackRest would expire. It compares segment names as strings, so the timeline takes precedence. */
 function listExpiredSegments(backups: readonly ArchivedBackup[], root: number, archive: WalArchiveListing): string[] {
@@ -192,7 +168,7 @@ function listExpiredSegments(backups: readonly ArchivedBackup[], root: number, a
     .sort()
 }
 
-function isNeeded(wal: string, { timeline, from }: RequiredWal, archive: WalArchiveListing): boolean {
+function isNeeded(wal: string, timeline: number, from: number, archive: WalArchiveListing): boolean {
   const segment = parseSegmentName(wal, archive.segmentBytes)
   if (!segment || segment.number < from) return false
   return listTimelineSpans(timeline, archive).some((span) => span.timeline === segment.timeline && segment.number <= span.to)

@@ -153,9 +153,8 @@ const MAX_LISTED_ITEMS = 3
 
 const showRun = (workflowId: string) => `holdfast run show ${quoteShellArg(workflowId)}`
 const listSome = (items: readonly string[], separator: string) =>
-  [...items.slice(0, MAX_LISTED_ITEMS), ...(items.length > MAX_LISTED_ITEMS ? [`and ${items.length - MAX_LISTED_ITEMS} more`] : [])].join(
-    separator,
-  )
+  items.slice(0, MAX_LISTED_ITEMS).join(separator) +
+  (items.length > MAX_LISTED_ITEMS ? `${separator}and ${items.length - MAX_LISTED_ITEMS} more` : '')
 
 /** Yields every reason. Only `assessHealth` calls this. `now` is in epoch milliseconds. */
 function* findReasons(observed: Observations, now: number): Generator<ScopedReason> {
@@ -165,26 +164,18 @@ function* findReasons(observed: Observations, now: number): Generator<ScopedReas
   const isMisplaced = ({ points, repositories }: SourceFacts) =>
     points === 0 && observed.mismatched?.some(({ repository }) => repository === repositories?.[0])
   for (const facts of observed.sources.filter((source) => !source.isUnknown && !isMisplaced(source)))
-    for (const reason of [
-      ...backupReasons(facts, observedAt),
-      ...contentReasons(facts),
-      ...walReasons(facts),
-      ...replicaReasons(facts, observedAt),
-    ])
-      yield { ...reason, subject: facts.source, isAboutSource: true, affects: [facts.source] }
+    for (const find of [backupReasons, contentReasons, walReasons, replicaReasons])
+      for (const reason of find(facts, observedAt)) yield { ...reason, subject: facts.source, isAboutSource: true, affects: [facts.source] }
   yield* repositoryReasons(observed)
   yield* temporalReasons(observed, all)
   yield* scheduleReasons(observed)
   if (observed.temporal === undefined && !observed.isRepositoryOnly) yield* groupReasons(observed)
   if (all.length + observed.groups.length === 0)
     yield { code: 'noSources', text: 'The configuration has no sources', command: 'holdfast init', affects: [] }
-  if (now - observedAt > MAX_AGE_MS)
-    yield {
-      code: 'dataOutdated',
-      text: `This state is ${formatDuration((now - observedAt) / 1000)} old`,
-      command: 'holdfast status',
-      affects: all,
-    }
+  if (now - observedAt > MAX_AGE_MS) {
+    const text = `This state is ${formatDuration((now - observedAt) / 1000)} old`
+    yield { code: 'dataOutdated', text, command: 'holdfast status', affects: all }
+  }
 }
 
 function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason> {
@@ -201,13 +192,8 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
   const { shrink } = facts
   if (shrink) yield { code: 'sourceShrank', text: describeShrink(shrink), command: acceptShrinkCommand(source, shrink) }
   if (run !== undefined) yield { ...backUp, code: 'backupFailed', text: 'The last backup failed', command: showRun(run), run }
-  for (const id of failed)
-    yield {
-      ...backUp,
-      code: 'verificationFailed',
-      text: `The verification of ${id} failed`,
-      command: `holdfast point show ${source} ${id}`,
-    }
+  const showPoint = (id: string) => `holdfast point show ${source} ${id}`
+  for (const id of failed) yield { ...backUp, code: 'verificationFailed', text: `The verification of ${id} failed`, command: showPoint(id) }
   if (points === 0) return yield { ...backUpAndVerify, code: 'neverBackedUp', text: 'It was never backed up' }
   if (!verified) yield { ...verify, code: 'neverVerified', text: 'No recovery point was ever verified' }
   if (fresh === false) yield { ...backUp, code: 'backupStale', text: `The newest recovery point is ${formatDuration(ageHours * 3600)} old` }
@@ -220,7 +206,7 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
   const text = describeMissedObjective(facts)
   if (!verified || text === undefined) return
   const missed = { code: 'objectiveMissed', text } as const
-  if (!missesRpo(facts)) yield { ...missed, command: `holdfast point show ${source} ${verified.id}` }
+  if (!missesRpo(facts)) yield { ...missed, command: showPoint(verified.id) }
   else if (facts.window) yield { ...missed, command: 'holdfast doctor --only sources' }
   else yield { ...missed, ...(verified.id === newest ? backUpAndVerify : verify) }
 }

@@ -22,7 +22,7 @@ const MAX_QUERY_FAILURES = 3
 /** Returns the primary name server and every resolvable NS of the zone, as `address:port` without duplicates. */
 export async function listAuthoritativeServers(primary: string, zone: string, signal: AbortSignal): Promise<string[]> {
   const { host } = parseNameServer(primary)
-  const ownAddress = await resolveHost(host).catch(() => host)
+  const ownAddress = isIP(host) ? host : ((await lookup(host).catch(() => undefined))?.address ?? host)
   const addresses = new Set<string>()
   for (const name of await queryValues(primary, zone, 'NS', signal)) {
     for (const address of await resolveNameServer(primary, name, signal)) addresses.add(address)
@@ -31,8 +31,6 @@ export async function listAuthoritativeServers(primary: string, zone: string, si
   addresses.delete(ownAddress)
   return [primary, ...[...addresses].map((address) => formatNameServer(address, 53))]
 }
-
-const resolveHost = async (host: string): Promise<string> => (isIP(host) ? host : (await lookup(host)).address)
 
 /** Prefers the zone's own records, because the system resolver may be down during a disaster. */
 async function resolveNameServer(primary: string, name: string, signal: AbortSignal): Promise<string[]> {
@@ -81,13 +79,6 @@ export async function confirmOnNameServers(
 /** dig's exit code when no server could be reached. */
 const DIG_NO_REPLY = 9
 
-interface DigAnswer {
-  owner: string
-  ttl: number
-  type: string
-  value: string
-}
-
 /**
  * Returns the A, AAAA and CNAME record sets of a name from one server.
  * @throws TRAFFIC_UNCONFIRMED if the server does not answer or returns an error.
@@ -119,7 +110,7 @@ export async function queryCnameConflicts(server: string, name: string, signal: 
 }
 
 /** Queries one server with dig, which shows the TTLs and the response status that the Node.js resolver hides. */
-async function runDig(server: string, name: string, types: readonly string[], signal: AbortSignal): Promise<DigAnswer[]> {
+async function runDig(server: string, name: string, types: readonly string[], signal: AbortSignal) {
   const { host, port } = parseNameServer(server)
   const questions = types.flatMap((type) => [toAbsoluteName(name), type])
   // `-r` ignores the user's .digrc. `+norecurse` returns only the server's own data.
@@ -133,12 +124,9 @@ async function runDig(server: string, name: string, types: readonly string[], si
       next: `dig @${host} -p ${port} ${name}`,
     })
   }
-  return stdout.split('\n').flatMap(parseDigLine)
-}
-
-function parseDigLine(line: string): DigAnswer[] {
-  const found = /^([^;\s]\S*)\s+(\d+)\s+IN\s+([A-Z]+)\s+(.+)$/.exec(line.trim())
-  const [, owner = '', ttl = '', type = '', value = ''] = found ?? []
-  if (!found) return []
-  return [{ owner: normalizeDnsName(owner), ttl: Number(ttl), type, value: ['CNAME', 'NS'].includes(type) ? value.toLowerCase() : value }]
+  return stdout.split('\n').flatMap((line) => {
+    const [, owner, ttl, type = '', value = ''] = /^([^;\s]\S*)\s+(\d+)\s+IN\s+([A-Z]+)\s+(.+)$/.exec(line.trim()) ?? []
+    if (!owner) return []
+    return [{ owner: normalizeDnsName(owner), ttl: Number(ttl), type, value: ['CNAME', 'NS'].includes(type) ? value.toLowerCase() : value }]
+  })
 }

@@ -60,7 +60,7 @@ export function createRoute53(config: Route53Config): DnsProvider {
   const move: DnsProvider['move'] = async (to, options) => {
     const startedAt = performance.now()
     const found = await list(options)
-    const expected = options.previous ? toRoute53Sets(options.previous) : found
+    const expected = options.previous?.sets.map(({ exact }) => exact as unknown as AddressSet) ?? found
     const target = buildTargetSets(config, to, expected)
     const changed = !areSetsEqual(found, target)
     if (changed) requireSets(found, expected)
@@ -74,13 +74,10 @@ export function createRoute53(config: Route53Config): DnsProvider {
     return { changed, previous, now, ...confirmation, seconds: secondsSince(startedAt), oldAnswersUntil: oldAnswersUntil(previous, isMove) }
   }
 
-  return {
-    current,
-    precheck: async (options) => [
-      await runPrecheck('record can be read', async () => `${record} is ${describeRecordState(await current(options))}`),
-    ],
-    move,
-  }
+  const precheck: DnsProvider['precheck'] = async (options) => [
+    await runPrecheck('record can be read', async () => `${record} is ${describeRecordState(await current(options))}`),
+  ]
+  return { current, precheck, move }
 }
 
 /**
@@ -97,10 +94,6 @@ async function listPublicServers(config: Route53Config, target: AddressSet[], ab
 
 type AddressSet = ResourceRecordSet & { Name: string; Type: 'A' | 'AAAA' | 'CNAME' }
 
-function isAddressSet(set: ResourceRecordSet): set is AddressSet {
-  return set.Name !== undefined && ADDRESS_RECORD_TYPES.includes(set.Type ?? '')
-}
-
 /** Decodes the octal escapes that Route 53 uses for `*` and other special characters in names. */
 function unescapeName(name: string): string {
   return normalizeDnsName(name.replace(/\\(\d{3})/g, (_, code: string) => String.fromCharCode(Number.parseInt(code, 8))))
@@ -108,11 +101,6 @@ function unescapeName(name: string): string {
 
 function toRecordState(record: string, sets: AddressSet[]): DnsRecordState {
   return { record, sets: sets.map(toRecordSet) }
-}
-
-/** Returns the original Route 53 record sets that a state was built from. */
-function toRoute53Sets({ sets }: DnsRecordState): AddressSet[] {
-  return sets.map(({ exact }) => exact as unknown as AddressSet)
 }
 
 function toRecordSet(set: AddressSet): DnsRecordSet {
@@ -171,9 +159,7 @@ function buildTargetSets(config: Route53Config, to: DnsDestination, previous: Ad
   return [{ Name, Type: found.type, ...routing, TTL: config.ttl, ResourceRecords: [{ Value: found.value }] }]
 }
 
-type Routing = Omit<AddressSet, 'Name' | 'Type' | 'TTL' | 'ResourceRecords' | 'AliasTarget'>
-
-function getRoutingAttributes({ record, setIdentifier, weight }: Route53Config, previous: AddressSet | undefined): Routing {
+function getRoutingAttributes({ record, setIdentifier, weight }: Route53Config, previous: AddressSet | undefined) {
   const { Name: _name, Type: _type, TTL: _ttl, ResourceRecords: _records, AliasTarget: _alias, ...routing } = { ...previous }
   if (setIdentifier && !previous && weight === undefined) {
     throw errors.configInvalid(`Cannot create the record set "${setIdentifier}" of ${record}: it needs a weight`, { object: record })
@@ -226,7 +212,7 @@ async function listAddressSets(client: Route53Client, config: Route53Config, sig
     const page = await client.send(new ListResourceRecordSetsCommand({ HostedZoneId: zone, ...from }), { abortSignal: signal })
     const sets = page.ResourceRecordSets ?? []
     const own = sets.filter((set) => unescapeName(set.Name ?? '') === normalizeDnsName(record))
-    found.push(...own.filter(isAddressSet))
+    found.push(...own.filter((set): set is AddressSet => set.Name !== undefined && ADDRESS_RECORD_TYPES.includes(set.Type ?? '')))
     // Results are sorted by name, so stop at the first other name.
     if (own.length < sets.length || !page.IsTruncated) break
     from = { StartRecordName: page.NextRecordName, StartRecordType: page.NextRecordType, StartRecordIdentifier: page.NextRecordIdentifier }

@@ -66,28 +66,22 @@ async function countAndExport(request: LostWritesExportRequest): Promise<LostWri
   const first = scan.commits[0]
   if (!first) return { unknown: false, transactions: 0, tables: [], files: [], bytes: 0, warnings: [] }
   request.onProgress?.('recovering the old data in isolation')
-  const last = scan.commits.at(-1) ?? first
+  const { lsn, at: lastAt } = scan.commits.at(-1) ?? first
   const transactions = scan.commits.length
   try {
     const loss = await withIsolatedCluster(old, kept, async (connection) => {
-      await requireRecovered(connection, last.lsn)
+      // The archive may have more WAL than the copy, which then lacks those rows.
+      const recovered = await queryValue(connection, 'select checkpoint_lsn::text from pg_control_checkpoint()')
+      if (parseLsn(recovered) < parseLsn(lsn))
+        throw errors.sourceUnfit(`Cannot export all writes: the old data recovers only up to ${recovered}, and the last write is at ${lsn}`)
       return exportAll(request, scan, connection)
     })
-    return { unknown: false, transactions, firstAt: first.at, lastAt: last.at, ...loss }
+    return { unknown: false, transactions, firstAt: first.at, lastAt, ...loss }
   } catch (error) {
     if (!hasErrorCode(error, 'SOURCE_UNFIT')) throw error
     const why = `Cannot read the rows of ${transactions} transactions that were committed there after ${fork.lsn}: ${error.message}`
     return { unknown: true, why }
   }
-}
-
-/**
- * Throws SOURCE_UNFIT if the copy did not recover up to `lsn`. The archive may have more WAL than the copy, which then lacks those rows.
- */
-async function requireRecovered(connection: string, lsn: string): Promise<void> {
-  const recovered = await queryValue(connection, 'select checkpoint_lsn::text from pg_control_checkpoint()')
-  if (parseLsn(recovered) < parseLsn(lsn))
-    throw errors.sourceUnfit(`Cannot export all writes: the old data recovers only up to ${recovered}, and the last write is at ${lsn}`)
 }
 
 async function scanOldWal({ old, fork, archiveGet }: LostWritesExportRequest, dataDir: string): Promise<WalScanResult> {
@@ -157,7 +151,11 @@ async function withIsolatedCluster<T>(site: Site, dataDir: string, use: (connect
       logFile: join(dataDir, 'holdfast.log'),
       timeoutMs: RECOVERY_TIMEOUT_MS,
       signal: site.signal,
-    }).catch(throwStartFailure)
+    }).catch((cause: unknown) => {
+      if (!hasErrorCode(cause, 'PROCESS_FAILED')) throw cause
+      const { details, object } = cause
+      throw errors.sourceUnfit(`Cannot start a copy of the old data: ${cause.message}`, { object, cause, details })
+    })
     const { user } = site.database
     const login = { host: socketDir, port: String(port), user, dbname: 'postgres' }
     const superuser = await queryValue<string | undefined>(formatConnection(login), SUPERUSER_SQL, user)
@@ -186,10 +184,4 @@ async function readOnlySettings(site: Site): Promise<Record<string, string>> {
     wal_log_hints: 'on',
     track_commit_timestamp: raw['track_commit_timestamp setting'] ?? 'off',
   }
-}
-
-function throwStartFailure(cause: unknown): never {
-  if (!hasErrorCode(cause, 'PROCESS_FAILED')) throw cause
-  const { details, object } = cause
-  throw errors.sourceUnfit(`Cannot start a copy of the old data: ${cause.message}`, { object, cause, details })
 }

@@ -86,27 +86,21 @@ async function scanWal(request: WalScanRequest): Promise<WalScanResult | string>
 
 /** Rescans from ever earlier segments, until the scanned range includes the start of every committed transaction. */
 async function findAllChanges(scan: WalScan, firstTally: CommitTally): Promise<Pick<WalScanResult, 'changesByTable' | 'complete'>> {
-  let first = scan.segments.begin
+  const { segmentBytes, segments } = scan
+  let first = segments.begin
   let tally = firstTally
   for (let count = 1; !tally.coversAll(); count *= 4) {
-    const oldest = await linkEarlierSegments(scan, first, count)
+    let oldest = first
+    for (let step = 0; step < count; step++) {
+      const before = oldest - BigInt(segmentBytes)
+      if (before < BigInt(segmentBytes) || !(await linkSegment(scan, before, segmentBytes, segments.folder))) break
+      oldest = before
+    }
     if (oldest === first) return { changesByTable: tally.changes, complete: await isTimelineStart(scan, first) }
     first = oldest
     tally = (await runWaldump(scan, first)).tally
   }
   return { changesByTable: tally.changes, complete: true }
-}
-
-/** Links up to `count` segments before the position `first`, and returns the start of the oldest linked segment. */
-async function linkEarlierSegments(scan: WalScan, first: bigint, count: number): Promise<bigint> {
-  const { segmentBytes, segments } = scan
-  let oldest = first
-  for (let step = 0; step < count; step++) {
-    const before = oldest - BigInt(segmentBytes)
-    if (before < BigInt(segmentBytes) || !(await linkSegment(scan, before, segmentBytes, segments.folder))) break
-    oldest = before
-  }
-  return oldest
 }
 
 /** Returns true if the timeline began in or after the segment at `position`, so that it has no earlier transactions. */

@@ -1,7 +1,7 @@
 /** Finds the WAL position at which the two sites of a failover group diverged. */
 import { readdir } from 'node:fs/promises'
 import { join } from 'node:path'
-import { errors, hasErrorCode, ignoreErrorCodes } from '../../core/errors.ts'
+import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { parseHistory, parseLsn, parseSegmentTimeline } from '../../core/wal.ts'
 import { type Client, queryValue } from '../../postgres/client.ts'
 import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
@@ -32,29 +32,19 @@ export async function findDivergence(old: Site, primary: Site): Promise<Divergen
       })
     // Timeline 1 has no history file.
     const history = current === 1 ? '' : await queryValue(client, 'select pg_read_file($1)', join('pg_wal', historyFileName(current)))
+    const branchLsn = findBranchLsn(history, timeline)
+    if (branchLsn) return { timeline, lsn: branchLsn }
+
+    // The site may have been promoted by hand while the primary kept running. Its timeline then branches off the primary's history.
+    const parent = parseHistory(await readHistoryFile(join(record ? paths.kept : old.dataDir, 'pg_wal'), timeline)).at(-1)
     const endOfTimeline = (id: number) => (id === current ? end : findBranchLsn(history, id)) ?? '0/0'
-    const lsn =
-      findBranchLsn(history, timeline) ?? (await findManualPromotionLsn(record ? paths.kept : old.dataDir, timeline, endOfTimeline))
-    if (!lsn)
+    if (!parent || parseLsn(endOfTimeline(parent.timeline)) < parseLsn(parent.lsn))
       throw errors.targetAmbiguous(
         `Cannot compare the sites: timeline ${timeline} of ${old.name} is not an ancestor of timeline ${current} of ${primary.name}`,
         { object: old.name, next: `copy ${old.name} anew from the primary: its data belongs to another branch` },
       )
-    return { timeline, lsn }
+    return { timeline, lsn: parent.lsn }
   })
-}
-
-/**
- * Handles a site that was promoted by hand while the primary kept running. Returns the position at which its timeline branched off the
- * primary's history.
- */
-async function findManualPromotionLsn(
-  dataDir: string,
-  timeline: number,
-  endOfTimeline: (timeline: number) => string,
-): Promise<string | undefined> {
-  const parent = parseHistory(await readHistoryFile(join(dataDir, 'pg_wal'), timeline)).at(-1)
-  return parent && parseLsn(endOfTimeline(parent.timeline)) >= parseLsn(parent.lsn) ? parent.lsn : undefined
 }
 
 /**
@@ -83,13 +73,8 @@ async function requireSameSystem(client: Client, old: Site, primary: Site): Prom
  * @throws SOURCE_UNREACHABLE if the primary does not answer.
  */
 export async function hasDiverged(site: Site, primary: Site): Promise<boolean> {
-  try {
-    await findDivergence(site, primary).catch(ignoreErrorCodes('TARGET_AMBIGUOUS'))
-    return true
-  } catch (error) {
-    if (hasErrorCode(error, 'NOT_READY')) return false
-    throw error
-  }
+  const divergence = findDivergence(site, primary).catch(ignoreErrorCodes('TARGET_AMBIGUOUS'))
+  return (await divergence.then(() => true, ignoreErrorCodes('NOT_READY'))) ?? false
 }
 
 /**

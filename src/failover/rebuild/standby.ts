@@ -51,10 +51,9 @@ export type SiteDataKind = 'nothing' | 'standby' | 'own'
  * @throws SOURCE_UNREACHABLE if the primary does not answer.
  */
 export async function classifySiteData(site: Site, primary: Site): Promise<SiteDataKind> {
-  const paths = getRebuildPaths(site.dataDir)
   if (await hasCluster(site))
     return (await pathExists(standbySignalPath(site.dataDir))) && !(await hasDiverged(site, primary)) ? 'standby' : 'own'
-  return (await findUnexportedCopy(paths)) ? 'own' : 'nothing'
+  return (await findUnexportedCopy(getRebuildPaths(site.dataDir))) ? 'own' : 'nothing'
 }
 
 /** Returns true if the data directory has a control file, including a file that fencing has renamed. */
@@ -120,7 +119,8 @@ const OBSOLETE_SETTING = /^\s*(primary_conninfo|primary_slot_name|recovery_targe
 export async function configureStandby(site: Site, primary: Site, dir: string, configFrom: string | undefined): Promise<void> {
   if (configFrom && configFrom !== dir) await restoreSiteConfig(configFrom, dir)
   const passfile = await writePassfile(site, primary)
-  const own = configFrom ? await readFile(join(configFrom, 'postgresql.auto.conf'), 'utf8').catch(ifMissing('')) : addressLines(site)
+  const addressLines = [formatSetting('listen_addresses', site.address), formatSetting('port', String(site.port))].join('\n')
+  const own = configFrom ? await readFile(join(configFrom, 'postgresql.auto.conf'), 'utf8').catch(ifMissing('')) : addressLines
   const kept = own.split('\n').filter((line) => line !== '' && !OBSOLETE_SETTING.test(line))
   const { replicationUser, dbname, slot } = primary.database
   // Streaming replication ignores `dbname`, but PostgreSQL 17 needs it to synchronize slots.
@@ -160,10 +160,6 @@ async function writePassfile(site: Site, primary: Site): Promise<string | undefi
   await writeDurably(passfile, `${field(primary.address)}:${primary.port}:*:${field(replicationUser)}:${field(replicationPassword)}\n`)
   await giveToPostgres(passfile, site.osUser)
   return passfile
-}
-
-function addressLines(site: Site): string {
-  return [formatSetting('listen_addresses', site.address), formatSetting('port', String(site.port))].join('\n')
 }
 
 /** Formats a line for postgresql.auto.conf. */

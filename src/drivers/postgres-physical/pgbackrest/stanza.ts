@@ -71,7 +71,10 @@ async function takeBackup(client: PgbackrestClient, type: BackupType, pointId: s
   const take = (actual: BackupType) =>
     client.watch('backup', [`--type=${PGBACKREST_TYPES[actual]}`, '--no-expire-auto', `--annotation=${annotation}`], context)
   await take(type).catch((error: unknown) => {
-    if (type !== 'full' && isStaleLabelError(error)) return take('full')
+    // After the newest full backup has expired, pgBackRest requires each label to sort after the expired label. An incremental label starts
+    // with the label of the older full backup, so all incremental backups fail until the next full backup.
+    const isStaleLabel = error instanceof HoldfastError && /is not later than latest backup label/.test(String(error.details.stderr ?? ''))
+    if (type !== 'full' && isStaleLabel) return take('full')
     throw error
   })
   const taken = (await client.info()).backups.findLast((backup) => backup.pointId === pointId)
@@ -79,14 +82,6 @@ async function takeBackup(client: PgbackrestClient, type: BackupType, pointId: s
   throw errors.integrity(`pgBackRest reported success, but ${client.stanza} has no backup with the annotation ${annotation}`, {
     object: client.stanza,
   })
-}
-
-/**
- * Detects a failure that follows the expiry of the newest full backup. pgBackRest requires each label to sort after the expired label, but
- * an incremental label starts with the label of the older full backup. All incremental backups then fail until the next full backup.
- */
-function isStaleLabelError(error: unknown): boolean {
-  return error instanceof HoldfastError && /is not later than latest backup label/.test(String(error.details.stderr ?? ''))
 }
 
 /** Resets link and tablespace mappings from the configuration, which would point at the files of the live cluster. */
@@ -104,12 +99,8 @@ function createRestoreMethods({ watch, baseOptions }: PgbackrestClient) {
       const { workDir } = dirs
       // A restore clears the stanza's spool directory. The default directory belongs to the live cluster, and other users cannot access it.
       const paths = [...pathOptions(dirs), `--spool-path=${workDir}/spool`, `--tablespace-map-all=${workDir}/tablespaces`]
-      return watch(
-        'restore',
-        [`--set=${label}`, '--type=default', '--archive-mode=off', ...paths, ...RESET_MAPPING_OPTIONS],
-        context,
-        workDir,
-      )
+      const args = [`--set=${label}`, '--type=default', '--archive-mode=off', ...paths, ...RESET_MAPPING_OPTIONS]
+      return watch('restore', args, context, workDir)
     },
     restoreCommand(dirs: InstanceDirs): string {
       // Asynchronous mode is off, because its prefetching process would outlive the restored instance.
