@@ -2,7 +2,7 @@
  * Finds the privileges that a PostgreSQL role lacks. Results are SQL statements that a superuser can run in the session's database. The
  * privileges for `pg_rewind` are in src/failover/rebuild/rewind.ts.
  */
-import type { Client } from '../../postgres/client.ts'
+import { type Client, queryRow, queryValue } from '../../postgres/client.ts'
 import { listMissingRewindGrants } from '../../failover/rebuild/rewind.ts'
 
 interface DatabaseRole {
@@ -73,13 +73,12 @@ export async function replicationGrants(client: Client, replicationUser: string)
   return [...(rows[0].ready ? [] : [`alter role ${name} login replication;`]), ...(await listMissingRewindGrants(client, replicationUser))]
 }
 
-async function readCurrentRole(client: Client): Promise<DatabaseRole> {
-  const { rows } = await client.query<DatabaseRole>(
+const readCurrentRole = (client: Client) =>
+  queryRow<DatabaseRole>(
+    client,
     `select quote_ident(rolname) as name, rolsuper as superuser, rolreplication as replication, current_setting('server_version_num')::int as version
      from pg_roles where rolname = current_user`,
   )
-  return rows[0] as DatabaseRole
-}
 
 const grantExecute = (name: string, role: DatabaseRole) => `grant execute on function ${name} to ${role.name};`
 
@@ -94,8 +93,8 @@ async function functionGrants(client: Client, role: DatabaseRole, names: string[
 /** Returns a grant of a predefined role if it is missing. Servers older than `since` lack that role and require a superuser instead. */
 async function memberGrants(client: Client, role: DatabaseRole, predefinedRole: string, since: number): Promise<string[]> {
   if (role.version < since) return []
-  const { rows } = await client.query<{ member: boolean }>(`select pg_has_role($1::name, 'usage') as member`, [predefinedRole])
-  return rows[0]?.member ? [] : [`grant ${predefinedRole} to ${role.name};`]
+  const isMember = await queryValue<boolean>(client, `select pg_has_role($1::name, 'usage') as member`, predefinedRole)
+  return isMember ? [] : [`grant ${predefinedRole} to ${role.name};`]
 }
 
 const USER_RELATIONS = `from pg_class c join pg_namespace n on n.oid = c.relnamespace

@@ -1,5 +1,5 @@
 /** Checks the services that Holdfast depends on: the repositories and Temporal. */
-import type { Config, RepositoryConfig } from '../../config/schema.ts'
+import type { Config } from '../../config/schema.ts'
 import { openStore } from '../../repository/stores/open.ts'
 import { probeStore } from '../../repository/stores/probe.ts'
 import type { Store } from '../../repository/stores/store.ts'
@@ -19,7 +19,9 @@ export async function checkRepositories({ repositories }: Config, recorder: Doct
   for (const [name, repository] of Object.entries(repositories)) {
     if (repository.type === 's3' && repository.endpoint) recorder.record(name, 'TLS', checkUrlTls(repository.endpoint))
     await recorder.guard(name, 'reachable', async () => {
-      const store = await openStore(name, withoutEmulation(repository), RETRY_POLICY)
+      // Disable the emulation of conditional writes, so that the probes detect a store that ignores them.
+      const mayEmulate = repository.type === 's3' && repository.conditionalWrites === 'auto'
+      const store = await openStore(name, mayEmulate ? { ...repository, conditionalWrites: 'native' } : repository, RETRY_POLICY)
       try {
         await checkStore(name, store, recorder)
       } finally {
@@ -27,11 +29,6 @@ export async function checkRepositories({ repositories }: Config, recorder: Doct
       }
     })
   }
-}
-
-/** Disables the emulation of conditional writes, so that the probes detect a store that ignores them. */
-function withoutEmulation(repository: RepositoryConfig): RepositoryConfig {
-  return repository.type === 's3' && repository.conditionalWrites === 'auto' ? { ...repository, conditionalWrites: 'native' } : repository
 }
 
 async function checkStore(name: string, store: Store, recorder: DoctorRecorder): Promise<void> {

@@ -13,7 +13,7 @@ import {
 import { resolveSecret } from '../../config/secrets.ts'
 import { createSilentContext } from '../../core/progress.ts'
 import type { HealthCheckResult } from '../../drivers/job.ts'
-import { type Client, type ConnectionParams, formatConnection, parseConnection, withClient } from '../../postgres/client.ts'
+import { type Client, type ConnectionParams, formatConnection, parseConnection, queryRow, withClient } from '../../postgres/client.ts'
 import { parseMajorVersion, findBinDir, readProgramVersion } from '../../postgres/programs.ts'
 import { checkSlotWalLimit } from '../../failover/replication.ts'
 import { checkServerHealth } from '../../failover/checks/server-health.ts'
@@ -92,13 +92,9 @@ async function checkDatabaseCoverage(config: Config, recorder: DoctorRecorder): 
     if (findFailoverGroup(config, name, source)) continue
     await recorder.guard(name, 'other databases', async () => {
       const connection = await resolveSecret(source.connection)
-      const { rows } = await withClient(connection, {}, (client) =>
-        client.query<Pick<SourceCoverage, 'server' | 'databases'> & { own: string }>(DATABASES_QUERY),
-      )
-      for (const { server, own, databases } of rows) {
-        const covered = isCluster(source) ? databases : [own, ...(source.ignoreDatabases ?? [])]
-        coverages.push({ source: name, params: parseConnection(connection), server, databases, covered })
-      }
+      const { server, own, databases } = await queryRow<{ server: string; own: string; databases: string[] }>(connection, DATABASES_QUERY)
+      const covered = isCluster(source) ? databases : [own, ...(source.ignoreDatabases ?? [])]
+      coverages.push({ source: name, params: parseConnection(connection), server, databases, covered })
     })
   }
   for (const sameServer of Map.groupBy(coverages, ({ server }) => server).values()) {

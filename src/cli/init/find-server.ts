@@ -9,6 +9,8 @@ import {
   describeConnection,
   formatConnection,
   parseConnection,
+  queryRow,
+  queryRows,
   withClient,
 } from '../../postgres/client.ts'
 import { isPortOpen } from '../../process/wait.ts'
@@ -158,8 +160,8 @@ async function inspectServer(params: ConnectionParams): Promise<DiscoveredServer
   const { dbname: named, ...server } = params
   const address = describeConnection(formatConnection(server)).replace(/\/$/, '')
   const { facts, rows, contents } = await withReadOnlySession(server, named ?? 'postgres', async (client) => ({
-    facts: await readServerFacts(client),
-    rows: await listDatabases(client),
+    facts: await queryRow<ServerFacts>(client, SERVER_FACTS_QUERY),
+    rows: await queryRows<DatabaseRow>(client, DATABASES_QUERY),
     contents: await inspectRelations(client),
   }))
   // The `postgres` database exists on every server and is usually empty.
@@ -181,23 +183,17 @@ async function withReadOnlySession<T>(server: ConnectionParams, dbname: string, 
   })
 }
 
-async function readServerFacts(client: Client): Promise<ServerFacts> {
-  const { rows } = await client.query<ServerFacts>(`
+const SERVER_FACTS_QUERY = `
     select split_part(current_setting('server_version'), ' ', 1) as version, pg_is_in_recovery() as replica, current_user::text as role,
       current_setting('is_superuser') = 'on' as superuser,
       exists (select from pg_roles where rolname = current_user and rolsuper)
-        or exists (select from pg_roles where rolname = 'pg_read_all_data' and pg_has_role(oid, 'usage')) as "readsAll"`)
-  return rows[0] as ServerFacts
-}
+        or exists (select from pg_roles where rolname = 'pg_read_all_data' and pg_has_role(oid, 'usage')) as "readsAll"`
 
-async function listDatabases(client: Client): Promise<DatabaseRow[]> {
-  const { rows } = await client.query<DatabaseRow>(`
+const DATABASES_QUERY = `
     select datname::text as name, datname = current_database() as current, pg_has_role(datdba, 'usage') as own,
       has_database_privilege(oid, 'connect') as "mayConnect",
       case when has_database_privilege(oid, 'connect') then pg_database_size(oid)::text end as bytes
-    from pg_database where datallowconn and not datistemplate and datconnlimit <> -2 order by 1`)
-  return rows
-}
+    from pg_database where datallowconn and not datistemplate and datconnlimit <> -2 order by 1`
 
 /** Inspects the tables and sequences of the session's database. */
 async function inspectRelations(client: Client): Promise<{ empty: boolean; unreadable: string[] }> {
