@@ -25,7 +25,8 @@ export function getFailoverGroup(config: Config, name: string): FailoverGroupCon
   const group = config.failoverGroups[name]
   if (group) return group
   const known = Object.keys(config.failoverGroups)
-  const next = known.length > 0 ? `choose one of ${known.join(', ')}` : 'add one to failoverGroups in holdfast.yaml: docs/pair.md shows how'
+  const next =
+    known.length > 0 ? `choose one of ${known.join(', ')}` : 'add one to failoverGroups in holdfast.yaml: docs/failover.md shows how'
   throw errors.notFound(
     `There is no failover group "${name}"; ${known.length > 0 ? `the configuration has ${known.join(', ')}` : 'failoverGroups is empty'}`,
     { object: name, next },

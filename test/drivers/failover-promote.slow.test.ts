@@ -28,7 +28,7 @@ import { until } from '../../src/process/wait.ts'
 import { inActivity } from '../support/activity.ts'
 import { QUIET, siteOf } from '../support/sites.ts'
 
-const STALE_WORKER_SCRIPT = new URL('../support/straggler.ts', import.meta.url).pathname
+const STALE_WORKER_SCRIPT = new URL('../support/stale-promotion.ts', import.meta.url).pathname
 const noReturn = async () => {}
 
 let work: string

@@ -6,7 +6,7 @@ import { expect, it } from 'vitest'
 import { createOmissions, excludedBy, isDegrading, omissionLines } from '../../src/core/omissions.ts'
 import { withOmissions } from '../../src/drivers/kit/confirm.ts'
 import { contextFor } from '../conformance/driver.ts'
-import { diff, driverOf, live, put, requestFor, restoreOver, root, take, text, useFolder } from '../support/files/live.ts'
+import { diff, driverOf, live, put, requestFor, restoreOver, root, take, text, useFolder } from '../support/files/in-place.ts'
 
 useFolder()
 

@@ -16,7 +16,7 @@ import { createArtifactSource } from '../../src/repository/stream/artifact-sourc
 import { run } from '../../src/process/run.ts'
 import { quoteShellArg } from '../../src/core/shell.ts'
 import { nextRequest, openTestSource, takePoint } from '../conformance/driver.ts'
-import { dir, repository, root, useFolder } from '../support/files/live.ts'
+import { dir, repository, root, useFolder } from '../support/files/in-place.ts'
 import { describeTree, fillTree } from '../support/files/tree.ts'
 
 const readmes = {

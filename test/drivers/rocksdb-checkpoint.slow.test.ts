@@ -8,7 +8,7 @@ import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { createMemoryStore } from '../support/memory-store.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository } from '../conformance/driver.ts'
-import { importWithDriver, findIn } from '../support/adopt.ts'
+import { importWithDriver, findIn } from '../support/import.ts'
 import { holdOpen, LDB, ldb, makeStore, startWriter, type Store } from '../support/rocksdb.ts'
 
 let store: Store

@@ -111,6 +111,9 @@ describe('request validation', () => {
     const known = await refusalOf(() => getFailoverGroup(config({ shop: {}, till: {} }), 'shpo'))
     expect([known.code, known.next]).toEqual(['NOT_FOUND', 'choose one of shop, till'])
     const none = await refusalOf(() => getFailoverGroup(config(), 'shop'))
-    expect([none.message, none.next]).toEqual([expect.stringContaining('failoverGroups is empty'), expect.stringContaining('docs/pair.md')])
+    expect([none.message, none.next]).toEqual([
+      expect.stringContaining('failoverGroups is empty'),
+      expect.stringContaining('docs/failover.md'),
+    ])
   })
 })

@@ -4,7 +4,7 @@ import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, afterEach, beforeAll, describe, expect, test } from 'vitest'
 import { formatPointId } from '../../src/core/ids.ts'
 import { createFolderStore } from '../../src/repository/stores/folder.ts'
-import { type CopiedSource, copiedSource } from '../support/workflows/copied.ts'
+import { type CopiedSource, copiedSource } from '../support/workflows/replicas.ts'
 import { awaitFailureDetails, nonRetryableFailure } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 

@@ -80,7 +80,7 @@ async function requireNotDiverged(check: Promise<{ hasDiverged: boolean }>, { gr
   const { hasDiverged } = await check.catch((error: unknown) => {
     throw refuse(
       `Holdfast cannot tell whether the data of ${primary} was replaced: ${rootFailure(error).message}`,
-      `when ${primary} accepts writes again: ${rebuildStandbyHint(group)}; if it is gone for good, docs/pair.md shows how ${site} replaces it`,
+      `when ${primary} accepts writes again: ${rebuildStandbyHint(group)}; if it is gone for good, docs/failover.md shows how ${site} replaces it`,
     )
   })
   if (hasDiverged) throw refuse(`the data of ${primary} was replaced`, rebuildStandbyHint(group))

@@ -243,6 +243,6 @@ ${values.sources}
 #      walSwitch:   { calendar: "hourly" }
 #    pitrWindow: 7d              # how far back any moment can be restored: docs/retention.md
 
-#failoverGroups:                 # a primary and its standby: see docs/pair.md
+#failoverGroups:                 # a primary and its standby: see docs/failover.md
 `
 }

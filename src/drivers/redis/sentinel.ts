@@ -46,7 +46,9 @@ export async function requireNoFailover(job: RedisJob, client: RedisClient): Pro
   const current = [...new Set(reachable.map(({ downAfterMs }) => downAfterMs))].join(', ')
   const steps: string[] = []
   if (silent.length > 0)
-    steps.push(`the Sentinel at ${silent.join(', ')} does not answer this worker: stop it, or set sentinel.addresses and sentinel.password of the source`)
+    steps.push(
+      `the Sentinel at ${silent.join(', ')} does not answer this worker: stop it, or set sentinel.addresses and sentinel.password of the source`,
+    )
   if (commands && job.config.sentinel) steps.push("export Sentinel's password as REDISCLI_AUTH")
   if (commands) steps.push(`pause Sentinel, then start the restore again (set ${DOWN_AFTER} back to ${current} afterwards): ${commands}`)
   const message = `Cannot restore in place: Sentinel watches the live server as ${master}, and would promote a replica during the restore`

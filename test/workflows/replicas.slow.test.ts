@@ -7,7 +7,7 @@ import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { formatPointId } from '../../src/core/ids.ts'
 import { createFolderStore } from '../../src/repository/stores/folder.ts'
 import { verifier } from '../support/catalog.ts'
-import { type CopiedSource, copiedSource } from '../support/workflows/copied.ts'
+import { type CopiedSource, copiedSource } from '../support/workflows/replicas.ts'
 import { createGate, awaitFailureDetails, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 

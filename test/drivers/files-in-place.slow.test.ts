@@ -21,7 +21,7 @@ import {
   take,
   text,
   useFolder,
-} from '../support/files/live.ts'
+} from '../support/files/in-place.ts'
 import { describeTree, fillTree } from '../support/files/tree.ts'
 
 useFolder()

@@ -1,4 +1,4 @@
-/** Tests docs/pair.md as far as possible on one machine, by passing each code block to the program that it is written for. */
+/** Tests docs/failover.md as far as possible on one machine, by passing each code block to the program that it is written for. */
 import { readFileSync } from 'node:fs'
 import { appendFile, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -14,12 +14,12 @@ import { type Client, formatConnection, parseConnection, withClient } from '../.
 import { readArchiveHealth, checkArchiveHealth } from '../../src/drivers/postgres-physical/archiver.ts'
 import { run } from '../../src/process/run.ts'
 
-const PAGE = readFileSync(new URL('../../docs/pair.md', import.meta.url), 'utf8')
+const PAGE = readFileSync(new URL('../../docs/failover.md', import.meta.url), 'utf8')
 
 /** Returns the first fenced code block in `language` that contains `words`. */
 function block(language: string, words: string): string {
   const found = [...PAGE.matchAll(/^```(\w*)\n(.*?)^```$/gms)].find(([, as, text]) => as === language && text?.includes(words))
-  if (!found?.[2]) throw new Error(`docs/pair.md has no ${language} block with "${words}"`)
+  if (!found?.[2]) throw new Error(`docs/failover.md has no ${language} block with "${words}"`)
   return found[2]
 }
 
@@ -51,7 +51,7 @@ test('the SQL block grants the roles everything that doctor requires, and create
 })
 
 test('holdfast.yaml is valid, and its slot, stanza and roles match the other steps', () => {
-  const config = parseConfig(block('yaml', 'failoverGroups'), 'docs/pair.md')
+  const config = parseConfig(block('yaml', 'failoverGroups'), 'docs/failover.md')
   const group = config.failoverGroups['shop']
   expect(group?.database).toMatchObject({ user: 'holdfast_pair', replicationUser: 'repl', slot: 'holdfast_west' })
   expect(block('ini', 'archive_command')).toContain(`--stanza=${(config.sources['shop'] as { stanza: string }).stanza} `)

@@ -8,7 +8,11 @@ import { manifestOf } from './manifest.ts'
 
 const NOTHING: ReadonlySet<string> = new Set()
 
-export async function findIn(driver: Pick<Source, 'kind'> & Partial<Pick<Source, 'importer'>>, from: string[], known = NOTHING): Promise<ImportScanResult> {
+export async function findIn(
+  driver: Pick<Source, 'kind'> & Partial<Pick<Source, 'importer'>>,
+  from: string[],
+  known = NOTHING,
+): Promise<ImportScanResult> {
   if (!driver.importer) throw new Error(`${driver.kind} imports nothing`)
   return driver.importer.scan(contextFor(), from, known)
 }

@@ -16,7 +16,7 @@ import { SELECT_ALL, walkTree } from '../../src/drivers/files/selection.ts'
 import { archiveTree, parseTarMessages } from '../../src/drivers/files/archive.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
-import { dir, driverOf, put, repository, root, useFolder } from '../support/files/live.ts'
+import { dir, driverOf, put, repository, root, useFolder } from '../support/files/in-place.ts'
 import { describeTree, fillTree } from '../support/files/tree.ts'
 
 useFolder()
