@@ -18,7 +18,7 @@ signing:
 
 notifications:
   channels:
-    desktop: { type: ntfy, url: "${file:/home/meridian/.config/holdfast/ntfy-topic}" } # like https://ntfy.sh/a-name-that-nobody-guesses
+    desktop: { type: ntfy, url: "${file:/home/meridian/.config/holdfast/ntfy-topic}" } # such as https://ntfy.sh/a-name-that-nobody-guesses
 
 sources:
   meridian:

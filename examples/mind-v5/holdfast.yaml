@@ -110,7 +110,7 @@ sources:
     url: https://vault:8200
     token: ${file:/run/secrets/vault-backup-token}
     tls: { caFile: /etc/holdfast/vault-ca.pem }
-    sealKeys: [shares with the platform team, envelope in the safe] # a note for whoever restores; never a key
+    sealKeys: [shares with the platform team, envelope in the safe] # a note for the operator of a restore; never a key
     scratch: # another Vault server, which cannot reach your databases
       url: https://vault-drill:8200
       token: ${file:/run/secrets/vault-drill-token}

@@ -12,7 +12,7 @@ signing:
   publicKeys: { dev-1: thePublicKeyThatHoldfastInitPrints }
 
 sources:
-  nexus-eventlog: # log, outbox and watermarks, which can be restored alone
+  nexus-eventlog: # event log, outbox and watermarks, which can be restored alone
     driver: postgres-logical
     connection: ${env:NEXUS_DSN}
     repository: local

@@ -19,7 +19,7 @@ signing:
   publicKeys: { mnx-1: thePublicKeyThatHoldfastInitPrints }
 
 sources:
-  nexus: # log, outbox, watermarks, lenses and schema, all from one moment
+  nexus: # event log, outbox, watermarks, lenses and schema, all from one moment
     driver: postgres-logical
     connection: ${file:/run/secrets/nexus-backup-dsn} # a role that may only read
     repository: near

@@ -1,7 +1,7 @@
-# Neumann: a Raft cluster of three nodes that archives its log.
-# A snapshot every 10,000 entries, kept for a week; a full backup every day, kept for 30 days; one a week in another place, kept for a
-# year. The log is kept for recovery to any moment. This follows docs/plans/neumann.md.
-# The nodes archive their log with: archive_command = "holdfast --config /etc/holdfast.yaml wal push neumann-1 %p"
+# Neumann: a Raft cluster of three nodes that archives its WAL.
+# A snapshot every 10,000 entries, kept for a week; a full backup every day, kept for 30 days; a weekly off-site replica, kept for a
+# year. The WAL is kept for recovery to any moment. This follows docs/plans/neumann.md.
+# The nodes archive their WAL with: archive_command = "holdfast --config /etc/holdfast.yaml wal push neumann-1 %p"
 
 repositories: # create each one once, which adds its id: holdfast repository init <name>
   near: { type: s3, bucket: backups, prefix: neumann/, region: us-east-1 }
@@ -17,7 +17,7 @@ signing:
   publicKeys: { neumann-1: thePublicKeyThatHoldfastInitPrints }
 
 archives:
-  neumann-1: { repository: near, keep: 30d } # a restored cluster needs a new one: neumann-2, with this one in wal.earlier
+  neumann-1: { repository: near, keep: 30d } # a restored cluster needs a new archive: neumann-2, with this one in wal.earlier
 
 sources:
   neumann:
@@ -51,7 +51,7 @@ sources:
       full: { calendar: "daily 02:00", retention: 30d }
       retention: { calendar: "daily 03:00" }
     replicas:
-      - { to: offsite, kinds: [full], newest: 1, log: false, schedule: { calendar: "Sun 04:00" } } # without the log, which would be kept for a year, too
+      - { to: offsite, kinds: [full], newest: 1, log: false, schedule: { calendar: "Sun 04:00" } } # without the WAL, which would be kept for a year, too
     retention:
       kinds: { snapshot: { keepWithin: 7d } }
       repositories: { offsite: { keepWithin: 365d } }
@@ -63,4 +63,4 @@ sources:
       checks:
         - { name: pages can be read, query: "SELECT COUNT(*) > 0 FROM pages", equals: "true" }
     freshness: 25h
-    objectives: { rpo: 15m, rto: 4h } # nothing shipped for 15 minutes is told, and so is a restore that took longer
+    objectives: { rpo: 15m, rto: 4h } # reports 15 minutes without archived WAL, and a restore that takes over 4 hours

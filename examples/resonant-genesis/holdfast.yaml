@@ -128,7 +128,7 @@ sources:
     driver: vault
     url: https://vault.resonant.internal:8200
     token: ${file:/run/secrets/vault-backup-token}
-    sealKeys: [shares with operations, envelope in the safe] # a note for whoever restores; never a key
+    sealKeys: [shares with operations, envelope in the safe] # a note for the operator of a restore; never a key
     scratch: # another Vault server, which cannot reach your databases
       url: https://vault-drill.resonant.internal:8200
       token: ${file:/run/secrets/vault-drill-token}
@@ -158,7 +158,7 @@ sources:
     freshness: 25h
 
 sets:
-  site: # the cluster is restored to a new instance; make it the primary by hand
+  site: # the cluster is restored in place on the primary site; update the DNS record by hand
     sources:
       - secrets
       - { name: configuration, after: [secrets] }
