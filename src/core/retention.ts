@@ -60,11 +60,6 @@ export const isRetentionDegraded = ({ failed, needed, locked, archive, logs = []
   (locked.length > 0 && locked.length === listed.length)
 
 type KeepReasons = Map<PointSummary, string[]>
-interface CountRule {
-  name: string
-  count: number
-  bucketOf(point: PointSummary): string
-}
 
 /**
  * Plans retention for each source in `points`.
@@ -153,26 +148,22 @@ function* applyKeepRules(points: PointSummary[], rules: KeepRules, now: Date): I
       if (ageSeconds(point.createdAt, now) <= parseDurationSeconds(keepWithin)) yield [point, `within ${keepWithin}`]
   // A recovery point that failed one check may still be the only copy of some data, so it counts like any other.
   const countedGroups = [points, points.filter(({ verified }) => verified)]
-  for (const rule of buildCountRules(rules))
-    for (const counted of countedGroups) for (const point of selectNewestPerBucket(counted, rule)) yield [point, rule.name]
+  for (const { rule, bucketOf } of COUNT_RULES) {
+    const count = rules[rule] ?? 0
+    const name = rule === 'keepLast' ? `last ${count}${rules.byDefault ? ' by default' : ''}` : `${rule} ${count}`
+    for (const counted of countedGroups)
+      for (const [newest] of [...Map.groupBy(counted, bucketOf).values()].slice(0, count)) if (newest) yield [newest, name]
+  }
 }
 
-function buildCountRules({ keepLast = 0, daily = 0, weekly = 0, monthly = 0, yearly = 0, byDefault }: KeepRules): CountRule[] {
-  return [
-    { name: `last ${keepLast}${byDefault ? ' by default' : ''}`, count: keepLast, bucketOf: ({ id }) => id },
-    { name: `daily ${daily}`, count: daily, bucketOf: ({ createdAt }) => utcDay(createdAt) },
-    { name: `weekly ${weekly}`, count: weekly, bucketOf: ({ createdAt }) => utcWeekStart(createdAt) },
-    { name: `monthly ${monthly}`, count: monthly, bucketOf: ({ createdAt }) => utcDay(createdAt).slice(0, 7) },
-    { name: `yearly ${yearly}`, count: yearly, bucketOf: ({ createdAt }) => utcDay(createdAt).slice(0, 4) },
-  ]
-}
-
-/** Returns the newest recovery point in each of the newest `count` buckets. */
-function selectNewestPerBucket(points: PointSummary[], { count, bucketOf }: CountRule): PointSummary[] {
-  const newest = new Map<string, PointSummary>()
-  for (const point of points) if (!newest.has(bucketOf(point))) newest.set(bucketOf(point), point)
-  return [...newest.values()].slice(0, count)
-}
+/** Each count rule keeps the newest recovery point in each of its newest buckets. */
+const COUNT_RULES = [
+  { rule: 'keepLast', bucketOf: ({ id }: PointSummary) => id },
+  { rule: 'daily', bucketOf: ({ createdAt }: PointSummary) => utcDay(createdAt) },
+  { rule: 'weekly', bucketOf: ({ createdAt }: PointSummary) => utcWeekStart(createdAt) },
+  { rule: 'monthly', bucketOf: ({ createdAt }: PointSummary) => utcDay(createdAt).slice(0, 7) },
+  { rule: 'yearly', bucketOf: ({ createdAt }: PointSummary) => utcDay(createdAt).slice(0, 4) },
+] as const
 
 function keepDependencies(points: PointSummary[], kept: KeepReasons, keep: (point: PointSummary, reason: string) => void): void {
   const byId = new Map(points.map((point) => [point.id, point]))

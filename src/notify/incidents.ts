@@ -32,12 +32,10 @@ export function groupIncidents(overview: Overview, { failoverGroups }: Config, r
   return overview.groups.flatMap((status) => {
     const { ownedBy: owner, service = 'Our service' } = failoverGroups[status.group] ?? {}
     const last = overview.runs.find(({ type, subject }) => subject === status.group && SWITCH_WORKFLOWS.includes(type))
-    const incidents = last
-      ? [...operatorSwitchIncidents(last, status, overview, reasons), ...customerSwitchIncidents(last, status, service)]
-      : []
-    return incidents.map((incident) =>
-      incident.customers || owner === undefined ? incident : { ...incident, text: { ...incident.text, owner } },
-    )
+    if (!last) return []
+    const forOperators = operatorSwitchIncidents(last, status, overview, reasons)
+    const withOwner = (incident: Incident) => (owner === undefined ? incident : { ...incident, text: { ...incident.text, owner } })
+    return [...forOperators.map(withOwner), ...customerSwitchIncidents(last, status, service)]
   })
 }
 
@@ -75,9 +73,8 @@ function operatorSwitchIncidents(run: RunListing, status: GroupOverview, { waiti
   const waitingRun = waiting.find((entry) => entry.run.workflowId === workflowId)
   if (waitingRun) {
     const what = `${name} waits for a person: ${waitingRun.text.join('; ') || 'see its details'}`
-    return [
-      { ...base, state: 'waiting', text: { what, meaning: 'It continues after an operator decides.', commands: waitingRun.commands } },
-    ]
+    const meaning = 'It continues after an operator decides.'
+    return [{ ...base, state: 'waiting', text: { what, meaning, commands: waitingRun.commands } }]
   }
   // Too early to report: the run may still be refused, or wait for approval.
   if (run.phase === undefined || CHECK_PHASES.includes(run.phase)) return []

@@ -149,15 +149,13 @@ async function post({ url, body, token, privateAddresses, signal }: PostRequest)
   } as const
   await withResponse(url, request, async (response) => {
     const responseText = toSingleLine(await readResponsePrefix(response.body))
-    if (!response.ok) throw statusError(host, response.status, responseText)
+    // Redirects count as failures, because they could lead to any address.
+    if (response.ok) return
+    const { status } = response
+    const isRetryable = status >= 500 || status === 408 || status === 425 || status === 429
+    const message = `${host} answers with status ${status}${responseText ? `: ${responseText}` : ''}`
+    throw new HoldfastError(isRetryable ? 'RECEIVER_UNREACHABLE' : 'MESSAGE_REFUSED', message, { object: host })
   })
-}
-
-/** Redirects count as failures, because they could lead to any address. */
-function statusError(host: string, status: number, responseText: string): HoldfastError {
-  const isRetryable = status >= 500 || status === 408 || status === 425 || status === 429
-  const message = `${host} answers with status ${status}${responseText ? `: ${responseText}` : ''}`
-  return new HoldfastError(isRetryable ? 'RECEIVER_UNREACHABLE' : 'MESSAGE_REFUSED', message, { object: host })
 }
 
 /** Parses an HTTP or HTTPS URL. The error omits the URL, which may contain a secret. */

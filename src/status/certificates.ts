@@ -11,8 +11,8 @@ const PEM = /-----BEGIN CERTIFICATE-----[\s\S]+?-----END CERTIFICATE-----/g
 
 /** Returns the expiry date of each certificate file. Skips unreadable files and malformed certificates, which fail when used. */
 export async function readCertificateExpiries(config: object, env: NodeJS.ProcessEnv = process.env): Promise<CertificateExpiry[]> {
-  const clientCertificates = findConfigValues(config, 'certFile')
-  const authorities = findConfigValues(config, 'caFile')
+  const clientCertificates = new Set(findConfigValues(config, 'certFile'))
+  const authorities = new Set(findConfigValues(config, 'caFile'))
   if (env['TEMPORAL_TLS_CLIENT_CERT_PATH']) clientCertificates.add(env['TEMPORAL_TLS_CLIENT_CERT_PATH'])
   if (env['TEMPORAL_TLS_SERVER_CA_CERT_PATH']) authorities.add(env['TEMPORAL_TLS_SERVER_CA_CERT_PATH'])
   const found = await Promise.all([
@@ -37,11 +37,9 @@ async function readExpiry(file: string, choose: (ends: readonly number[]) => num
 }
 
 /** Returns the string values of a key, at any depth of the configuration. */
-function findConfigValues(value: unknown, key: string): Set<string> {
-  if (value === null || typeof value !== 'object') return new Set()
-  return new Set(
-    Object.entries(value).flatMap(([name, inner]) =>
-      name === key && typeof inner === 'string' ? [inner] : [...findConfigValues(inner, key)],
-    ),
+function findConfigValues(value: unknown, key: string): string[] {
+  if (value === null || typeof value !== 'object') return []
+  return Object.entries(value).flatMap(([name, inner]) =>
+    name === key && typeof inner === 'string' ? inner : findConfigValues(inner, key),
   )
 }

@@ -9,7 +9,6 @@ import type { Config } from '../config/schema.ts'
 import { hasErrorCode, messageOf } from '../core/errors.ts'
 import type { RecoveryWindows } from '../core/pitr-plan.ts'
 import { newestFirst } from '../core/select-point.ts'
-import type { PointSummary } from '../core/records.ts'
 import { readCertificateExpiries } from './certificates.ts'
 import { assessHealth, type Overview } from './health.ts'
 import { buildSourceFacts, type SourceFacts } from './overview.ts'
@@ -35,12 +34,6 @@ export function createOverviewCollector({ config, services, client }: CollectorO
   const listingCache: ListingCaches = new Map()
   const inspectTemporal = client ? createTemporalInspector(client, config) : async () => emptyTemporalState(config)
   const inspectWal = createWalInspector(services, config)
-
-  const getRestoreSeconds = async (open: CatalogProvider, source: string, points: readonly PointSummary[]): Promise<number | undefined> => {
-    const verified = points.find(({ verified }) => verified)
-    if (!verified) return undefined
-    return restores(source, `${verified.id}/${verified.verification?.at}`, () => readRestoreSeconds(open, config, verified))
-  }
 
   /** Returns the repositories with a wrong ID. Adds a repository that fails for another reason to `unreachable`. */
   const findMismatched = async (unreachable: Map<string, string>) => {
@@ -76,7 +69,9 @@ export function createOverviewCollector({ config, services, client }: CollectorO
       const { driver, freshness, objectives, repository } = settings
       const points = (bySource.get(source) ?? []).toSorted(newestFirst)
       const { wal, problem } = walBySource.get(source) ?? {}
-      const restoreSeconds = await getRestoreSeconds(tolerantServices, source, points)
+      const verified = points.find((point) => point.verified)
+      const cacheKey = `${verified?.id}/${verified?.verification?.at}`
+      const restoreSeconds = verified && (await restores(source, cacheKey, () => readRestoreSeconds(tolerantServices, config, verified)))
       const repositories = listSourceRepositories(settings)
       const isOnlyInReplica = !unreachable.has(repository) && points[0]?.repositories?.includes(repository) === false
       return {

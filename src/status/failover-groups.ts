@@ -42,12 +42,6 @@ export const SWITCH_WORKFLOWS: readonly string[] = ['failover', 'failback']
 export const isCompletedReadinessCheck = ({ type, outcome }: RunListing): boolean =>
   type === 'evaluateReadiness' && (outcome === 'success' || outcome === 'degraded')
 
-/** Returns the newest readiness run that completed or failed. `runs` must be sorted newest first. */
-export const findLastReadinessCheck = (runs: readonly RunListing[], group: string): RunListing | undefined =>
-  runs.find(
-    (run) => run.subject === group && (isCompletedReadinessCheck(run) || (run.type === 'evaluateReadiness' && run.outcome === 'failed')),
-  )
-
 export const isEndedSwitch = ({ type, endedAt }: RunListing): boolean => SWITCH_WORKFLOWS.includes(type) && endedAt !== undefined
 
 /**
@@ -62,7 +56,9 @@ export function buildGroupOverview(
   const groupRuns = runs.filter(({ subject }) => subject === group)
   const at = groupRuns.find(isCompletedReadinessCheck)?.endedAt
   const lastSwitch = groupRuns.find(isEndedSwitch)
-  const lastCheck = findLastReadinessCheck(groupRuns, group)
+  const lastCheck = groupRuns.find(
+    (run) => isCompletedReadinessCheck(run) || (run.type === 'evaluateReadiness' && run.outcome === 'failed'),
+  )
   const failedCheck = lastCheck?.outcome === 'failed' ? lastCheck : undefined
   return {
     group,

@@ -1,4 +1,5 @@
 /** Computes statistics and alerts for the recovery points of a source. Performs no I/O. */
+import type { SourceConfig } from '../config/schema.ts'
 import { formatBytes, parseDurationSeconds, parseSizeBytes } from '../core/format.ts'
 import type { PointKind } from '../core/ids.ts'
 import { findUnclearedFailures, newestFirst } from '../core/select-point.ts'
@@ -20,23 +21,17 @@ export interface SourceStats {
   alerts: string[]
 }
 
-export interface AlertThresholds {
-  freshness?: string
-  sizeLimit?: string
-  autoVerify?: boolean
-}
+type AlertThresholds = Partial<Pick<SourceConfig, 'freshness' | 'sizeLimit' | 'autoVerify'>>
 
 /** Computes the statistics for the recovery points of one source. `now` is in epoch milliseconds. */
 export function computeSourceStats(points: readonly PointSummary[], thresholds: AlertThresholds = {}, now = Date.now()): SourceStats {
   const times = points.map(({ createdAt }) => new Date(createdAt).toISOString().replace('.000Z', 'Z')).sort()
-  const by_type: Record<string, number> = {}
-  for (const { kind } of points) by_type[kind] = (by_type[kind] ?? 0) + 1
   const verified_count = points.filter(({ verified }) => verified).length
   const stats = {
     total_backups: points.length,
     total_size_bytes: points.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0),
     total_stored_bytes: points.reduce((sum, { storedBytes }) => sum + storedBytes, 0),
-    by_type,
+    by_type: Object.fromEntries([...Map.groupBy(points, ({ kind }) => kind)].map(([kind, { length }]) => [kind, length])),
     oldest_backup: times[0] ?? null,
     newest_backup: times.at(-1) ?? null,
     verified_count,
@@ -59,9 +54,9 @@ function shrinkAlerts(points: readonly PointSummary[]): string[] {
 
 /** Compares the size of the newest recovery point of each kind with its predecessor. */
 function growthAlerts(points: readonly PointSummary[]): string[] {
-  const kinds = new Set(points.map(({ kind }) => kind).filter((kind) => !IRREGULAR_KINDS.includes(kind)))
-  return [...kinds].flatMap((kind) => {
-    const [newest, ...older] = points.filter((point) => point.kind === kind).sort(newestFirst)
+  const regular = points.filter(({ kind }) => !IRREGULAR_KINDS.includes(kind))
+  return [...Map.groupBy(regular, ({ kind }) => kind).values()].flatMap((ofKind) => {
+    const [newest, ...older] = ofKind.sort(newestFirst)
     const before = older.find(({ id }) => id !== newest?.id)
     if (!newest || !before || before.sizeBytes < SMALL_BYTES) return []
     if (newest.sizeBytes - before.sizeBytes <= before.sizeBytes * GROWTH_ALERT_RATIO) return []

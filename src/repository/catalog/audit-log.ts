@@ -24,12 +24,7 @@ const auditHeadSchema = defineRecord('audit-head', {
 })
 type AuditLogHead = z.infer<typeof auditHeadSchema>
 
-export interface AuditLogReport {
-  records: number
-  head?: { number: number; digest: string }
-  /** Empty if the chain is intact up to the newest published head. */
-  problems: { key: string; problem: string }[]
-}
+type ChainProblem = { key: string; problem: string }
 
 /** Number of recent records in which a retry searches for its own earlier record. */
 const DEDUPLICATION_WINDOW = 8
@@ -70,11 +65,16 @@ export async function publishAuditHead(context: CatalogContext, writer: string, 
   return head
 }
 
-/** Checks the whole chain. Truncation is detected only if `headStore`, the store given to `publishAuditHead`, is provided. */
-export async function verifyAuditLog(context: CatalogReadContext, writer: string, headStore?: StoreReader): Promise<AuditLogReport> {
+/**
+ * Checks the whole chain. Truncation is detected only if `headStore`, the store given to `publishAuditHead`, is provided.
+ *
+ * @returns The number of `records`, the number and digest of the last one (`head`), and the `problems`, which are empty if the chain is
+ *   intact up to the newest published head.
+ */
+export async function verifyAuditLog(context: CatalogReadContext, writer: string, headStore?: StoreReader) {
   const numbers = await listKeyNumbers(context.store, auditLogPrefix(writer))
   const links = await mapConcurrently(numbers, (number) => readLink(context, writer, number))
-  const problems: AuditLogReport['problems'] = []
+  const problems: ChainProblem[] = []
   for (const [index, { key, number, record, problem }] of links.entries()) {
     const { number: before = 0, digest } = links[index - 1] ?? {}
     if (problem) problems.push({ key, problem })
@@ -109,10 +109,10 @@ async function readLink({ store, verifier }: CatalogReadContext, writer: string,
   }
 }
 
-async function compareHeads(heads: CatalogReadContext, writer: string, links: ChainLink[]): Promise<AuditLogReport['problems']> {
+async function compareHeads(heads: CatalogReadContext, writer: string, links: ChainLink[]): Promise<ChainProblem[]> {
   const prefix = auditHeadsPrefix(writer)
   const digests = new Map(links.map(({ number, digest }) => [number, digest]))
-  const problems: AuditLogReport['problems'] = []
+  const problems: ChainProblem[] = []
   for (const number of await listKeyNumbers(heads.store, prefix)) {
     const { record: head } = await readRecord(heads, auditHeadSchema, numberedKey(prefix, number))
     const key = numberedKey(auditLogPrefix(writer), head.number)

@@ -6,10 +6,7 @@ import { indexPrefix, numberedKey, listKeyNumbers } from './layout.ts'
 import { type CatalogContext, readRecord, signRecord, type CatalogProblem, type CatalogReadContext } from './signed-records.ts'
 
 /** A cached summary. It is valid while `fingerprint` matches the objects that it was computed from. */
-export interface IndexEntry {
-  fingerprint: string
-  summary: PointSummary
-}
+export type IndexEntry = z.infer<typeof entrySchema>
 export interface IndexGeneration {
   number: number
   entries: IndexEntry[]

@@ -38,9 +38,7 @@ interface ListedPoint {
   holds: PointObject[]
   storageClasses: PointSummary['storageClasses']
 }
-interface PointReadResult {
-  name: string
-  fingerprint: string
+interface PointReadResult extends Pick<ListedPoint, 'name' | 'fingerprint'> {
   entry?: IndexEntry
   problems: CatalogProblem[]
 }

@@ -5,28 +5,24 @@ import type { CatalogContext } from './signed-records.ts'
 import { deletePointObjects, type DeletionResult, discardUnpublished, findDependentPoints } from './delete.ts'
 import { abortPendingUploads } from '../stores/store.ts'
 
-export interface SweepOptions {
-  /** Newer leftovers are kept, because they may belong to a run that the caller does not know about. */
-  olderThan: Date
-  /** IDs of the recovery points that a run is currently writing or deleting. */
-  inUse: Iterable<string>
-}
-
-export interface SweepResult extends DeletionResult {
-  abortedUploads: { key: string; id: string }[]
-}
-
-/** Aborts the old uploads of a source and deletes its old objects that have no manifest. Skips the IDs in `inUse`. */
-export async function sweepOrphans(context: CatalogContext, source: string, { olderThan, inUse }: SweepOptions): Promise<SweepResult> {
+/**
+ * Aborts the old uploads of a source and deletes its old objects that have no manifest.
+ *
+ * Leftovers from `olderThan` on are kept, because they may belong to a run that the caller does not know about. `inUse` has the IDs of the
+ * recovery points that a run is currently writing or deleting, which are skipped.
+ */
+export async function sweepOrphans(context: CatalogContext, source: string, options: { olderThan: Date; inUse: Iterable<string> }) {
+  const { olderThan, inUse } = options
   const { store } = context
   const busy = new Set(inUse)
-  const swept: SweepResult = { deleted: [], locked: [], abortedUploads: [] }
+  const swept: DeletionResult = { deleted: [], locked: [] }
+  const abortedUploads: { key: string; id: string }[] = []
 
   for await (const { key, id, started } of store.pendingUploads(sourcePrefix(source))) {
     const parsed = parsePointKey(key)
     if (!parsed || busy.has(parsed.id) || started >= olderThan) continue
     await store.abortUpload({ key, id })
-    swept.abortedUploads.push({ key, id })
+    abortedUploads.push({ key, id })
   }
   for (const [id, objects] of Map.groupBy(await listPointObjects(store, sourcePrefix(source)), ({ id }) => id)) {
     if (objects.some(isManifest) || busy.has(id) || objects.some(({ modified }) => modified >= olderThan)) continue
@@ -38,7 +34,7 @@ export async function sweepOrphans(context: CatalogContext, source: string, { ol
     swept.deleted.push(...removed.deleted)
     swept.locked.push(...removed.locked)
   }
-  return swept
+  return { ...swept, abortedUploads }
 }
 
 /**

@@ -11,16 +11,11 @@ import { readObject, type Store, abortPendingUploads, compareKeys, listObjects, 
 import { mapConcurrently } from '../../process/concurrency.ts'
 import { type ReplicateObjectsOptions, type ReplicationTotals, replicateObjects } from './replicate-objects.ts'
 import { dataPrefix, manifestKey, pointPrefix, sourcePrefix, isManifest, listPointObjects, type PointObject } from './layout.ts'
-import { readManifest, writeManifest } from './manifests.ts'
+import { type PublishOptions, readManifest, writeManifest } from './manifests.ts'
 import { misplacedRecordError, type CatalogProblem, type CatalogReadContext, readOrReport, readRecord } from './signed-records.ts'
 import { SETS_PREFIX, readSet } from './recovery-sets.ts'
 import { blake3Hex } from './signing.ts'
 import { putAnnotation, requireAnnotationKey } from './annotations.ts'
-
-export interface ReplicatePointOptions extends ReplicateObjectsOptions {
-  /** Called just before the manifest is written. Throws if this attempt is stale. */
-  requireCurrent?(): Promise<void>
-}
 
 /** The objects and bytes that were transferred for one recovery point. */
 export interface ReplicatedPoint extends ReplicationTotals {
@@ -40,7 +35,7 @@ export async function replicatePoint(
   to: Store,
   source: string,
   id: string,
-  options: ReplicatePointOptions = {},
+  options: ReplicateObjectsOptions & Pick<PublishOptions, 'requireCurrent'> = {},
 ): Promise<ReplicatedPoint> {
   const { manifest, digest, key } = await readManifest(from, source, id)
   const bytes = await readObject(from.store, key)
@@ -83,16 +78,13 @@ async function hasSameManifest(to: Store, key: string, bytes: Buffer): Promise<b
 const manifestConflictError = (to: Store, key: string) =>
   errors.storeConflict(`Cannot write ${key} to ${to.name}: a different manifest is there; it was kept`, { object: key })
 
-export interface ReplicaState {
-  id: string
-  /** Keys of the annotations that the replica lacks. */
-  missingAnnotations: string[]
-  /** True if a verification was recorded in the replica's repository. */
-  hasOwnVerification: boolean
-}
-
-/** Compares the listings of two stores and returns the state of each recovery point that is published in both. */
-export async function compareReplicas(from: CatalogReadContext, to: Store, source: string): Promise<ReplicaState[]> {
+/**
+ * Compares the listings of two stores.
+ *
+ * @returns For each recovery point that is published in both: its `id`, the keys of the annotations that the replica lacks
+ *   (`missingAnnotations`), and whether a verification was recorded in the replica's repository (`hasOwnVerification`).
+ */
+export async function compareReplicas(from: CatalogReadContext, to: Store, source: string) {
   const originals = Map.groupBy(await listMetadata(from.store, sourcePrefix(source)), ({ id }) => id)
   const replicas = Map.groupBy(await listMetadata(to, sourcePrefix(source)), ({ id }) => id)
   return [...originals].flatMap(([id, original]) => {

@@ -44,24 +44,24 @@ export interface SegmentSeries {
   gaps: { from: string; to: string; missing: number }[]
 }
 
-export interface SeriesAnalysis {
-  series: SegmentSeries[]
-  /** Names that belong to no series, so that gaps cannot be detected. */
-  unread: string[]
-}
-
-/** Groups names into series. `names` is the optional configured regular expression, with the capture groups `first` and `last`. */
-export function detectSeries(all: readonly string[], names?: string): SeriesAnalysis {
-  const read: SeriesAnalysis = { series: [], unread: [...all] }
+/**
+ * Groups names into series.
+ *
+ * @param names - The optional configured regular expression, with the capture groups `first` and `last`.
+ * @returns The series, and in `unread` the names that belong to none, so that gaps cannot be detected.
+ */
+export function detectSeries(all: readonly string[], names?: string): { series: SegmentSeries[]; unread: string[] } {
+  const series: SegmentSeries[] = []
+  let unread = [...all]
   const take = (groups: NameGroup[]) => {
-    const taken = new Set(groups.flatMap(({ members }) => members.map(({ name }) => name)))
-    read.series.push(...groups.map(summarizeSeries))
-    read.unread = read.unread.filter((name) => !taken.has(name))
+    const taken = new Set(groups.flat().map(({ name }) => name))
+    series.push(...groups.map(summarizeSeries))
+    unread = unread.filter((name) => !taken.has(name))
   }
   if (names !== undefined) take(groupByForm(all, createPatternParser(names)))
   for (const guess of [parseRangeName, createCounterParser('hexadecimal', HEX), createCounterParser('decimal', DECIMAL)])
-    take(groupByForm(read.unread, guess).filter(isSequence))
-  return read
+    take(groupByForm(unread, guess).filter(isSequence))
+  return { series, unread }
 }
 
 type ParsedName = EntryRange & {
@@ -72,29 +72,22 @@ type ParsedName = EntryRange & {
   suffix: string
   form: string
 }
-interface NameGroup {
-  form: string
-  members: (ParsedName & { name: string })[]
-}
+/** Names of the same form, in ascending order. Never empty. */
+type NameGroup = (ParsedName & { name: string })[]
 
-function groupByForm(all: readonly string[], read: (name: string) => ParsedName | undefined): NameGroup[] {
-  const groups = new Map<string, NameGroup>()
-  for (const name of all) {
-    const parsed = read(name)
-    if (!parsed || !Number.isSafeInteger(parsed.last) || parsed.first > parsed.last) continue
-    const group = groups.get(parsed.form) ?? { form: parsed.form, members: [] }
-    groups.set(parsed.form, group)
-    group.members.push({ name, ...parsed })
-  }
-  for (const { members } of groups.values()) members.sort(compareEntryRanges)
-  return [...groups.values()]
+function groupByForm(all: readonly string[], parse: (name: string) => ParsedName | undefined): NameGroup[] {
+  const valid = all.flatMap((name) => {
+    const parsed = parse(name)
+    return !parsed || !Number.isSafeInteger(parsed.last) || parsed.first > parsed.last ? [] : [{ name, ...parsed }]
+  })
+  return [...Map.groupBy(valid, ({ form }) => form).values()].map((members) => members.sort(compareEntryRanges))
 }
 
 /**
  * Returns true if no names overlap and at least half directly follow their predecessor. Unrelated numbers, such as timestamps, fail this
  * test.
  */
-function isSequence({ members }: NameGroup): boolean {
+function isSequence(members: NameGroup): boolean {
   const [one] = members
   if (one?.counts === 'hexadecimal') {
     if (!members.some(({ digits }) => /[a-f]/i.test(digits)) || members.some(({ digits }) => digits.length !== one.digits.length))
@@ -111,19 +104,18 @@ function isCalendarDate(digits: string): boolean {
   return year !== undefined && !Number.isNaN(Date.parse(`${year}-${month}-${day}`))
 }
 
-function summarizeSeries({ form, members }: NameGroup): SegmentSeries {
-  const [one, last] = [members[0], members.at(-1)]
-  const counts = one?.counts ?? 'entries'
+function summarizeSeries(members: NameGroup): SegmentSeries {
+  const { form = '', counts = 'entries', name: first = '' } = members[0] ?? {}
   const gaps = findEntryGaps(members).map(({ from, to }: EntryGap) => ({
     from: formatMissingName(from, members),
     to: formatMissingName(to, members),
     missing: to - from + 1,
   }))
-  return { form, counts, files: members.length, first: one?.name ?? '', last: last?.name ?? '', gaps }
+  return { form, counts, files: members.length, first, last: members.at(-1)?.name ?? '', gaps }
 }
 
 /** Formats a missing number in the style of the neighboring names. */
-function formatMissingName(number: number, members: NameGroup['members']): string {
+function formatMissingName(number: number, members: NameGroup): string {
   const before = members.findLast(({ last }) => last < number)
   if (!before || before.counts === 'entries') return String(number)
   const written = number.toString(before.counts === 'decimal' ? 10 : 16).padStart(before.digits.length, '0')

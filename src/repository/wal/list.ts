@@ -91,10 +91,16 @@ export async function readPostgresArchive(
   // Any segment gives the size, because it is fixed when the cluster is created.
   const newest = readable.findLast(isSegment)
   const record = newest && (await findWalRecord(archive, parseWalName(newest.name)))
+  const histories: WalArchiveListing['histories'] = {}
+  for (const name of getFileNames(readable).map(parseWalName)) {
+    if (name.kind !== 'history' || name.timeline === undefined) continue
+    const history = (await findWalRecord(archive, name))?.history
+    if (history) histories[name.timeline] = history
+  }
   return {
     segmentBytes: record?.artifact.plainBytes ?? DEFAULT_SEGMENT_BYTES,
     segments: files.filter(isSegment).map(({ name, archivedAt }) => ({ wal: name, storedAt: archivedAt.toISOString() })),
-    histories: await readTimelineHistories(archive, readable),
+    histories,
   }
 }
 
@@ -130,29 +136,13 @@ export async function listWalFiles({ archive, store }: Pick<ReadableWalArchive, 
   return { files, unrecorded }
 }
 
-async function readTimelineHistories(
-  archive: ReadableWalArchive,
-  files: readonly ArchivedWalFile[],
-): Promise<WalArchiveListing['histories']> {
-  const histories: WalArchiveListing['histories'] = {}
-  for (const name of files.map((each) => parseWalName(each.name))) {
-    if (name.kind !== 'history' || name.timeline === undefined) continue
-    const record = await findWalRecord(archive, name)
-    if (record?.history) histories[name.timeline] = record.history
-  }
-  return histories
-}
-
 function summarizeTimelines(segments: ArchivedWalFile[]): TimelineSummary[] {
   const timelines = new Map<number, TimelineSummary>()
   for (const { name, archivedAt, storedBytes } of segments.toSorted((a, b) => compareKeys(a.name, b.name))) {
     const timeline = parseSegmentTimeline(name)
-    const summary = timelines.get(timeline) ?? { timeline, segments: 0, first: name, last: name, lastAt: '', storedBytes: 0 }
-    timelines.set(timeline, summary)
-    summary.segments += 1
-    summary.last = name
-    summary.lastAt = archivedAt.toISOString()
-    summary.storedBytes += storedBytes
+    const { segments: count = 0, first = name, storedBytes: bytes = 0 } = timelines.get(timeline) ?? {}
+    const lastAt = archivedAt.toISOString()
+    timelines.set(timeline, { timeline, segments: count + 1, first, last: name, lastAt, storedBytes: bytes + storedBytes })
   }
   return [...timelines.values()]
 }

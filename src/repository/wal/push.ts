@@ -1,6 +1,5 @@
 /** Archives one WAL file. It runs once per segment, so keep its imports light. */
 import { randomBytes } from 'node:crypto'
-import type { Stats } from 'node:fs'
 import { type FileHandle, open } from 'node:fs/promises'
 import { basename } from 'node:path'
 import { text } from 'node:stream/consumers'
@@ -135,7 +134,8 @@ async function storeContent(job: PushJob): Promise<{ artifact: WalRecord['artifa
   try {
     const stream = readFromStart(file)
     const artifact = await sink.storeStream({ part, role: 'wal', required: true, stream })
-    if (!isFileUnchanged(before, await file.stat())) {
+    const after = await file.stat()
+    if (before.size !== after.size || before.mtimeMs !== after.mtimeMs) {
       await archive.store.delete(artifact.key)
       throw errors.inputInvalid(`Cannot archive ${path}: it changed while it was read`, {
         object: path,
@@ -192,8 +192,6 @@ async function validateWalFileSize(file: FileHandle, path: string, { kind }: Wal
   const problem = found.isFile() ? `is not a whole WAL segment: it has ${found.size} bytes` : 'is not a file'
   throw errors.inputInvalid(`${path} ${problem}`, { object: path, next: 'archive whole segments only' })
 }
-
-const isFileUnchanged = (before: Stats, after: Stats): boolean => before.size === after.size && before.mtimeMs === after.mtimeMs
 
 const readFromStart = (file: FileHandle) => file.createReadStream({ start: 0, autoClose: false, highWaterMark: MIB })
 

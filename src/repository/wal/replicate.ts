@@ -8,26 +8,16 @@ import { parseWalName, type ReadableWalArchive, walRecordKey, readWalRecord } fr
 /** Number of files per batch. Most segments are small, so request latency dominates and they are copied concurrently. */
 const BATCH_SIZE = 64
 
-export interface WalReplicationResult {
-  segments: number
-  bytes: number
-  /** Files that were skipped because the original is damaged or has an invalid signature. */
-  unusable: { name: string; message: string }[]
-}
-
 /**
  * Replicates the named files and skips damaged ones. Idempotent, because each record is written after its data. Batches run in order, so a
  * killed attempt leaves gaps only in its last batch.
  *
+ * @returns The replicated `segments` and `bytes`, and the files that are `unusable` because of damage or an invalid signature.
  * @throws STORE_CONFLICT if the destination has a different record for a file.
  */
-export async function replicateWal(
-  from: ReadableWalArchive,
-  to: Store,
-  names: readonly string[],
-  options: ReplicateObjectsOptions,
-): Promise<WalReplicationResult> {
-  const done: WalReplicationResult = { segments: 0, bytes: 0, unusable: [] }
+export async function replicateWal(from: ReadableWalArchive, to: Store, names: readonly string[], options: ReplicateObjectsOptions) {
+  const done = { segments: 0, bytes: 0 }
+  const unusable: { name: string; message: string }[] = []
   for (let at = 0; at < names.length; at += BATCH_SIZE) {
     options.signal?.throwIfAborted()
     await mapConcurrently(names.slice(at, at + BATCH_SIZE), async (name) => {
@@ -37,12 +27,12 @@ export async function replicateWal(
         done.bytes += size
       } catch (error) {
         if (!isIntegrityError(error)) throw error
-        done.unusable.push({ name, message: error.message })
+        unusable.push({ name, message: error.message })
       }
     })
     options.onProgress?.({ phase: `copy ${from.archive}`, bytes: done.bytes, parts: done.segments })
   }
-  return done
+  return { ...done, unusable }
 }
 
 async function replicateWalFile(from: ReadableWalArchive, to: Store, name: string, options: ReplicateObjectsOptions): Promise<number> {
