@@ -4,7 +4,7 @@ import { readFileSync } from 'node:fs'
 interface VitestReport {
   numPassedTests: number
   numFailedTests: number
-  testResults: { name: string; status: string; checkResults: { fullName: string; status: string }[] }[]
+  testResults: { name: string; status: string; assertionResults: { fullName: string; status: string }[] }[]
 }
 
 export interface TestCounts {
@@ -23,11 +23,11 @@ export function readTestCounts(file: string, exitCode: number | null): TestCount
   if (!report) return { passed: 0, failed: 1, skipped: [] }
   // A file that fails to load or to set up counts as a failure, although it has no failed test.
   const broken = report.testResults.filter(
-    (result) => result.status === 'failed' && !result.checkResults.some((test) => test.status === 'failed'),
+    (result) => result.status === 'failed' && !result.assertionResults.some((test) => test.status === 'failed'),
   )
   const failed = report.numFailedTests + broken.length
   const skipped = report.testResults.flatMap((result) =>
-    result.checkResults.filter((test) => test.status === 'skipped' || test.status === 'pending'),
+    result.assertionResults.filter((test) => test.status === 'skipped' || test.status === 'pending'),
   )
   return {
     passed: report.numPassedTests,

@@ -25,12 +25,12 @@ describe('readTestCounts', () => {
   }
 
   it('returns the counts from the report, and the names of skipped tests', () => {
-    const file = report(3, 1, [{ name: 'x', status: 'failed', checkResults: [test('failed'), test('skipped'), test('passed')] }])
+    const file = report(3, 1, [{ name: 'x', status: 'failed', assertionResults: [test('failed'), test('skipped'), test('passed')] }])
     expect(readTestCounts(file, 1)).toEqual({ passed: 3, failed: 1, skipped: ['a skipped test'] })
   })
 
   it('counts a file that cannot be loaded as a failure', () => {
-    const file = report(3, 0, [{ name: 'x', status: 'failed', checkResults: [] }])
+    const file = report(3, 0, [{ name: 'x', status: 'failed', assertionResults: [] }])
     expect(readTestCounts(file, 1)).toMatchObject({ passed: 3, failed: 1 })
   })
 
