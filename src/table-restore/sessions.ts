@@ -37,7 +37,7 @@ export async function withRestoredSession<T>(connection: string, signal: AbortSi
 
 export async function withLiveSession<T>(connection: string, signal: AbortSignal, use: (live: Client) => Promise<T>): Promise<T> {
   const settings = `${SESSION_SETTINGS_SQL}; set lock_timeout = '${LIVE_LOCK_TIMEOUT}'; set idle_in_transaction_session_timeout = '30s'`
-  const options = { signal, applicationName: 'holdfast copy-back', timeoutMs: 5_000 }
+  const options = { signal, applicationName: 'holdfast-copy-back', timeoutMs: 5_000 }
   return withClient(connection, options, (client) => client.query(settings).then(() => use(client)))
 }
 

@@ -1,5 +1,6 @@
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { WORKFLOWS, type WorkflowType } from '../../src/contract/inputs.ts'
+import { ERRORS } from '../../src/core/errors.ts'
 import * as workflows from '../../workflows/index.ts'
 import { awaitFailureDetails, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
@@ -25,7 +26,7 @@ async function expectInvalid(type: WorkflowType, args: unknown[], names: string)
   expect(end, `${type} ${JSON.stringify(args)}`).toMatchObject({
     code: 'INPUT_INVALID',
     object: type,
-    next: 'correct what the message names',
+    next: ERRORS.INPUT_INVALID.next,
   })
   expect(end.message).toContain(`Cannot start ${type}: its input is not valid`)
   expect(end.message).toContain(names)
@@ -110,11 +111,11 @@ describe('a run fails before any activity and names the invalid input', () => {
       'write a time with its offset',
     ],
     ['two targets', 'pointInTimeRecovery', { source: 'orders', target: { lsn: '0/1', latest: true } }, 'give exactly one of'],
-    ['a mode that there is not', 'failover', { group: 'shop', mode: 'quick', reason: 'x', requestedBy: 'ana' }, 'at mode'],
+    ['an unknown mode', 'failover', { group: 'shop', mode: 'quick', reason: 'x', requestedBy: 'ana' }, 'at mode'],
     ['a person without a name', 'restore', { source: 'orders', recoveryPoint: 'latest', requestedBy: '' }, 'at requestedBy'],
-    ['a depth that there is not', 'verifyRestore', { source: 'orders', depth: 'deep' }, 'at depth'],
+    ['an unknown depth', 'verifyRestore', { source: 'orders', depth: 'deep' }, 'at depth'],
     [
-      'a target that there is not',
+      'an unknown target',
       'restore',
       { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana', target: 'over' },
       'at target',
